@@ -354,7 +354,9 @@ _OPTIMIZED = partial(
     FEDERATED,
     uses=(*SAMPLING, "server_learning_rate", "server_epsilon"),
     defaults={
-        "server_learning_rate": lambda settings: 1.0 if settings.server_optimizer in ("sgd", "momentum") else 0.01
+        "server_learning_rate": lambda settings: (
+            1.0 if settings.server_optimizer in ("sgd", "momentum", "nesterov") else 0.01
+        )
     },
 )
 _SETTINGS = CLIENT_SETTINGS | {"server_optimizer": "server_optimizer"}

@@ -14,10 +14,11 @@ from ddjax.registry import Entry, Registry
 _UNUSABLE = {"lbfgs", "noisy_sgd", "optimistic_adam", "rprop", "sm3"}
 
 
-# Optimizers of Optax whose first argument is a learning rate, under their Optax names; and `momentum`, which is SGD
-# with momentum 0.9.
+# Optimizers of Optax whose first argument is a learning rate, under their Optax names; and `momentum` and `nesterov`,
+# which are SGD with heavy-ball and Nesterov momentum of 0.9.
 OPTIMIZERS: Registry[Entry] = Registry("optimizer")
 OPTIMIZERS.add(Entry("momentum", lambda learning_rate: optax.sgd(learning_rate, momentum=0.9)))
+OPTIMIZERS.add(Entry("nesterov", lambda learning_rate: optax.sgd(learning_rate, momentum=0.9, nesterov=True)))
 
 for _name, _factory in vars(optax).items():
     if not inspect.isfunction(_factory) or _name.startswith(("_", "scale_by")) or _name in _UNUSABLE:
@@ -59,12 +60,12 @@ def build_server_optimizer(name: str, learning_rate: Any, momentum: Any, epsilon
     Args:
       name: name in `OPTIMIZERS`.
       learning_rate: step size.
-      momentum: coefficient of the optimizer `momentum`.
+      momentum: coefficient of the optimizers `momentum` and `nesterov`.
       epsilon: `τ`, which adaptive optimizers add to their denominator.
     """
     choice = OPTIMIZERS.parse(name)
-    if choice.entry is OPTIMIZERS.own.get("momentum"):
-        return optax.sgd(learning_rate, momentum)
+    if choice.entry in (OPTIMIZERS.own.get("momentum"), OPTIMIZERS.own.get("nesterov")):
+        return optax.sgd(learning_rate, momentum, nesterov=choice.entry.name == "nesterov")
     options = {"eps": epsilon, "initial_accumulator_value": 0.0}
     if (scale := {optax.adam: optax.scale_by_adam, optax.yogi: optax.scale_by_yogi}.get(choice.entry.build)) is None:
         bound = getattr(choice.entry.build, "keywords", {})  # by a user's `functools.partial`

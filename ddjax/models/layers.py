@@ -136,10 +136,15 @@ def normalize_groups(
         means = jnp.repeat(channels.reshape(len(x), groups, -1).mean(-1), x.shape[-1] // groups, 1)
         return jnp.expand_dims(means, axes)
 
+    gain, offset = 1.0 if scale is None else scale, 0.0 if bias is None else bias
+    if kernels.kernels_accept(x):
+        means, variances = kernels.image_moments(x)
+        center = mean(means)
+        variance = mean(variances + jnp.square(means - center))
+        return kernels.shift_and_scale(x, center, lax.rsqrt(variance + epsilon) * gain, offset)
     center = mean(x)
-    variance = jnp.maximum(mean(x * x) - center * center, 0.0)
-    factor = lax.rsqrt(variance + epsilon) * (1 if scale is None else scale)
-    return x * factor + ((0 if bias is None else bias) - center * factor)
+    factor = lax.rsqrt(jnp.maximum(mean(x * x) - center * center, 0.0) + epsilon) * gain
+    return x * factor + (offset - center * factor)
 
 
 class GroupNorm(nnx.GroupNorm):

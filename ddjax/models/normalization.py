@@ -12,6 +12,7 @@ from flax import nnx
 from jax import lax
 
 from ddjax.errors import InputError
+from ddjax.models.kernels import operations as kernels
 
 # Weights of the examples, and a mark for each layer that has read them.
 _WEIGHTS: ContextVar[tuple[jax.Array | None, list[None]]] = ContextVar("weights")
@@ -79,7 +80,14 @@ def batch_norm(
     axes = tuple(number for number in range(x.ndim) if number != axis % x.ndim)
     weight = _weight_of_values(x, where)
     count: jax.Array | int
-    if weight is None:
+    if where is None and axes == (0, 1, 2) and kernels.kernels_accept(x):
+        means, variances = kernels.image_moments(x)
+        weight = jnp.ones((len(x), 1, 1, 1), x.dtype) if weight is None else weight
+        count = weight.sum() * x.shape[1] * x.shape[2]
+        share = weight / jnp.where(count > 0, weight.sum(), 1)
+        center = (share * means).sum(0)
+        batch_variance = (share * (variances + jnp.square(means - center))).sum(axes)
+    elif weight is None:
         count = math.prod(x.shape[number] for number in axes)
         center = x.mean(axes, keepdims=True)
         batch_variance = jnp.square(x - center).mean(axes)
@@ -115,7 +123,10 @@ def normalize_channels(
     shape = [1] * x.ndim
     shape[axis] = -1
     factor = lax.rsqrt(jnp.maximum(variance, 0) + epsilon)
-    y = (x - mean.reshape(shape)) * (factor if scale is None else factor * scale).reshape(shape)
+    factor = (factor if scale is None else factor * scale).reshape(shape)
+    if shape[-1] == -1 and kernels.kernels_accept(x):
+        return kernels.shift_and_scale(x, mean, factor, 0.0 if bias is None else bias)
+    y = (x - mean.reshape(shape)) * factor
     return y if bias is None else y + bias.reshape(shape)
 
 

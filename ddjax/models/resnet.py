@@ -103,6 +103,7 @@ _resnet18 = partial(ResNet, 2, widths=(64, 128, 256, 512), normalized_shortcuts=
 for _name, _build in {
     "resnet8": partial(ResNet, 1),
     "resnet14": partial(ResNet, 2),
+    "resnet14_batch_norm": partial(ResNet, 2, norm=_batch_norm, normalized_shortcuts=True),
     "resnet20": partial(ResNet, 3),
     "resnet18": partial(_resnet18, norm=partial(_group_norm, 32)),
     "resnet18_batch_norm": partial(_resnet18, norm=_batch_norm),

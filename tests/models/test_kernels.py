@@ -13,6 +13,8 @@ from jax import lax
 
 from ddjax.models.kernels import operations
 from ddjax.models.kernels.compilation import load_kernels
+from ddjax.models.layers import normalize_groups
+from ddjax.models.normalization import batch_norm, weighted_examples
 
 pytestmark = pytest.mark.skipif(bool(load_kernels()), reason="there is no C++ compiler")
 
@@ -87,6 +89,34 @@ def test_max_pooling_gives_ties_to_the_first_pixel_as_xla_does(side, size, strid
     assert np.isnan(fast(x.at[0, 0, 0, 0].set(np.nan))[0, 0, 0, 0])
 
 
+def normalize_batch(x, scale, bias, weight=None):
+    with weighted_examples(weight):
+        y, mean, variance = batch_norm(x, scale, bias, jnp.zeros(20), jnp.ones(20))
+    return y + lax.stop_gradient(mean + variance)
+
+
+NORMALIZATIONS = {
+    "batch": normalize_batch,
+    "batch with padding": lambda *arrays: normalize_batch(*arrays, jnp.array([1.0, 0.0, 1.0])),
+    "only padding": lambda *arrays: normalize_batch(*arrays, jnp.zeros(3)),
+    "groups": lambda x, scale, bias: normalize_groups(x, 4, 1e-5, scale, bias),
+}
+
+
+@pytest.mark.parametrize("case", NORMALIZATIONS)
+def test_normalization_and_its_gradients_are_those_of_plain_jax(case):
+    def plain(*arrays):
+        with operations.allow_kernels(False):
+            return NORMALIZATIONS[case](*arrays)
+
+    assert_same(NORMALIZATIONS[case], plain, 2 + normal(0, 3, 5, 7, 20), normal(1, 20), normal(2, 20))
+
+
+def test_a_large_mean_does_not_spoil_the_variance():
+    x = 1000 + normal(0, 2, 9, 9, 3)
+    np.testing.assert_allclose(operations.image_moments(x)[1].squeeze(), np.asarray(x, float).var((1, 2)), rtol=1e-4)
+
+
 def run_program(program, **variables):
     return subprocess.run(
         [sys.executable, *program], env=os.environ | variables, capture_output=True, text=True, timeout=600
@@ -105,7 +135,7 @@ def test_without_a_compiler_a_run_says_so_and_uses_plain_jax(tmp_path):
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the options are for x86")
 @pytest.mark.parametrize("without", ["-mno-avx512f", "-mno-avx"])
 def test_narrower_vectors_give_the_same(without, tmp_path):
-    tests = ["-m", "pytest", "-n0", "-q", __file__, "-k", "OIHW or pooling"]
+    tests = ["-m", "pytest", "-n0", "-q", __file__, "-k", "OIHW or pooling or normalization"]
     done = run_program(tests, CXX=f"c++ {without}", XDG_CACHE_HOME=str(tmp_path))
     assert done.returncode == 0, done.stdout
     assert "skipped" not in done.stdout

@@ -390,8 +390,8 @@ class Settings:
     )
     server_learning_rate: float = _weight(
         0.0,
-        "Learning rate of the server; 0 means 1 for --server_optimizer=sgd or momentum, 0.001 for feddf, and otherwise "
-        "0.01.",
+        "Learning rate of the server; 0 means 1 for --server_optimizer=sgd, momentum or nesterov, 0.001 for feddf, and "
+        "otherwise 0.01.",
         kw_only=True,
     )
     server_epsilon: float = _weight(

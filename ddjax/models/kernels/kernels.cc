@@ -1,6 +1,7 @@
 // The CPU kernels as handlers of XLA's foreign function interface; `compilation.py` compiles this file.
 #include <new>
 
+#include "moments.h"
 #include "pooling.h"
 #include "winograd.h"
 #include "xla/ffi/api/c_api.h"
@@ -75,5 +76,6 @@ EXPORT(kernel_gradient)
 EXPORT(convolve_depthwise)
 EXPORT(depthwise_input_gradient)
 EXPORT(depthwise_kernel_gradient)
+EXPORT(channel_moments)
 EXPORT(max_pool)
 EXPORT(max_pool_gradient)

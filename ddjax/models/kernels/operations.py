@@ -163,3 +163,46 @@ def max_pool(
         lambda x: _call_kernel("max_pool", geometry, shape, x),
         lambda dy, x: (_call_kernel("max_pool_gradient", geometry, x.shape, x, dy),),
     )(x)
+
+
+def _channel_moments(u: jax.Array, v: jax.Array) -> list[jax.Array]:
+    """Compute the mean of `u`, the mean of `v` and their covariance in each image and channel, each `[B, 1, 1, C]`."""
+    down, across = _slide_windows(u, (1, 1), (1, 1), (1, 1), [(0, 0)] * 2)
+    geometry = (*down, *across, len(u), u.shape[-1], u.shape[-1], 0, 0, 0)
+    return jnp.split(_call_kernel("channel_moments", geometry, (len(u), 3, 1, u.shape[-1]), u, v), 3, 1)
+
+
+def _plain_moments(x: jax.Array) -> tuple[jax.Array, jax.Array]:
+    return x.mean((1, 2), keepdims=True), x.var((1, 2), keepdims=True)
+
+
+def _moments_gradient(cotangents: tuple[jax.Array, jax.Array], x: jax.Array) -> tuple[jax.Array]:
+    by_mean, by_variance = (cotangent / (x.shape[1] * x.shape[2]) for cotangent in cotangents)
+    return (by_mean + 2 * by_variance * (x - _channel_moments(x, x)[0]),)  # XLA reuses the forward pass's moments
+
+
+def _plain_affine(x: jax.Array, center: jax.Array, factor: jax.Array, bias: jax.Array) -> jax.Array:
+    return (x - center) * factor + bias
+
+
+def _affine_gradient(dy: jax.Array, x: jax.Array, center: jax.Array, factor: jax.Array, _: jax.Array) -> tuple:
+    mean_dy, mean_x, covariance = _channel_moments(dy, x)
+
+    def add_up(means: jax.Array) -> jax.Array:
+        return (means.sum(0, keepdims=True) if len(factor) == 1 else means) * (x.shape[1] * x.shape[2])
+
+    return dy * factor, -factor * add_up(mean_dy), add_up(covariance + mean_dy * (mean_x - center)), add_up(mean_dy)
+
+
+_fast_moments = _accelerate(_plain_moments, lambda x: tuple(_channel_moments(x, x)[1:]), _moments_gradient)
+_fast_affine = _accelerate(_plain_affine, _plain_affine, _affine_gradient)
+
+
+def image_moments(x: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Compute the means and variances `[B, 1, 1, C]` of images `[B, H, W, C]` that the kernels accept."""
+    return _fast_moments(x)
+
+
+def shift_and_scale(x: jax.Array, center: Any, factor: jax.Array, bias: Any) -> jax.Array:
+    """Compute `(x − center) · factor + bias` for images that the kernels accept; `factor` is `[B or 1, 1, 1, C]`."""
+    return _fast_affine(x, jnp.broadcast_to(center, factor.shape), factor, jnp.broadcast_to(bias, factor.shape))
