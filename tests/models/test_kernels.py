@@ -43,6 +43,7 @@ CONVOLUTIONS = {
     "one by one": ((2, 30, 30, 130), (1, 1, 130, 9), {}),
     "winograd": ((2, 7, 9, 16), (3, 3, 16, 32), {}),
     "winograd in several blocks": ((9, 10, 11, 80), (3, 3, 80, 96), {"padding": [(0, 3), (3, 1)]}),
+    "winograd with 16 channels": ((3, 14, 13, 16), (3, 3, 16, 16), {}),
     "winograd with few tiles": ((1, 4, 4, 16), (3, 3, 16, 16), {}),
     "depthwise": ((2, 9, 8, 20), (3, 5, 1, 20), {"feature_group_count": 20, "window_strides": (2, 1)}),
 }

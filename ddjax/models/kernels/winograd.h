@@ -45,39 +45,77 @@ struct Points {
   INLINE float* at(int i, int j, int row, int column) const { return data + (i * 6 + j) * step + rows[row] + column; }
 };
 
-// The square of `side` pixels of one tile in the inputs or in the outputs; pixels beyond the image are null.
-template <class Number>
-struct Square {
-  Number* pixels[6][6];
-
-  Square(const Geometry& g, Number* images, int tile, bool input) {
-    const int across = divide_up(g.across.output, 4), down = divide_up(g.down.output, 4), side = input ? 6 : 4;
-    const int height = input ? g.down.input : g.down.output, width = input ? g.across.input : g.across.output;
-    const int top = tile / across % down * 4 - input * g.down.padding;
-    const int left = tile % across * 4 - input * g.across.padding;
-    const Index image = tile / across / down, channels = input ? g.inputs : g.outputs;
-    for (int i = 0; i < side; ++i) {
-      for (int j = 0; j < side; ++j) {
-        const bool inside = unsigned(top + i) < unsigned(height) && unsigned(left + j) < unsigned(width);
-        pixels[i][j] = inside ? images + ((image * height + top + i) * width + left + j) * channels : nullptr;
-      }
-    }
-  }
-  INLINE Vector read(int i, int j, int c) const { return pixels[i][j] ? load(pixels[i][j] + c) : Vector{}; }
-};
-
 inline int count_tiles(const Geometry& g) {
   return g.batch * divide_up(g.down.output, 4) * divide_up(g.across.output, 4);
 }
 
-inline void transform_inputs(const Geometry& g, const float* x, int first, int count, const Points& to) {
+// Call `visit(t, c, pixel)` for `count` tiles and for each vector of `width` channels, in the inputs if the side of a
+// tile is 6, and in the outputs if it is 4. `pixel(i, j, use)` calls `use` with the address of a pixel in the image.
+template <int kSide, class Number, class Visit>
+INLINE void for_tiles(const Geometry& g, Number* images, int first, int count, int width, Visit visit) {
+  constexpr bool input = kSide == 6;
+  const int across = divide_up(g.across.output, 4), down = divide_up(g.down.output, 4);
+  const int rows = input ? g.down.input : g.down.output, columns = input ? g.across.input : g.across.output;
+  const Index channels = input ? g.inputs : g.outputs, line = columns * channels;
   for (int t = 0; t < count; ++t) {
-    const Square<const float> square(g, x, first + t, true);
-    for (int c = 0; c < g.inputs; c += kLanes) {
-      transform<6, 6>(LAMBDA(int i, int j) { return kBt[i][j]; }, LAMBDA(int i, int j) { return square.read(i, j, c); },
-                      LAMBDA(int i, int j, Vector value) { store(to.at(i, j, t, c), value); });
+    const int tile = first + t, top = tile / across % down * 4 - input * g.down.padding;
+    const int left = tile % across * 4 - input * g.across.padding;
+    const Index corner = (Index(tile / across / down) * rows + top) * line + left * channels;
+    const bool whole = top >= 0 && left >= 0 && top + kSide <= rows && left + kSide <= columns;
+    for (int c = 0; c < width; c += kLanes) {
+      const auto address = LAMBDA(int i, int j) { return images + (corner + c + i * line + j * channels); };
+      UNROLL for (int i = kSide; i < kSide + 4; ++i) {  // the tile below
+        UNROLL for (int j = 0; j < 4; ++j) __builtin_prefetch(address(i, j + input), 0, 2);
+      }
+      if (whole) visit(t, c, LAMBDA(int i, int j, auto use) { use(address(i, j)); });
+      else visit(t, c, LAMBDA(int i, int j, auto use) {
+        if (unsigned(top + i) < unsigned(rows) && unsigned(left + j) < unsigned(columns)) use(address(i, j));
+      });
     }
   }
+}
+
+// Transform tiles of images into points, with the matrix [6, kSide] whose entries `entry` gives.
+template <int kSide, class Entry>
+inline void transform_tiles(const Geometry& g, const float* images, int first, int count, int width, const Points& to,
+                            Entry entry) {
+  const Index step = to.step;
+  for_tiles<kSide>(g, images, first, count, width, LAMBDA(int t, int c, auto pixel) {
+    float* const points = to.at(0, 0, t, c);
+    const auto read = LAMBDA(int i, int j) {
+      Vector value = {};
+      pixel(i, j, LAMBDA(const float* at) { value = load(at); });
+      return value;
+    };
+    transform<6, kSide>(entry, read, LAMBDA(int i, int j, Vector value) { store(points + (i * 6 + j) * step, value); });
+  });
+}
+
+// Compute `c = a b`, or `c += aᵀ b` if transposed, for one point of a layer with 16 inputs and 16 outputs. One of the
+// factors or the product stays in registers, and all offsets are constants, which `multiply` cannot offer.
+template <bool kTransposed>
+inline void multiply_narrow(int tiles, const float* a, const float* b, float* c, bool add) {
+  constexpr int kRow = 32;
+  Vector square[16];
+  _Pragma("GCC unroll 16") for (int i = 0; i < 16; ++i)
+    square[i] = !kTransposed ? load(b + i * kRow) : add ? load(c + i * kRow) : Vector{};
+  for (int t = 0; t < tiles; ++t, a += kRow) {
+    if (kTransposed) {
+      const Vector row = load(b + t * kRow);
+      _Pragma("GCC unroll 16") for (int i = 0; i < 16; ++i) square[i] += a[i] * row;
+    } else {
+      Vector sums[2] = {a[0] * square[0], a[1] * square[1]};
+      _Pragma("GCC unroll 16") for (int i = 2; i < 16; ++i) sums[i % 2] += a[i] * square[i];
+      store(c + t * kRow, sums[0] + sums[1]);
+    }
+  }
+  if (kTransposed) _Pragma("GCC unroll 16") for (int i = 0; i < 16; ++i) store(c + i * kRow, square[i]);
+}
+
+inline bool is_narrow(const Geometry& g) { return kLanes == 16 && g.inputs == 16 && g.outputs == 16; }
+
+inline void transform_inputs(const Geometry& g, const float* x, int first, int count, const Points& to) {
+  transform_tiles<6>(g, x, first, count, g.inputs, to, LAMBDA(int i, int j) { return kBt[i][j]; });
 }
 
 // The transformed weights are four times as many, so they are made block by block, and kept only if more tiles follow.
@@ -120,18 +158,19 @@ inline void convolve_winograd(const Geometry& g, const float* x, const float* ke
                               LAMBDA(int i, int j, Vector value) { store(u.at(i, j, c, o), value); });
         }
         for (int p = 0; p < kPoints; ++p)
-          multiply(count, width, depth, {inputs.at(0, p, 0, c0), inputs.rows.data(), columns.data()},
-                   {u.at(0, p, 0, 0), u.rows.data()}, {sums.at(0, p, 0, 0), sums.rows.data()}, c0 > 0);
+          if (is_narrow(g))
+            multiply_narrow<false>(count, inputs.at(0, p, 0, 0), u.at(0, p, 0, 0), sums.at(0, p, 0, 0), false);
+          else
+            multiply(count, width, depth, {inputs.at(0, p, 0, c0), inputs.rows.data(), columns.data()},
+                     {u.at(0, p, 0, 0), u.rows.data()}, {sums.at(0, p, 0, 0), sums.rows.data()}, c0 > 0);
       }
-      for (int t = 0; t < count; ++t) {
-        const Square<float> square(g, y + o0, first + t, false);
-        for (int o = 0; o < width; o += kLanes)
-          transform<4, 6>(LAMBDA(int i, int j) { return kAt[i][j]; },
-                          LAMBDA(int i, int j) { return load(sums.at(i, j, t, o)); },
-                          LAMBDA(int i, int j, Vector value) {
-                            if (square.pixels[i][j]) store(square.pixels[i][j] + o, value);
-                          });
-      }
+      const Index step = sums.step;
+      for_tiles<4>(g, y + o0, first, count, width, LAMBDA(int t, int o, auto pixel) {
+        const float* const points = sums.at(0, 0, t, o);
+        transform<4, 6>(LAMBDA(int i, int j) { return kAt[i][j]; },
+                        LAMBDA(int i, int j) { return load(points + (i * 6 + j) * step); },
+                        LAMBDA(int i, int j, Vector value) { pixel(i, j, LAMBDA(float* at) { store(at, value); }); });
+      });
     }
   }
 }
@@ -155,19 +194,16 @@ inline void winograd_kernel_gradient(const Geometry& g, const float* x, const fl
     transform_inputs(g, x, first, count, inputs);
     for (int o0 = 0, number = 0; o0 < g.outputs; o0 += kChannelBlock) {
       const int width = std::min(kChannelBlock, g.outputs - o0);
-      for (int t = 0; t < count; ++t) {
-        const Square<const float> square(g, dy + o0, first + t, false);
-        for (int o = 0; o < width; o += kLanes)
-          transform<6, 4>(LAMBDA(int i, int j) { return kAt[j][i]; },
-                          LAMBDA(int i, int j) { return square.read(i, j, o); },
-                          LAMBDA(int i, int j, Vector value) { store(outputs.at(i, j, t, o), value); });
-      }
+      transform_tiles<4>(g, dy + o0, first, count, width, outputs, LAMBDA(int i, int j) { return kAt[j][i]; });
       for (int c0 = 0; c0 < g.inputs; c0 += kChannelBlock) {
         const int depth = std::min(kChannelBlock, g.inputs - c0);
         weights.select(number++);
         for (int p = 0; p < kPoints; ++p)
-          multiply(depth, width, count, {inputs.at(0, p, 0, c0), channels.data(), inputs.rows.data()},
-                   {outputs.at(0, p, 0, 0), outputs.rows.data()}, {u.at(0, p, 0, 0), u.rows.data()}, first > 0);
+          if (is_narrow(g))
+            multiply_narrow<true>(count, inputs.at(0, p, 0, 0), outputs.at(0, p, 0, 0), u.at(0, p, 0, 0), first > 0);
+          else
+            multiply(depth, width, count, {inputs.at(0, p, 0, c0), channels.data(), inputs.rows.data()},
+                     {outputs.at(0, p, 0, 0), outputs.rows.data()}, {u.at(0, p, 0, 0), u.rows.data()}, first > 0);
         if (first + count < tiles) continue;
         for (int c = 0; c < depth; ++c)
           for (int o = 0; o < width; o += kLanes)
