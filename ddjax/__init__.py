@@ -16,6 +16,7 @@ from ddjax.algorithms.distillation import distillation
 from ddjax.algorithms.ditto import ditto
 from ddjax.algorithms.ds_fl import ds_fl
 from ddjax.algorithms.dsgd import dsgd
+from ddjax.algorithms.dual_distillation import dual_distillation
 from ddjax.algorithms.dynamic_averaging import dynamic_averaging
 from ddjax.algorithms.exact_diffusion import exact_diffusion
 from ddjax.algorithms.fed_distill import fed_distill
@@ -122,6 +123,7 @@ __all__ = [
     "ditto",
     "ds_fl",
     "dsgd",
+    "dual_distillation",
     "dynamic_averaging",
     "encoded",
     "exact_diffusion",

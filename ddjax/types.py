@@ -162,6 +162,7 @@ class Learner(NamedTuple):
       normalization: names of the normalization layers, as in `models.by_name`; `None` if they are not known.
       features: `(params, x [B, …]) → [B, D]`, the inputs of the last layer in evaluation mode; `None` if that layer is
         not dense.
+      training_outputs: `(params, x [B, …], key) → [B, K]`, the outputs in training mode, which `follow` differentiates.
     """
 
     init: Callable[[jax.Array], Device]
@@ -182,6 +183,7 @@ class Learner(NamedTuple):
     frozen: str = ""
     normalization: frozenset[str] | None = None
     features: Callable[[PyTree, jax.Array], Any] = lambda params, x: None
+    training_outputs: Any = None
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.

@@ -94,7 +94,7 @@ def test_every_algorithm_passes(name):
 
 # Other sizes of mlp, cnn and resnet8.
 ALIKE_MODELS = {"mlp_512_512", "lenet", "lenet_group_norm", "fedavg_cnn", "cnn_3x3"}
-ALIKE_MODELS |= {"resnet14", "resnet20", "resnet18", "resnet18_batch_norm"}
+ALIKE_MODELS |= {"resnet14", "resnet14_batch_norm", "resnet20", "resnet18", "resnet18_batch_norm"}
 
 
 @pytest.mark.slow

@@ -94,6 +94,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     temperature: Numbers
     parameters_every: Integers
     proxy: Any
+    ablate: str
     distillation_epochs: Integers
     pretraining_steps: Integers
     warmup_steps: Integers

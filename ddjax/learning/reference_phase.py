@@ -68,6 +68,13 @@ def check_reference_training(
     check_no_training_rates(problem.network)
     if joins is not None:
         check_plain_loss(joins, name)
+    check_reference_batch(problem, name, reference_batch_size)
+    if classes and infer_task(problem.y) is not CLASSIFICATION:
+        raise InputError(f"{name} is only for classification, but the task is regression")
+
+
+def check_reference_batch(problem: Problem, name: str, reference_batch_size: int) -> None:
+    """Raise `InputError` unless all devices of the algorithm `name` can draw the same reference minibatch."""
     size = problem.reference.shape[0]
     if not 1 <= reference_batch_size <= size:
         raise InputError(
@@ -76,8 +83,6 @@ def check_reference_training(
         )
     if problem.known is not None:
         raise InputError(f"{name} needs devices that know the whole reference set; set reference_known=1")
-    if classes and infer_task(problem.y) is not CLASSIFICATION:
-        raise InputError(f"{name} is only for classification, but the task is regression")
 
 
 def distill_on_reference(

@@ -229,6 +229,7 @@ def supervised_learner(
         trained=pure.trained,
         frozen=pure.frozen,
         normalization=pure.normalization,
+        training_outputs=lambda params, x, key: pure.trained_outputs(params, x, key)[0],
         features=lambda params, x: call_with_features(lambda params, x: (outputs(params, x), ()), params, x)[1],
     )
 

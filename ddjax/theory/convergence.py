@@ -91,6 +91,10 @@ def measure_averaging(population: Population, state: Any, problem: Problem) -> Q
       >>> convergence.measure_averaging(population, state, problem).consensus_error.tolist()
       [0.0, 0.0, 0.0, 0.0]
     """
+    if len(state.devices) > 1:
+        raise InputError(
+            "the convergence of this algorithm is measured at the mean model, which needs one architecture"
+        )
     (devices,) = state.devices
     mean = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf.mean(0), leaf.shape), devices.params)
     values, common = full_batch_gradients(population, (devices._replace(params=mean),), problem)

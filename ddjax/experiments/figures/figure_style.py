@@ -70,8 +70,8 @@ _ALGORITHMS_BY_COLOR = (
     ("distillation", "fedct_neighbors", "idkd", "def_kt", "cmfd", "fed_distill"),
     ("dsgd", "exact_diffusion", "gradient_tracking", "local_dsgd", "tree_dsgd", "dfedavgm", "fedtgp", "fedyogi"),
     ("fedavg", "scaffold", "fedprox", "dynamic_averaging", "lg_fedavg", "fedavgm", "fedsam"),
-    ("choco", "push_sum", "relaysgd", "corlsr", "fedproto", "fednova", "dfedsam"),
-    ("quasi_global_momentum", "gossip", "co_regularization", "ditto", "ditto_neighbors", "fedgh", "feddyn"),
+    ("dual_distillation", "push_sum", "relaysgd", "corlsr", "fedproto", "fednova", "dfedsam"),
+    ("choco", "gossip", "co_regularization", "ditto", "ditto_neighbors", "fedgh", "feddyn", "quasi_global_momentum"),
     ("server_distillation", "fedmd", "ds_fl", "fedct", "fedbn", "feddf", "fedadam", "fedper"),
     ("local", "centralized", "kt_pfl", "fedrep", "deprl", "fml", "moon"),
 )

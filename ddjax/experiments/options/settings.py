@@ -463,6 +463,11 @@ class Settings:
         registry=MODELS,
         alters="models",
     )
+    ablate: str = _distillation(
+        "",
+        "Ingredients to leave out in an ablation, joined by +: duals, whitening, mixup, polyak_step, common_start.",
+        kw_only=True,
+    )
     distillation_epochs: int = _distillation(
         1, "Passes over the reference examples of a round.", minimum=0, positive=True
     )

@@ -121,11 +121,13 @@ def _collect_measurements(
         "own_gradient_norm_sq_mean": per_device["own_gradient_norm_sq"].mean(-1),
         "consensus_error": per_device["consensus_error"].mean(-1),
         "distance_to_solution": np.full(len(points), np.nan),
+        "distance_to_centralized": np.full(len(points), np.nan),
     }
     facts["solved"], facts["consensus_step_size"] = coefficients is not None, experiment.consensus_step_size
     facts["loses_messages"] = experiment.topology.network.loses_messages
     if facts["solved"]:
         totals["distance_to_solution"], predictions = compare_with_solution(cell, experiment, np.asarray(coefficients))
+        totals["distance_to_centralized"] = _distance_to_centralized(experiment.problem, np.asarray(coefficients))
         for name, number in predictions.items():
             facts.setdefault(name, []).append(number)
     return totals, per_device
@@ -163,6 +165,15 @@ def _build_measure(cell: SweepRun, experiment: Experiment, solved: bool) -> Call
     return measure
 
 
+def _distance_to_centralized(problem: Problem, coefficients: np.ndarray) -> np.ndarray:
+    """Compute the relative distances `[T]` of the devices to the model that minimizes their mean loss."""
+    equations = least_squares.normal_equations(problem, coefficients.shape[-1])
+    solution = least_squares.shared_model_solution(equations)
+    return least_squares.relative_distance(
+        coefficients, solution, least_squares.shared_identifiable_directions(equations)
+    )
+
+
 def compare_with_solution(
     cell: SweepRun, experiment: Experiment, coefficients: np.ndarray
 ) -> tuple[np.ndarray, dict[str, float]]:
@@ -171,16 +182,10 @@ def compare_with_solution(
     The predictions are `predicted_distance`, the distance of the fixed point, and, if the fixed point is
     the solution, `predicted_rate`, the logarithm of the factor by which the distance shrinks per round.
     """
-    settings = cell.settings
-    equations, rho = (
-        least_squares.normal_equations(experiment.problem, coefficients.shape[-1]),
-        effective_distillation_weight(cell),
-    )
     if convergence_measure(cell) is measure_averaging:
-        directions = least_squares.shared_identifiable_directions(equations)
-        return least_squares.relative_distance(
-            coefficients, least_squares.shared_model_solution(equations), directions
-        ), {}
+        return _distance_to_centralized(experiment.problem, coefficients), {}
+    settings, rho = cell.settings, effective_distillation_weight(cell)
+    equations = least_squares.normal_equations(experiment.problem, coefficients.shape[-1])
     directions = least_squares.identifiable_directions(equations, rho)
     solution = least_squares.co_regularized(equations, rho)
     distances = least_squares.relative_distance(coefficients, solution, directions)

@@ -11,6 +11,7 @@ QUANTITIES = {
     "own_gradient_norm_sq_mean": "squared gradient norm at a device's own target or model",
     "consensus_error": "consensus error",
     "distance_to_solution": "relative distance to the solution",
+    "distance_to_centralized": "relative distance to the centralized solution",
 }
 
 

@@ -1,0 +1,229 @@
+"""Dual distillation: devices project their models onto their neighbours' logits, and dual variables remove the bias."""
+
+import math
+from collections.abc import Collection
+from functools import partial
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, UNTIMED, AlgorithmEntry
+from ddjax.errors import InputError, unknown_name_error
+from ddjax.learning import Population, round_keys
+from ddjax.learning.projection import (
+    center_logits,
+    draw_mixtures,
+    is_linear_in_parameters,
+    measure_curvature,
+    pull_back,
+    whitening_matrix,
+)
+from ddjax.learning.reference_phase import check_reference_batch, draw_reference
+from ddjax.mixing.checks import check_mixing
+from ddjax.networks import NetworkRound
+from ddjax.stacked import fill_missing
+from ddjax.theory.convergence import measure_averaging
+from ddjax.types import Algorithm, Device, Info, Learner, Mixer, MixerState, Problem, PyTree, Traffic, working_dtype
+
+INGREDIENTS = ("duals", "whitening", "mixup", "polyak_step", "common_start")
+# The eigenvalues of I − W are at most 2, so half a projection never overshoots.
+_RELAXATION = 0.5
+# Limit on Polyak's step, relative to that of the initial model, for a disagreement that the model cannot express.
+_LONGEST_STEP = 10.0
+# Both the gain and the leak of duals that cannot be exact. They then at most double a projection, which is stable.
+_LEAK = 0.03
+
+
+class State(NamedTuple):
+    """State of dual distillation between rounds.
+
+    Attributes:
+      round: `[]` number of rounds done.
+      devices: a stacked `Device` for each group.
+      duals: `μ` of each group, with the shapes of its stacked parameters.
+      curvature: `q₀` `[G]`, the curvature of each group's initial model.
+      mixer: the mixer's state, without rows.
+    """
+
+    round: jax.Array
+    devices: tuple[Device, ...]
+    duals: PyTree
+    curvature: jax.Array
+    mixer: PyTree
+
+
+def dual_distillation(
+    population: Population,
+    mixer: Mixer,
+    *,
+    reference_batch_size: int,
+    learning_rate: optax.ScalarOrSchedule = 1.0,
+    ablate: str | Collection[str] = (),
+) -> Algorithm:
+    """Distributed distillation whose consensus step is a projection, with dual variables.
+
+    Devices of one architecture start from common parameters. In a round, all draw `b` mixtures of two reference
+    examples with a shared key. Device `n` takes its local steps on private examples alone, and then
+
+        θ_n ← θ_n − μ_n                     f_n = centred logits of θ_n on the mixtures, the only message
+        d_n = f_n − Σ_m W[n, m] f_m         g_n = J_nᵀ P d_n
+        θ_n ← θ_n − g_n / (2 q_n)           q_n = ‖g_n‖² / ⟨d_n, P d_n⟩
+        μ_n ← (1 − ℓ) (μ_n + γ g_n / (2 q_n))
+
+    `J_n` is the Jacobian of `f_n`, and `P` is the regularized inverse of the mixtures' Gram matrix. The step is a
+    relaxed projection onto the parameters that agree with the neighbours, as in the block Kaczmarz method. Its size is
+    Polyak's, from the curvature `q_n` along the disagreement, so it needs no tuning and does not depend on the
+    optimizer. Token ids are neither mixed nor whitened. In regression, `f_n` are the predictions.
+
+    `μ_n` is `J_nᵀ` times the multipliers of the constraint that all devices agree, in an augmented Lagrangian method;
+    Taya, Nishiyama and Sezaki (arXiv 2605.09356) also apply such a method in function space. If all devices have one
+    model that is linear in its parameters, and the mixer keeps the mean, the duals are exact: the leak `ℓ` is 0, and
+    the last line has the initial curvature `q₀` in place of `q_n`, so `Σ_n μ_n` stays 0. With one local step of SGD and
+    a reference set that spans the inputs, the fixed point then minimizes the mean private loss. In all other cases,
+    `γ = ℓ = 0.03`, because old Jacobians are out of date. On directed graphs, `γ = 0`.
+
+    Args:
+      population: the devices; their architectures may differ.
+      mixer: operation that replaces `Σ_m W[n, m] ·`.
+      reference_batch_size: `b`. Inverting the Gram matrix takes about `b³` operations per round.
+      learning_rate: the schedule of the local steps over rounds; `μ` is rescaled when the learning rate changes.
+      ablate: `INGREDIENTS` to leave out, as a collection or joined by `+`.
+
+    Raises:
+      InputError: an ingredient is unknown, the mixer needs a running value, or devices have proxies. `check` raises
+        this error for an unsuitable graph or reference set.
+
+    Examples:
+      >>> algorithm = ddjax.dual_distillation(population, ddjax.weighted_average(), reference_batch_size=32)
+      >>> algorithm.message_bytes(problem).peer  # 32 times 10 logits
+      {'value': 1280}
+    """
+    omitted = set(filter(None, ablate.split("+")) if isinstance(ablate, str) else ablate)
+    for name in sorted(omitted.difference(INGREDIENTS)):
+        raise unknown_name_error("ingredient", name, INGREDIENTS)
+    if "running" in mixer.needs:
+        raise InputError(
+            f"the mixer {mixer.name} needs a running value, but dual_distillation sends new logits in every round; "
+            "use average, tree, server or a robust aggregation rule"
+        )
+    if any(group.learner.proxy for group in population.groups):
+        raise InputError("dual_distillation does not work with proxies; use distillation")
+    keeps_mean = "biased" not in mixer.traits and ("linear" in mixer.traits or "compressed" not in mixer.traits)
+
+    def input_shapes(problem: Problem) -> jax.ShapeDtypeStruct:
+        return jax.ShapeDtypeStruct((reference_batch_size, *problem.reference.shape[1:]), problem.reference.dtype)
+
+    def message(problem: Problem) -> jax.ShapeDtypeStruct:
+        return jax.eval_shape(population.outputs, population.shapes, input_shapes(problem))
+
+    def draw_inputs(key: jax.Array, problem: Problem) -> tuple[jax.Array, jax.Array]:
+        x = (draw_reference if "mixup" in omitted else draw_mixtures)(key, problem, reference_batch_size)
+        return x, jnp.eye(len(x)) if "whitening" in omitted else whitening_matrix(x)
+
+    def init(key: jax.Array, problem: Problem) -> State:
+        devices, inputs = population.init(key, common="common_start" not in omitted), draw_inputs(key, problem)
+        duals, curvature = [], []
+        for (learner, *_), (params, _) in zip(population.groups, devices, strict=True):
+            duals.append(None if "duals" in omitted else jax.tree.map(jnp.zeros_like, learner.trained(params)))
+            curvature.append(measure_curvature(learner, key, jax.tree.map(lambda leaf: leaf[0], params), *inputs))
+        mixer_state = mixer.init(jnp.zeros_like(message(problem)), 2)
+        return State(jnp.zeros((), jnp.int32), devices, tuple(duals), jnp.stack(curvature), mixer_state.rest)
+
+    def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
+        keys, groups = round_keys(key), population.members()
+        network = problem.network.at_round(keys.graph, state.round)
+        x, whitening = draw_inputs(keys.reference, problem)
+        devices, phase = population.train(keys.train, state.round, state.devices, problem)
+        sent_parts = [
+            group.map(partial(_correct_and_send, group.learner), (keys.reference, x), stacked, duals, phase.steps[rows])
+            for (group, rows), stacked, duals in zip(groups, devices, state.duals, strict=True)
+        ]
+        devices, logits = zip(*sent_parts, strict=True)
+        f = jnp.concatenate(logits)
+        # The inputs are new in every round, so a mixer has nothing to remember about rows.
+        mixed, mixer_state, sent = mixer.mix(keys.mix, f, MixerState(mixer.init(f, 2).rows, state.mixer), network)
+
+        learner = population.groups[0].learner
+        exact = keeps_mean and len(groups) == 1 and is_linear_in_parameters(learner, input_shapes(problem))
+        gain = _exact_gain(problem, reference_batch_size) if exact else _LEAK
+        if "linear" in mixer.traits:
+            gain = jnp.where(_is_symmetric(network, population.size), gain, 0)
+        now, then = (learning_rate(t) if callable(learning_rate) else 1.0 for t in (state.round, state.round + 1))
+        decay = jnp.where(now > 0, then / now, 1.0) * (1 if exact else 1 - _LEAK)
+
+        def project(learner: Learner, shared: tuple, carried: tuple[Device, PyTree], disagreement: jax.Array):
+            (key, x, whitening, initial, gain, decay), (device, duals) = shared, carried
+            gradient, curvature = pull_back(learner, key, device.params, x, whitening, disagreement)
+            curvature = initial if "polyak_step" in omitted else jnp.maximum(curvature, initial / _LONGEST_STEP)
+            step = jax.tree.map(lambda g: _RELAXATION / curvature * g, learner.trained(gradient))
+            if duals is not None:
+                gain *= curvature / initial if exact else 1  # the sum stays 0 only with a common step size
+                duals = jax.tree.map(lambda dual, change: decay * (dual + gain * change), duals, step)
+            params = jax.tree.map(jnp.subtract, device.params, fill_missing(step, gradient))
+            return (device._replace(params=params), duals), ()
+
+        def project_group(number: int) -> tuple[Device, PyTree]:
+            group, rows = groups[number]
+            shared = keys.reference, x, whitening, state.curvature[number], gain, decay
+            carried = devices[number], state.duals[number]
+            return group.map(partial(project, group.learner), shared, carried, (f - mixed)[rows])[0]
+
+        devices, duals = zip(*map(project_group, range(len(groups))), strict=True)
+        distance = jnp.square(f - mixed).sum(-1).mean(-1)
+        new_state = State(state.round + 1, devices, duals, state.curvature, mixer_state.rest)
+        return new_state, Info(phase.loss, distance * phase.steps, phase.steps, sent)
+
+    def check(problem: Problem) -> None:
+        population.check(problem)
+        check_reference_batch(problem, "dual_distillation", reference_batch_size)
+        check_mixing(mixer, problem.network)
+
+    def message_bytes(problem: Problem) -> Traffic:
+        return mixer.message_bytes(message(problem), 2)
+
+    def predict(state: State, x: jax.Array) -> jax.Array:
+        return population.predict(state.devices, x)
+
+    # An absent device has no disagreement, so its duals are only rescaled, as those of all devices must be.
+    return Algorithm(init, round, predict, message_bytes, check, {"shared": ("duals", "curvature", "mixer")})
+
+
+def _correct_and_send(
+    learner: Learner, shared: tuple[jax.Array, jax.Array], device: Device, duals: PyTree, steps: jax.Array
+) -> tuple[Device, jax.Array]:
+    """Subtract the duals, which cancel the bias of local steps, if ONE device took any; compute its message."""
+    key, x = shared
+    if duals is not None:
+        corrected = jax.tree.map(lambda p, dual: p - (steps > 0) * dual, learner.trained(device.params), duals)
+        device = device._replace(params=fill_missing(corrected, device.params))
+    return device, center_logits(learner, learner.training_outputs(device.params, x, key))
+
+
+def _exact_gain(problem: Problem, batch: int) -> float:
+    """Choose `γ` as a quarter of the share of all directions that a minibatch spans; the whole share is unstable."""
+    size, *shape = problem.reference.shape
+    directions = size if jnp.issubdtype(problem.reference.dtype, jnp.integer) else min(size, math.prod(shape))
+    return 0.25 * batch / (batch + directions)
+
+
+def _is_symmetric(network: NetworkRound, devices: int) -> jax.Array:
+    """Test whether `uᵀ W v = vᵀ W u` for two fixed vectors; complex eigenvalues of `W` would make the duals diverge."""
+    vectors = jax.random.normal(jax.random.key(0), (devices, 2), working_dtype())
+    products = network.received.product(vectors)
+    return jnp.abs(jnp.sum(vectors[:, 0] * products[:, 1] - vectors[:, 1] * products[:, 0])) < 1e-5 * devices**0.5
+
+
+ALGORITHMS.add(
+    AlgorithmEntry(
+        "dual_distillation",
+        dual_distillation,
+        settings={name: name for name in ("reference_batch_size", "learning_rate", "ablate")},
+        uses=(*TRAINING, *MIXING),
+        refuses=UNTIMED | {"audit": "its attacker does not model logits on mixtures of reference examples"},
+        mixes="logits",
+        contents={"value": "{batch} {logits}"},
+        measure=measure_averaging,
+    )
+)
