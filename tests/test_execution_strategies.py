@@ -43,12 +43,24 @@ def test_an_accelerator_takes_what_fits_and_whole_tiles_of_it():
     assert strategies.chunk_size_that_fits("gpu", 1000, 2**22) >= some
 
 
-def test_options_of_the_loop_are_for_gpus_and_give_way_to_the_user(monkeypatch):
-    monkeypatch.delenv("XLA_FLAGS", raising=False)
-    assert strategies.loop_compiler_options("cpu", 100) == strategies.loop_compiler_options("tpu", 10**4) == {}
+def test_a_chunk_takes_up_to_an_eighth_of_the_free_memory(monkeypatch):
+    for gigabytes, devices in ((11, 1024), (15, 1024), (30, 2048), (0, 1)):
+        monkeypatch.setattr(strategies, "plannable_memory", lambda free=gigabytes * 2**30: free)
+        assert strategies.chunk_size_that_fits("gpu", 10**6, 2**20) == devices
+
+
+def test_a_gpu_trains_one_large_cnn_at_a_time_with_native_convolutions():
+    assert strategies.choose_convolution_strategy("gpu") == "native"
+    assert strategies.choose_device_chunk("gpu", True, 4 * 175_000) == 1  # resnet14
+    assert strategies.choose_device_chunk("gpu", True, 4 * 62_000) is None  # lenet
+    assert strategies.choose_device_chunk("gpu", False, 4 * 10**7) is None
+
+
+def test_the_loop_is_a_cuda_graph_only_on_request():
     assert strategies.loop_compiler_options("cpu", 10**4) == strategies.one_shot_compiler_options("cpu")
-    assert "WHILE" in strategies.loop_compiler_options("gpu", 100)["xla_gpu_enable_command_buffer"].split(",")
-    monkeypatch.setenv("XLA_FLAGS", "--xla_gpu_enable_command_buffer=")
+    with strategies.loop_in_cuda_graph(True):
+        assert "WHILE" in strategies.loop_compiler_options("gpu", 100)["xla_gpu_enable_command_buffer"].split(",")
+        assert strategies.loop_compiler_options("cpu", 100) == strategies.loop_compiler_options("tpu", 10**4) == {}
     assert strategies.loop_compiler_options("gpu", 100) == {}
 
 

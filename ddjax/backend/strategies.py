@@ -2,12 +2,16 @@
 
 The rules for CPUs come from measurements. The rules for TPUs and GPUs are derived from the speed and the memory
 bandwidth of a chip, and were checked against the programs that the compilers generate (`ddjax benchmark
---target`). Each strategy can be forced by a setting.
+--target`). Each strategy can be forced by a setting, and `--autotune` measures instead of following the rules.
 """
 
+import contextlib
 import math
-import os
+from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import NamedTuple
+
+from ddjax.backend.accelerators import plannable_memory
 
 
 class Chip(NamedTuple):
@@ -32,7 +36,7 @@ CHIPS = {
     "gpu": Chip(50e12, 3.35e12, 1.5, 1.0),  # H100
 }
 
-_TEMPORARY = {"tpu": 2**30, "gpu": 2**32}  # bytes of temporary memory per chunk; larger values make fewer chunks
+_ABSENT_MEMORY = {"tpu": 16.9e9, "gpu": 63.7e9}  # bytes that JAX may use on these chips, if it only compiles for them
 _TILE = 8  # rows of a tile on a TPU
 
 
@@ -70,13 +74,12 @@ def choose_mixing_strategy(
 def choose_convolution_strategy(platform: str) -> str:
     """Choose how to convolve: by ddjax's CPU `kernels`, by `products` (matrix multiplications), or `native`.
 
-    On a CPU, native convolutions take 10 to 60 times as long as matrix multiplications. On a GPU, a native convolution
-    is a grouped convolution. It moves half as many bytes as the matrix multiplications, but keeps the loop over rounds
-    out of a CUDA graph. The choice of `products` for GPUs is a guess: cuDNN's grouped convolutions in float32 are known
-    to run far below peak throughput. On a TPU, matrix multiplications take twice as long as native convolutions. With
-    16 or 32 channels, either strategy fills at most a quarter of a TPU's matrix unit.
+    On a CPU, native convolutions take 10 to 60 times as long as matrix multiplications. On a GPU, they are those of
+    cuDNN, as in PyTorch; `products` would move twice as many bytes, and be bound by the memory. On a TPU, matrix
+    multiplications take twice as long as native convolutions. With 16 or 32 channels, either strategy fills at most a
+    quarter of a TPU's matrix unit.
     """
-    return "kernels" if platform == "cpu" else "native" if platform == "tpu" else "products"
+    return "kernels" if platform == "cpu" else "native"
 
 
 def choose_micro_batch(platform: str, convolutional: bool) -> int:
@@ -93,6 +96,10 @@ def choose_micro_batch(platform: str, convolutional: bool) -> int:
 # in chunks of 4 and 16, a round of distillation takes 75 and 82 µs per linear device on 28×28 inputs. Without them, a
 # local step of `mlp` on 8×8 inputs takes 33 and 28 µs in chunks of 4 and 32.
 _CHUNK_BYTES, _DISTILLING_BYTES = 2**19, 2**17
+# Bytes of parameters from which a GPU trains one convolutional model at a time (a guess): `resnet14` has more, and
+# `cnn` has fewer. Several devices at a time make grouped convolutions, for which cuDNN is less optimized, but which
+# spare a small model many short launches.
+_LARGE_CNN_BYTES = 600_000
 
 
 def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int, distills: bool = False) -> int | None:
@@ -101,15 +108,21 @@ def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int
     `None` means as many as fit in memory (see `chunk_size_that_fits`).
     """
     if platform != "cpu":
-        return None
+        return 1 if platform == "gpu" and convolutional and parameter_bytes >= _LARGE_CNN_BYTES else None
     size = _DISTILLING_BYTES if distills else _CHUNK_BYTES
     # A power of two often divides the number of devices; a remainder needs a separately compiled program.
     return 1 if convolutional else 2 ** max(1, round(math.log2(size / parameter_bytes)))
 
 
 def chunk_size_that_fits(platform: str, count: int, bytes_each: float) -> int:
-    """Find how many of `count` devices or examples, each of `bytes_each` bytes, an accelerator processes at a time."""
-    fitting = max(1, int(_TEMPORARY[platform] // max(bytes_each, 1)))
+    """Find how many of `count` devices or examples, each of `bytes_each` bytes, an accelerator processes at a time.
+
+    A chunk takes at most an eighth of the free memory, which leaves room for the state and its messages. The limit is
+    rounded down to a power of two, so that small changes of the free memory seldom change the program.
+    """
+    free = plannable_memory()
+    limit = 2 ** int(math.log2(max(_ABSENT_MEMORY[platform] if free is None else free, 8) / 8))
+    fitting = max(1, int(limit // max(bytes_each, 1)))
     if fitting >= count:
         return count
     return fitting // _TILE * _TILE or fitting
@@ -118,6 +131,17 @@ def chunk_size_that_fits(platform: str, count: int, bytes_each: float) -> int:
 _LONG_PROGRAM = 3000  # a program with more primitive operations counts as long
 # Operations that go into CUDA graphs: those that XLA puts there by default, plus loops and conditionals.
 _GRAPHED = "FUSION,CUBLAS,CUBLASLT,CUDNN,CUSTOM_CALL,COLLECTIVES,DYNAMIC_SLICE_FUSION,CONDITIONAL,WHILE"
+_LOOP_IN_GRAPH: ContextVar[bool] = ContextVar("cuda_graph", default=False)
+
+
+@contextlib.contextmanager
+def loop_in_cuda_graph(enabled: bool) -> Iterator[None]:
+    """Decide whether the simulations that are made within a block put their loop over rounds into one CUDA graph."""
+    token = _LOOP_IN_GRAPH.set(enabled)
+    try:
+        yield
+    finally:
+        _LOOP_IN_GRAPH.reset(token)
 
 
 def loop_compiler_options(platform: str, operations: int) -> dict[str, str]:
@@ -126,13 +150,12 @@ def loop_compiler_options(platform: str, operations: int) -> dict[str, str]:
     On a CPU, a long program is compiled at LLVM's level 1. For MiniLM, with 3,200 operations, this takes 12 instead of
     20 s, and steps take as long, because most of their time goes into matrix multiplications.
 
-    On a GPU, the whole loop becomes one CUDA graph. Otherwise, the host would wait for the loop condition in each round
-    before it starts the next round. The loop of `resnet14` stays outside a graph (JAX 0.10.2); the reason is
-    unknown. If the user sets command buffers in `XLA_FLAGS`, that setting stays in effect.
+    On a GPU, XLA's defaults apply, so the host waits for the loop condition in each round. `loop_in_cuda_graph` spares
+    this wait, but loops in graphs have crashed processes (openxla/xla 35760 and 46952).
     """
     if platform == "cpu" and operations > _LONG_PROGRAM:
         return {"xla_backend_optimization_level": "1"}
-    if platform != "gpu" or "xla_gpu_enable_command_buffer" in os.environ.get("XLA_FLAGS", ""):
+    if platform != "gpu" or not _LOOP_IN_GRAPH.get():
         return {}
     return {"xla_gpu_enable_command_buffer": _GRAPHED, "xla_gpu_graph_min_graph_size": "1"}
 

@@ -296,10 +296,12 @@ def test_without_the_compiler(spec, package, extra, monkeypatch, tmp_path, capsy
     assert f"{package}, which is not installed: pip install 'ddjax[{extra}]'" in one_line(capsys)
 
 
-@pytest.mark.parametrize(("spec", "package"), [("v5e:4", "libtpu"), ("h100:1", "jax-cuda12-plugin")])
+@pytest.mark.parametrize(
+    ("spec", "package"), [("v5e:4", "libtpu"), ("h100:1", "jax-cuda12-plugin"), ("h100:1", "jax-cuda13-plugin")]
+)
 def test_a_compiler_of_another_version(spec, package, monkeypatch, tmp_path, capsys):
     there = targets.version
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: True)
+    monkeypatch.setattr(importlib.util, "find_spec", lambda name: name == package.replace("-", "_"))
     monkeypatch.setattr(targets, "version", lambda name: "0.0.1" if name == package else there(name))
     assert call(f"--target={spec}", f"--output={tmp_path / 'rows.json'}") == 2
     error = one_line(capsys)

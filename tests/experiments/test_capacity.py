@@ -1,7 +1,8 @@
-"""A run that does not fit into memory is refused before its data are generated."""
+"""A run that does not fit into memory is refused before it starts, if possible before its data are generated."""
 
 import re
 
+import jax
 import pytest
 
 from ddjax.backend import host
@@ -38,3 +39,17 @@ def test_the_early_estimate_agrees_with_the_problem_and_the_state(algorithm, mod
         build(settings)
     figure, unit = re.search(r"at least (\S+) (\w+) of memory", str(refusal.value)).groups()
     assert float(figure) * {"MB": 1e6, "kB": 1e3}[unit] == pytest.approx(held, rel=0.05)
+
+
+@pytest.mark.slow
+def test_a_run_is_refused_by_the_peak_that_the_compiler_plans(monkeypatch):
+    settings = Settings(algorithm="local", devices=4, models="mlp", dataset="synthetic_classification", batch_size=0)
+    simulation = build(settings).simulation
+    state = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(simulation.shapes.state))
+    plans = [simulation.lower(program).compile().memory_analysis() for program in ("advance", "measure")]
+    temporaries = max(plan.temp_size_in_bytes for plan in plans)
+    monkeypatch.setattr(memory, "available_run_memory", lambda: state + temporaries // 2)
+    with pytest.raises(InputError, match="use a smaller --device_chunk or --micro_batch"):
+        capacity.check_and_describe_memory(simulation)
+    monkeypatch.setattr(memory, "available_run_memory", lambda: state + temporaries + 10_000)  # the data are in place
+    capacity.check_and_describe_memory(simulation)

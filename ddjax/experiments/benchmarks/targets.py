@@ -58,7 +58,9 @@ def _h100(chips: int) -> Target:
         usable = number_in_range(0, 1, positive=True)(fraction)  # fraction of a GPU's memory that JAX may take
     except ValueError as error:
         raise InputError(f"XLA_CLIENT_MEM_FRACTION {error}, got {fraction!r}") from None
-    return Target(f"h100:{chips}", "gpu", chips, int(usable * memory), bandwidth, None, "jax-cuda12-plugin", "cuda")
+    newer = importlib.util.find_spec("jax_cuda13_plugin")
+    package, extra = ("jax-cuda13-plugin", "cuda13") if newer else ("jax-cuda12-plugin", "cuda")
+    return Target(f"h100:{chips}", "gpu", chips, int(usable * memory), bandwidth, None, package, extra)
 
 
 def _one_of(counts: tuple[int, ...]) -> Callable[[str], int]:

@@ -8,6 +8,8 @@ import jax
 import numpy as np
 
 from ddjax.backend import host
+from ddjax.backend.accelerators import free_accelerator_memory
+from ddjax.backend.processes import max_over_processes
 from ddjax.data import Dataset, find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import factory, inputs
@@ -20,17 +22,56 @@ from ddjax.types import Problem
 
 # A smaller dataset is generated within seconds, so the later check in `check_and_describe_memory` comes early enough.
 _MANY_BYTES = 2**28
+_UNDERESTIMATE = 2.5  # compilers have planned up to 2.3 times the peak that is estimated from shapes
+_SMALLER_RUN = "fewer devices, fewer examples, a smaller model or a smaller reference set, or more accelerators"
+_SMALLER_ROUND = "a smaller --device_chunk or --micro_batch, fewer devices, a smaller model, or more accelerators"
 
 
 def check_and_describe_memory(simulation: Simulation) -> str:
-    """Describe the memory that a run needs; raise `InputError` if there is not enough."""
-    (least, peak), free = memory.estimate_run_memory(simulation), memory.available_run_memory()
+    """Describe the memory that a run needs, before its state exists; raise `InputError` if its peak does not fit.
+
+    The estimate from shapes is too rough to refuse a run. If it comes near the limit, the programs are compiled, and
+    the compiler's plan decides.
+    """
+    (least, peak), free = memory.estimate_run_memory(simulation), _available_memory(simulation)
     place = "free on this machine" if jax.default_backend() == "cpu" else "free on an accelerator"
     _check_fits(least, free, place)
+    if _UNDERESTIMATE * peak > free:
+        peak = least + max(_planned_temporaries(simulation, program) for program in ("advance", "measure"))
+        _check_fits(peak, free, place, _SMALLER_ROUND)
     return (
         f"{format_bytes(least)} for data and state, up to {format_bytes(peak)} during a round; {format_bytes(free)} is "
         f"{place}"
     )
+
+
+def _shards_in_one_memory(simulation: Simulation) -> list[jax.Device]:
+    """Return the shards whose arrays count together: all of this process on a CPU, otherwise the first."""
+    shards = simulation.mesh.local_devices
+    return shards if shards[0].platform == "cpu" else shards[:1]
+
+
+def _available_memory(simulation: Simulation) -> float:
+    """Return the bytes that are free, or already hold the problem, in the process that has the fewest."""
+    shards = _shards_in_one_memory(simulation)
+    free = free_accelerator_memory(shards[0])
+    parts = (part for leaf in jax.tree.leaves(simulation.problem) for part in leaf.addressable_shards)
+    placed = sum(part.data.nbytes for part in parts if part.device in shards)
+    return -max_over_processes(-placed - (memory.available_run_memory() if free is None else free))
+
+
+def _planned_temporaries(simulation: Simulation, program: str) -> int:
+    """Compile a program, and return the bytes that it needs in addition to its inputs."""
+    try:
+        sizes: Any = simulation.lower(program).compile().memory_analysis()
+    except jax.errors.JaxRuntimeError as error:
+        if "RESOURCE_EXHAUSTED" not in str(error):
+            raise
+        raise InputError(
+            f"the compiler cannot fit this run into an accelerator's memory; use {_SMALLER_ROUND}"
+        ) from None
+    per_shard = sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+    return per_shard * len(_shards_in_one_memory(simulation))
 
 
 def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, groups: list[DeviceGroup]) -> None:
@@ -92,9 +133,9 @@ def _tree_bytes(tree: object) -> int:
     return sum(math.prod(leaf.shape) * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree))
 
 
-def _check_fits(needed: float, free: float, place: str) -> None:
+def _check_fits(needed: float, free: float, place: str, remedy: str = _SMALLER_RUN) -> None:
     if needed > free:
         raise InputError(
             f"this run needs at least {format_bytes(needed)} of memory, but only {format_bytes(free)} is {place}; use "
-            "fewer devices, fewer examples, a smaller model or a smaller reference set, or more accelerators"
+            f"{remedy}"
         )

@@ -5,14 +5,13 @@ import datetime
 import io
 import json
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import jax
-import numpy as np
-from jax.experimental import multihost_utils
 
+from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.options.settings import Settings
@@ -53,7 +52,7 @@ class RunFolder:
         self._settings = settings
         self._writes = jax.process_index() == 0
         self._lock: FolderLock | None = None
-        self.path = Path(_broadcast_from_first_process(self._acquire))
+        self.path = Path(broadcast_from_first_process(self._acquire))
         self.checkpoints = Checkpoints(self.path / "checkpoints")
         self._metrics, self._devices = self.path / "metrics.csv", self.path / "devices.csv"
 
@@ -83,7 +82,7 @@ class RunFolder:
         """Refuse to resume a run on other data or on another graph; see `resuming.check_data`."""
         if not self._settings.resume:
             return ""
-        return _broadcast_from_first_process(lambda: check_data(self._settings, metadata, saved_config(self.path)))
+        return broadcast_from_first_process(lambda: check_data(self._settings, metadata, saved_config(self.path)))
 
     def complete(self) -> bool:
         """Decide whether the run to resume is complete, and has no checkpoint from which its end could be repeated.
@@ -236,21 +235,3 @@ def _round_offsets(path: Path, head: bytes) -> dict[float, int]:
     except (OSError, ValueError):
         raise InputError(f"cannot resume: {str(path)!r} is damaged") from None
     return starts | {math.inf: end}
-
-
-def _broadcast_from_first_process(function: Callable[[], str]) -> str:
-    """Call a function in process 0 only; return its answer, or raise its `InputError`, in every process."""
-    if jax.process_count() == 1:
-        return function()
-    answer = ""
-    if jax.process_index() == 0:
-        try:
-            answer = f"+{function()}"
-        except InputError as error:
-            answer = f"-{error}"
-    buffer = np.zeros(4096, np.uint8)
-    buffer[: len(answer.encode())] = list(answer.encode())
-    message = bytes(np.asarray(multihost_utils.broadcast_one_to_all(buffer))).rstrip(b"\0").decode()
-    if message[0] == "-":
-        raise InputError(message[1:])
-    return message[1:]

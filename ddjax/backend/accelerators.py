@@ -1,0 +1,30 @@
+"""Properties of the accelerators that are present."""
+
+import re
+from typing import Any
+
+import jax
+
+
+def free_accelerator_memory(accelerator: Any) -> int | None:
+    """Return the bytes that JAX can still allocate on an accelerator; `None` for a CPU, which shares the host's."""
+    stats = accelerator.memory_stats() or {}
+    return stats["bytes_limit"] - stats["bytes_in_use"] if "bytes_limit" in stats else None
+
+
+def plannable_memory() -> int | None:
+    """Return the bytes per accelerator with which a program that is traced now may plan; `None` for a CPU.
+
+    Several processes must trace the same program, so they plan with the whole memory instead of the free part.
+    """
+    default = jax.config.jax_default_device  # type: ignore[attr-defined]  # each thread of a sweep has its own
+    accelerator = default if isinstance(default, jax.Device) else jax.local_devices()[0]
+    if jax.process_count() > 1:
+        return (accelerator.memory_stats() or {}).get("bytes_limit")
+    return free_accelerator_memory(accelerator)
+
+
+def cuda_compute_capability(accelerator: Any) -> float | None:
+    """Return the compute capability of an NVIDIA GPU, such as 7.5 for a T4; `None` for other accelerators."""
+    capability = getattr(accelerator, "compute_capability", "")  # AMD's GPUs have a name here, such as gfx90a
+    return float(capability) if re.fullmatch(r"\d+\.\d", capability) else None

@@ -1,0 +1,34 @@
+"""Agreement among the processes that share a run. Every process must make the same calls, in the same order."""
+
+from collections.abc import Callable
+
+import jax
+import numpy as np
+from jax.experimental import multihost_utils
+
+from ddjax.errors import InputError
+
+
+def max_over_processes(number: float) -> float:
+    """Return the largest of the numbers that the processes pass, in float32 if there are several processes."""
+    if jax.process_count() == 1:
+        return number
+    return float(multihost_utils.process_allgather(np.float32(number)).max())
+
+
+def broadcast_from_first_process(function: Callable[[], str]) -> str:
+    """Call a function in process 0 only; return its answer, or raise its `InputError`, in every process."""
+    if jax.process_count() == 1:
+        return function()
+    answer = ""
+    if jax.process_index() == 0:
+        try:
+            answer = f"+{function()}"
+        except InputError as error:
+            answer = f"-{error}"
+    buffer = np.zeros(4096, np.uint8)
+    buffer[: len(answer.encode())] = list(answer.encode())
+    message = bytes(np.asarray(multihost_utils.broadcast_one_to_all(buffer))).rstrip(b"\0").decode()
+    if message[0] == "-":
+        raise InputError(message[1:])
+    return message[1:]
