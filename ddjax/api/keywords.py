@@ -131,6 +131,8 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     micro_batch: Integers
     precision: Texts
     host_devices: int
+    autotune: bool
+    cuda_graph: bool
 
 
 class TrainKeywords(_Keywords[int, float, Text, bool], total=False):

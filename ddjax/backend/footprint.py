@@ -70,6 +70,16 @@ def operation_count(jaxpr: Any) -> int:
     return len(jaxpr.eqns) + sum(operation_count(p) for e in jaxpr.eqns for p in _inner_jaxprs(e.params))
 
 
+def outline_program(jaxpr: Any) -> Iterator[tuple]:
+    """Yield the name of each operation, with the lengths of scans and the shapes of the costly operations' inputs."""
+    for equation in jaxpr.eqns:
+        name = equation.primitive.name
+        costly = name in ("dot_general", "conv_general_dilated", "ffi_call")
+        yield name, equation.params.get("length"), [variable.aval.shape for variable in equation.invars if costly]
+        for inner in _inner_jaxprs(equation.params):
+            yield from outline_program(inner)
+
+
 def matmul_flops(jaxpr: Any) -> Iterator[float]:
     """Yield the FLOPs of each matrix multiplication and convolution, summed over the iterations of enclosing scans."""
     for equation in jaxpr.eqns:

@@ -3,11 +3,13 @@
 import contextlib
 import ctypes
 import os
+import platform
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
 _PROCESS, _GROUPS, _MEMORY = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup"), Path("/proc/meminfo")
+_CPUS = Path("/proc/cpuinfo")
 
 
 def available_cores() -> int:
@@ -20,6 +22,12 @@ def available_cores() -> int:
         if len(quota) == 2 and quota[0] not in ("max", "-1"):
             count = min(count, max(int(quota[0]) // int(quota[1]), 1))
     return count
+
+
+def cpu_name() -> str:
+    """Return the model of this machine's CPU or, if the operating system does not say, the name of the machine."""
+    names = re.findall(r"^model name\s*:\s*(.*)", _CPUS.read_text(), re.MULTILINE) if _CPUS.exists() else []
+    return names[0] if names else platform.node()
 
 
 def available_host_memory() -> int:

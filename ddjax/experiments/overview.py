@@ -67,6 +67,8 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     if text := _describe_algorithm(experiment):
         yield (f"  algorithm  {text}")
     yield (f"  execution  {_describe_execution(experiment)}")
+    if experiment.tuning:
+        yield (f"  autotune   picked {experiment.tuning.note}")
     if experiment.simulation.message_bytes.peer:
         graph = experiment.topology
         gap = graph.spectral_gap
@@ -141,7 +143,7 @@ def _describe_execution(experiment: Experiment) -> str:
     models = []
     for spec, group in zip(device_groups(settings), experiment.population.groups, strict=True):
         strategy = execution_strategies.model_strategy(
-            simulation, spec.model, group.size, group.chunk, 0, settings.convolution
+            simulation, spec.model, group.size, group.chunk, 0, experiment.resolved.settings.convolution
         )
         models.append((spec.model, strategy._replace(examples=group.learner.micro_batch or None)))
     mixes, messages = experiment.resolved.entry.mixes, None

@@ -16,16 +16,19 @@ from ddjax.commands import command_invocation
 from ddjax.errors import InputError
 from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
 from ddjax.experiments.construction import capacity, execution
+from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
 from ddjax.experiments.construction.experiment import build
+from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.options.fields import GivenSettings
 from ddjax.experiments.options.resolution import pin_added_settings, unused_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.overview import describe_experiment
-from ddjax.experiments.runner import Callback, run_experiment
+from ddjax.experiments.runner import Callback, RunState, run_experiment
 from ddjax.experiments.stopwatch import Clock
 from ddjax.experiments.storage.resuming import (
     note_changed_messages,
     recorded_models,
+    recorded_strategies,
     restore_saved_settings,
     upgrade_state,
 )
@@ -33,8 +36,8 @@ from ddjax.experiments.storage.run_folder import RunFolder
 from ddjax.experiments.storage.scalars import Scalars, check_tensorboard
 from ddjax.experiments.trained.storage import select_models
 
-# The phase `compiling` includes building the programs and, unless the run is resumed, the first evaluation;
-# `evaluating` includes writing rows and checkpoints.
+# The phase `compiling` includes building the programs, autotuning and, unless the run is resumed, the first
+# evaluation; `evaluating` includes writing rows and checkpoints.
 PHASES = ("starting", "data", "compiling", "training", "evaluating", "drawing")
 
 
@@ -67,6 +70,24 @@ class Outcome(NamedTuple):
     status: str
     folder: Path | None
     seconds: dict[str, float]
+
+
+class _AutotuneAdvice(Callback):
+    """Suggest `--autotune` once, if the first ten seconds of training show that the run will take long."""
+
+    def __init__(self, say: Callable[[str], None]):
+        self._say, self._decided = say, False
+
+    def on_progress(self, run: RunState) -> None:
+        settings, progress = run.experiment.settings, run.progress
+        if self._decided or settings.autotune or progress.seconds_train < 10:
+            return
+        self._decided = True
+        if (seconds := progress.seconds_train * (settings.rounds / progress.round - 1)) > LONG_RUN:
+            self._say(  # on a new line, because a progress bar may be on the screen
+                f"\n  note       about {format_duration(seconds)} of training remain; --autotune may find a faster "
+                "execution strategy" + ", also for a resumed run" * bool(run.folder)
+            )
 
 
 def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: Caller, clock: Clock) -> Outcome:
@@ -121,8 +142,12 @@ def _train(
 ) -> Outcome:
     """Build and run an experiment, and then draw its figures."""
     mesh, mesh_note = (None, "") if caller.own_process else _mesh_as_in_command(settings)
-    experiment = build(settings, mesh, entering=clock.enter)
+    tuning = TuningOptions(caller.say, recorded=recorded_strategies(settings))
+    if jax.process_count() > 1:  # a single process is ended by the signal itself
+        tuning = tuning._replace(interrupted=caller.interrupted)
+    experiment = build(settings, mesh, entering=clock.enter, tuning_options=tuning)
     notes = [folder.check_data(experiment.facts) if folder else "", mesh_note]
+    memory = capacity.check_and_describe_memory(experiment.simulation)
     resume, earlier_rows = None, []
     if folder and folder.checkpoints.latest() is not None:
         resume = folder.checkpoints.restore(experiment.simulation, partial(upgrade_state, experiment))
@@ -131,10 +156,7 @@ def _train(
     first_round = int(resume[0].state.round) if resume else 0
     if first_round > settings.rounds:
         raise InputError(f"cannot resume with --rounds={settings.rounds}: the checkpoint is of round {first_round}")
-    lines = [
-        *describe_experiment(experiment, request.present),
-        f"  memory     {capacity.check_and_describe_memory(experiment.simulation)}",
-    ]
+    lines = [*describe_experiment(experiment, request.present), f"  memory     {memory}"]
     lines += [f"  note       {note}" for note in notes if note]
     if len((selection := select_models(experiment)).devices) < selection.trained:
         lines.append(f"  models     the run keeps {selection}")
@@ -149,7 +171,8 @@ def _train(
     stored = [FolderWriter(folder), TensorBoardWriter(scalars), Checkpointer(folder.checkpoints)] if folder else []
     options: dict[str, Any] = {"resume": resume, "earlier_rows": earlier_rows, "interrupted": caller.interrupted}
     try:
-        run = run_experiment(experiment, [PhaseTimer(clock), *stored, *callbacks], folder=path, **options)
+        observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), *stored, *callbacks]
+        run = run_experiment(experiment, observers, folder=path, **options)
         summary = run.summary if run.finished else None
         del run
     finally:

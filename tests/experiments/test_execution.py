@@ -2,6 +2,7 @@
 
 import os
 import sys
+import types
 import warnings
 from pathlib import Path
 
@@ -9,6 +10,8 @@ import jax
 import pytest
 from jax._src.clusters import ClusterEnv
 
+from ddjax.errors import InputError
+from ddjax.experiments import Settings
 from ddjax.experiments.construction import execution
 
 SLURM = {
@@ -96,3 +99,20 @@ def test_cores_wait_an_hour_for_each_other(monkeypatch):
         "--xla_cpu_collective_call_terminate_timeout_seconds=3600",
     ]
     assert not execution._has_flag("xla_cpu_collective_patience")
+
+
+@pytest.mark.parametrize("precision", ["tf32", "bfloat16"])
+def test_low_precisions_need_ampere(precision, monkeypatch):
+    gpu = types.SimpleNamespace(device_kind="Tesla T4", compute_capability="7.5")
+    monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
+    monkeypatch.setattr(jax, "local_devices", lambda: [gpu])
+    execution.check_backend(Settings())
+    with pytest.raises(InputError, match=r"but Tesla T4 has 7\.5; use --precision=float32"):
+        execution.check_backend(Settings(precision=precision))
+    for gpu.compute_capability in ("8.0", "12.0", "gfx90a"):
+        execution.check_backend(Settings(precision=precision))
+
+
+def test_a_cpu_has_no_cuda_graphs():
+    with pytest.raises(InputError, match="--cuda_graph is only for GPUs"):
+        execution.check_backend(Settings(cuda_graph=True))

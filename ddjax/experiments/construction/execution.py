@@ -15,6 +15,7 @@ import jax
 import jaxlib
 
 from ddjax.backend import sharding, strategies
+from ddjax.backend.accelerators import cuda_compute_capability
 from ddjax.backend.host import available_cores, cache_folder
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.settings import Settings
@@ -24,6 +25,7 @@ _MALLOC = {-1: 2**31 - 1, -2: 2**26, -3: 2**30}
 
 # Precisions of matrix multiplications. With float64, all other operations have that precision too.
 PRECISIONS = ("float32", "tf32", "bfloat16", "float64")
+_AMPERE = 8.0  # compute capability from which XLA multiplies in tf32 and bfloat16
 
 
 def configure_jax(settings: Settings, warn: Callable[[str], None] = warnings.warn, *, own_process: bool = True) -> None:
@@ -87,11 +89,21 @@ def precision_scope(settings: Settings) -> Iterator[None]:
 
 
 def check_backend(settings: Settings) -> None:
-    """Raise `InputError` if this backend does not support the precision."""
-    if settings.precision in ("tf32", "bfloat16") and jax.default_backend() == "cpu":
+    """Raise `InputError` if this backend does not support the precision, or has no CUDA graphs."""
+    if settings.cuda_graph and jax.default_backend() in ("cpu", "tpu"):
+        raise InputError(f"--cuda_graph is only for GPUs, but this run is on a {jax.default_backend().upper()}")
+    if settings.precision not in ("tf32", "bfloat16"):
+        return
+    if jax.default_backend() == "cpu":
         raise InputError(
             f"precision {settings.precision!r} is only available on GPUs and TPUs; a CPU supports float32 and float64"
         )
+    for accelerator in jax.local_devices():
+        if (capability := cuda_compute_capability(accelerator)) and capability < _AMPERE:
+            raise InputError(
+                f"precision {settings.precision!r} needs a GPU of compute capability {_AMPERE} (Ampere) or higher, but "
+                f"{accelerator.device_kind} has {capability}; use --precision=float32"
+            )
 
 
 def _init_distributed(

@@ -2,14 +2,16 @@
 
 import dataclasses
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import jax
 
 from ddjax import data
-from ddjax.backend import host, sharding
+from ddjax.backend import host, sharding, strategies
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity, execution, factory, inputs, pretrained, weights
+from ddjax.experiments.construction.autotuning import Strategies, Tuning, TuningOptions, autotune
 from ddjax.experiments.construction.byzantine import draw_byzantine_devices
 from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.experiments.construction.inputs import device_groups
@@ -42,6 +44,7 @@ class Experiment(NamedTuple):
       facts: description of the data (see `data.Prepared`), a `digest` of the data and the graph, and digests of the
         `files` that hold the data and the graph.
       resolved: the settings that the run uses, and the entry of its algorithm.
+      tuning: execution strategies that `autotune` picked, which are also in `resolved`; `None` without `autotune`.
     """
 
     settings: Settings
@@ -54,6 +57,7 @@ class Experiment(NamedTuple):
     learning_rate: float
     facts: data.Metadata
     resolved: ResolvedSettings = None  # type: ignore[assignment]  # `build` always passes it
+    tuning: Tuning | None = None
 
     def run(self) -> list[Evaluation]:
         """Run all rounds and return the evaluations, the first of which precedes round 1.
@@ -104,15 +108,18 @@ def build(
     mesh: jax.sharding.Mesh | None = None,
     like: Simulation | None = None,
     entering: Callable[[str], None] = lambda phase: None,
+    *,
+    tuning_options: TuningOptions | None = None,
 ) -> Experiment:
-    """Build an experiment without writing any files; only the commands use the output settings.
+    """Build an experiment without writing any results; only the commands use the output settings.
 
     Args:
       settings: settings of the experiment.
       mesh: mesh on which to run; all accelerators if `None`.
       like: simulation, on the same mesh, of an experiment that differs only in seed, hyperparameters and data.
-        If the shapes agree, the new experiment reuses the compiled programs of this simulation.
+        If the shapes agree, the new experiment reuses the compiled programs of this simulation, except with `autotune`.
       entering: function called with `data` before data are read, and with `compiling` before programs are built.
+      tuning_options: how `autotune` reports its progress; by default, it is silent.
 
     Raises:
       InputError: a setting is wrong, or two settings are incompatible.
@@ -127,7 +134,7 @@ def build(
     resolved = resolution.check_settings(settings)
     execution.check_backend(settings)
     with execution.precision_scope(settings):
-        return _build_experiment(settings, resolved, mesh, like, entering)
+        return _build_experiment(settings, resolved, mesh, like, entering, tuning_options or TuningOptions())
 
 
 def _build_experiment(
@@ -136,6 +143,7 @@ def _build_experiment(
     mesh: jax.sharding.Mesh | None,
     like: Simulation | None,
     entering: Callable[[str], None],
+    tuning_options: TuningOptions,
 ) -> Experiment:
     entry, effective, _ = resolved
     hyperparameters = factory.collect_hyperparameters(resolved)
@@ -183,7 +191,7 @@ def _build_experiment(
     def population(values: Hyperparameters, resolved: ResolvedSettings = resolved) -> Population:
         return factory.build_population(resolved, data_shapes, outputs, groups, values, black=black)
 
-    def make(values: Hyperparameters) -> Algorithm:
+    def make(resolved: ResolvedSettings, values: Hyperparameters) -> Algorithm:
         return factory.build_algorithm(resolved, data_shapes, outputs, groups, values, black)
 
     if settings.epsilon:
@@ -195,28 +203,51 @@ def _build_experiment(
             delta=settings.delta,
             clipping_norm=settings.clipping_norm,
         )
-    speeds = None
-    if profiles:  # the operations of a convolution do not depend on the form in which this machine computes it
-        plain = resolved._replace(settings=dataclasses.replace(effective, convolution="native"))
-        speeds = build_timing(resolved, problem, population(hyperparameters, plain), profiles)
-    if like and like.fits(problem) and not settings.augment:  # the value of black is a constant of the program
-        simulation = like.with_problem(problem, hyperparameters, speeds)
-    else:  # raises errors for a wrong combination of settings before any file is written
-        simulation = Simulation(make, problem, mesh, hyperparameters, speeds)
-    algorithm, devices = make(hyperparameters), population(hyperparameters)
+
+    def assemble(
+        resolved: ResolvedSettings, topology: Topology, problem: Problem, placed: Problem | None
+    ) -> Experiment:
+        """Make the simulation; `placed` is the problem on the accelerators, if it is there already."""
+        speeds = None
+        if profiles:  # the operations of a convolution do not depend on the form in which this machine computes it
+            plain = resolved._replace(settings=dataclasses.replace(effective, convolution="native"))
+            speeds = build_timing(resolved, problem, population(hyperparameters, plain), profiles)
+        # With augmentation, the value of black is a constant of the program.
+        if like and not (settings.augment or settings.autotune) and like.fits(problem):
+            simulation = like.with_problem(problem, hyperparameters, speeds)
+        else:  # raises errors for a wrong combination of settings before any file is written
+            with strategies.loop_in_cuda_graph(resolved.settings.cuda_graph):
+                simulation = Simulation(partial(make, resolved), placed or problem, mesh, hyperparameters, speeds)
+        algorithm, devices = make(resolved, hyperparameters), population(hyperparameters, resolved)
+        placed_problem = simulation.problem  # on the accelerators, so that the copy on the host can be freed
+        return Experiment(
+            settings, algorithm, placed_problem, simulation, devices, topology, step_size, rate, facts, resolved
+        )
+
+    experiment = assemble(resolved, topology, problem, None)
     if frozen := {
         group.model: built.learner.frozen
-        for group, built in zip(groups, devices.groups, strict=True)
+        for group, built in zip(groups, experiment.population.groups, strict=True)
         if built.learner.frozen
     }:
         facts["frozen"] = frozen
-    placed_problem = simulation.problem  # on the accelerators, so that the copy on the host can be freed
-    experiment = Experiment(
-        settings, algorithm, placed_problem, simulation, devices, topology, step_size, rate, facts, resolved
-    )
     for choice in enabled_measurements(settings):
         choice.entry.check(experiment)
-    return experiment
+    if not settings.autotune:
+        return experiment
+
+    def rebuild(changes: Strategies) -> Experiment:
+        """Build the experiment with other execution strategies."""
+        changed = resolved._replace(settings=dataclasses.replace(effective, **changes))
+        if "mixing_product" not in changes:
+            return assemble(changed, topology, problem, experiment.problem)
+        graph = factory.build_run_topology(changed, mixer)
+        network = sharding.place_on_mesh(graph.network, sharding.replicated_sharding(mesh))
+        placed = experiment.problem._replace(network=network)
+        return assemble(changed, graph, problem._replace(network=graph.network), placed)
+
+    fastest, tuning = autotune(experiment, rebuild, tuning_options)
+    return fastest._replace(tuning=tuning)
 
 
 def current_input_digest(settings: Settings) -> str:

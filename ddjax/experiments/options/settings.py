@@ -29,6 +29,7 @@ _training = partial(setting, section="Local training", role=Role.PROGRAM)
 _privacy = partial(setting, section="Privacy", role=Role.DATA, kw_only=True)
 _output = partial(setting, section="Output", role=Role.OUTPUT)
 _execution = partial(setting, section="Execution", role=Role.EXECUTION)
+_tuning = partial(_execution, section="Execution (tuning)", kw_only=True, sweep=Sweep.WHOLE)
 
 
 def _accept_added_settings(cls: Any) -> Any:
@@ -676,7 +677,8 @@ class Settings:
     convolution: str = _execution(
         "",
         "Execution strategy for convolutions: kernels (compiled for this CPU), products (as matrix multiplications) or "
-        "native (by the backend). Default: kernels on a CPU with a C++ compiler, native on a TPU, otherwise products.",
+        "native (by the backend). Default: native on a GPU or TPU; on a CPU, kernels, or products without a C++ "
+        "compiler.",
         role=Role.PROGRAM,
     )
     micro_batch: int = _execution(
@@ -705,6 +707,15 @@ class Settings:
     num_processes: int = _execution(0, "Number of processes that share the run.", sweep=Sweep.NEVER)
     process_id: int = _execution(
         -1, "Number of this process, from 0; process 0 writes the files, and the others are silent.", sweep=Sweep.NEVER
+    )
+    autotune: bool = _tuning(
+        False,
+        "Whether to time several execution strategies before training, for up to ten minutes, and to use the fastest. "
+        "It picks those of --convolution, --device_chunk, --micro_batch, --mixing_product and --cuda_graph that are "
+        "not given, and caches them for this program and hardware.",
+    )
+    cuda_graph: bool = _tuning(
+        False, "Whether a GPU runs the whole loop over rounds as one CUDA graph, which may speed up short rounds."
     )
 
     # Names and values of added settings. One field holds them all, so that a process can unpickle them before it has

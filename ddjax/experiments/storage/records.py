@@ -57,7 +57,8 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
         "reference_size": examples["reference"],
         **MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {}),
     }
-    return {name: value for name, value in values.items() if name in used and not getattr(effective, name)}
+    picked = {name: value for name, value in values.items() if name in used and not getattr(effective, name)}
+    return picked | dict(experiment.tuning.strategies if experiment.tuning else {})
 
 
 def device_owners(experiment: Experiment) -> list[str]:

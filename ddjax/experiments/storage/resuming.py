@@ -11,6 +11,8 @@ from typing import Any
 
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.errors import InputError, changed_parameters_message
+from ddjax.experiments.construction.autotuning import STRATEGIES
+from ddjax.experiments.construction.execution import backend_metadata
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import auxiliary_files, weight_files
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
@@ -80,12 +82,14 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
             f"{strange[0]!r}, which this version, {__version__}, does not know; if your code adds it, include that "
             "file or call add_setting first"
         )
-    free, followed = (Role.OUTPUT, Role.EXECUTION), ("target_accuracy", "checkpoint_every")
+    free, followed = (Role.OUTPUT, Role.EXECUTION), ("target_accuracy", "checkpoint_every", "autotune")
     values: dict[str, Any] = {
         name: value
         for name, value in config["flags"].items()
         if name not in flag_names and (definitions[name].role not in free or name in followed)
     }
+    if "mixing_product" in values.keys() & config.get("picked", ()):  # it determines the shapes in the checkpoints
+        values["mixing_product"] = config["picked"]["mixing_product"]
     settings = dataclasses.replace(settings, **values)
     stored, present = ({*text.split(",")} for text in (config.get("objects", ""), object_digests(settings.values())))
     if names := sorted(text.partition(":")[0] for text in stored - present if text):
@@ -94,6 +98,16 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
             "pass the same objects to ddjax.train"
         )
     return settings
+
+
+def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
+    """Return the strategies that `autotune` picked for a resumed run; `None` if it picked none for such hardware."""
+    if not (settings.resume and settings.output_dir):
+        return None
+    config = saved_config(Path(settings.output_dir).expanduser())
+    if not config["flags"]["autotune"] or any(config[name] != value for name, value in backend_metadata().items()):
+        return None
+    return {name: value for name, value in config["picked"].items() if name in STRATEGIES}
 
 
 @contextlib.contextmanager

@@ -29,10 +29,12 @@ class Report(NamedTuple):
     Attributes:
       round: number of completed rounds.
       row: row of the run's `metrics.csv`, if it is for TensorBoard; otherwise empty.
+      note: line of progress from autotuning; otherwise empty.
     """
 
     round: int
     row: Mapping[str, Any] = {}
+    note: str = ""
 
 
 class Outcome(NamedTuple):

@@ -12,6 +12,7 @@ import pandas as pd
 from ddjax.deprecated.calls import FEDMD
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
+from ddjax.experiments.construction.autotuning import LONG_RUN
 from ddjax.experiments.formatting.units import format_count
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.fields import GivenSettings
@@ -50,15 +51,20 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
     """Group runs by compiled program, with estimates, and report a description of their data.
 
     One run of each program is built here, before any run starts, so that mistakes in the settings are reported early.
+    With `autotune`, that run is timed, and all runs of its program get its strategies but keep their names.
     """
     by_program: dict[tuple, list[SweepRun]] = {}
     for run in cells:
         by_program.setdefault(run.program, []).append(run)
     programs: list[Program] = []
     headings: set[tuple] = set()
-    for run, (estimate, speed) in pool.measure([group[0] for group in by_program.values()]):
+    for run, (estimate, speed) in pool.measure([group[0] for group in by_program.values()], reporter.say):
         store.check_data(estimate.files)
         group, settings, lines = by_program[run.program], run.settings, estimate.lines
+        if estimate.tuning:
+            reporter.say(f"{run.label}: autotune picked {estimate.tuning.note}")
+            tuned = {**estimate.tuning.strategies, "autotune": False}
+            group = [member._replace(settings=dataclasses.replace(member.settings, **tuned)) for member in group]
         seconds = sum(
             estimates.estimate_time_components(estimate.operations, settings.rounds, speed)
         ) + estimate.compiling / len(group)
@@ -250,6 +256,9 @@ def execute(
             at_once = min(pool.count(), len(todo))
             programs = format_count(len(compiled), "compiled program")
             reporter.say(f"{format_count(len(todo), 'run')} to execute in {programs}, {at_once} at a time")
+            longest = max(program.seconds * len(program.cells) for program in compiled)
+            if longest > LONG_RUN and not todo[0].settings.autotune:
+                reporter.say("note: these runs will take long; --autotune may find faster execution strategies")
         store.create(reporter.command, next(iter(pool.processes.values())).greeting.environment)
         try:
             if todo:

@@ -2,7 +2,7 @@
 
 import functools
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -13,6 +13,7 @@ from ddjax.backend import sharding
 from ddjax.backend.footprint import matmul_flops
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity
+from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
 from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.overview import data_lines
 from ddjax.experiments.sweeps.plan import SweepRun
@@ -31,6 +32,7 @@ class Estimate(NamedTuple):
       memory: bytes at the peak of a round.
       files: path → digest, for each file from which the run's data or graph is read.
       lines: description of the data, for the console.
+      tuning: execution strategies that `autotune` picked; `None` without this setting.
     """
 
     operations: float
@@ -38,16 +40,19 @@ class Estimate(NamedTuple):
     memory: int
     files: Mapping[str, str]
     lines: list[str]
+    tuning: Tuning | None = None
 
 
-def estimate_run(cell: SweepRun, accelerator: jax.Device) -> Estimate:
+def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None] = lambda text: None) -> Estimate:
     """Build the experiment of a run for an accelerator, and estimate its operations and the memory that it needs there.
+
+    With `autotune`, the estimate is for the fastest execution strategies, and `say` gets the progress of the search.
 
     Raises:
       InputError: the run cannot be built, or it needs more memory than there is.
     """
     try:
-        experiment = build(cell.settings, sharding.make_device_mesh([accelerator]))
+        experiment = build(cell.settings, sharding.make_device_mesh([accelerator]), tuning_options=TuningOptions(say))
         capacity.check_and_describe_memory(experiment.simulation)
     except InputError as error:
         raise InputError(f"run {cell.label}: {error}") from None
@@ -58,6 +63,7 @@ def estimate_run(cell: SweepRun, accelerator: jax.Device) -> Estimate:
         peak,
         experiment.facts["files"],
         data_lines(experiment),
+        experiment.tuning,
     )
 
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.options.extensions import include_digests, object_digests
 from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, Role, Sweep, builtin_fields, setting, stored_name
@@ -101,7 +102,8 @@ class SweepRun(NamedTuple):
         program_roles = (Role.PROGRAM, Role.EXECUTION)
         settings = ((name, self.values.get(name)) for name, field in LISTED.items() if field.role in program_roles)
         present = [(name, getattr(self.settings, name) > 0) for name in ("epsilon", "weight_decay", "sam_radius")]
-        return *settings, *present, ("include", str(self.values.get("include")))
+        strategies = [(name, getattr(self.settings, name)) for name in STRATEGIES]  # `values` lacks autotuned ones
+        return *settings, *present, *strategies, ("include", str(self.values.get("include")))
 
 
 def plan_runs(
