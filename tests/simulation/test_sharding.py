@@ -122,3 +122,16 @@ def test_two_processes_give_the_numbers_of_one(tmp_path, capsys, port):
     # One process continues what two have written.
     assert call(*flags, f"--output_dir={tmp_path / 'two'}", "--rounds=60", "--resume") == 0
     assert "resumed    at round 40" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_two_processes_autotune_together(tmp_path, port):
+    """Only process 0 writes its cache, and neither process waits for the other in vain."""
+    flags = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=2", "--dataset=synthetic_classification"]
+    flags += ["--autotune", "--device_chunk=2", "--clock=lan", "--host_devices=1", f"--output_dir={tmp_path / 'run'}"]
+    command = [ROOT / "tests/undrawn.py", *flags, f"--coordinator_address=localhost:{port}", "--num_processes=2"]
+    two = [run([*command, f"--process_id={number}"], XDG_CACHE_HOME=str(tmp_path / str(number))) for number in range(2)]
+    outputs = [process.communicate(timeout=600) for process in two]
+    assert [process.returncode for process in two] == [0, 0], outputs
+    assert "1 alternative timed" in outputs[0][0]
+    assert [path.parts[-3] for path in tmp_path.glob("*/ddjax/autotune-*.json")] == ["0"]

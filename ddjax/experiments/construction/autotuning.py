@@ -263,6 +263,8 @@ def _try_strategies(search: _Search) -> None:
 
     groups = search.best.population.groups
     search.climb("device_chunk", min(devices, *(group.chunk or devices for group in groups)), 1, devices)
+    if not convolutional:  # without a loop over chunks, a round can be faster than with any smaller chunk
+        search.challenge(device_chunk=devices)
 
     batch = search.best.population.batch_size or simulation.problem.private_indices.shape[1]
     if "reference_batch_size" in used:

@@ -29,7 +29,7 @@ _training = partial(setting, section="Local training", role=Role.PROGRAM)
 _privacy = partial(setting, section="Privacy", role=Role.DATA, kw_only=True)
 _output = partial(setting, section="Output", role=Role.OUTPUT)
 _execution = partial(setting, section="Execution", role=Role.EXECUTION)
-_tuning = partial(_execution, section="Execution (tuning)", kw_only=True, sweep=Sweep.WHOLE)
+_tuning = partial(_execution, section="Execution tuning", kw_only=True, sweep=Sweep.WHOLE)
 
 
 def _accept_added_settings(cls: Any) -> Any:
