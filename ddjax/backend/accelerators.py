@@ -17,7 +17,8 @@ def plannable_memory() -> int | None:
 
     Several processes must trace the same program, so they plan with the whole memory instead of the free part.
     """
-    default = jax.config.jax_default_device  # type: ignore[attr-defined]  # each thread of a sweep has its own
+    config: Any = jax.config
+    default = config.jax_default_device  # each thread of a sweep has its own
     accelerator = default if isinstance(default, jax.Device) else jax.local_devices()[0]
     if jax.process_count() > 1:
         return (accelerator.memory_stats() or {}).get("bytes_limit")
