@@ -19,12 +19,13 @@ def draw_mixtures(key: jax.Array, problem: Problem, count: int) -> jax.Array:
     The weights are `cos φ` and `sin φ` with `φ` uniform in `[0, π/2]`. Unlike those of mixup (Zhang et al., ICLR 2018),
     they preserve the covariance of the inputs.
     """
-    *keys, angle_key = jax.random.split(key, 3)
-    first, second = (draw_reference(key, problem, count) for key in keys)
+    first = draw_reference(key, problem, count)
     if jnp.issubdtype(first.dtype, jnp.integer):
         return first
-    second = jnp.roll(second, 1, 0)  # the whole reference set comes in a fixed order
-    angle = expand_like(jax.random.uniform(angle_key, (count,), first.dtype, maxval=jnp.pi / 2), first)
+    size = len(problem.reference)
+    place, share = jax.random.uniform(jax.random.fold_in(key, 1), (2, count), first.dtype)
+    second = problem.reference[jnp.minimum((place * size).astype(jnp.int32), size - 1)]
+    angle = expand_like(share * jnp.pi / 2, first)
     mean = (first + second).mean(0) / 2
     return mean + jnp.cos(angle) * (first - mean) + jnp.sin(angle) * (second - mean)
 
