@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models.hub import Pretrained, is_pretrained, load_language_model, load_pretrained
 from ddjax.models.mlp import mlp_entry
@@ -348,6 +349,13 @@ def _has_convolutions(source: Source) -> bool:
 
 @functools.lru_cache(maxsize=64)
 def _convert_torch_module(
+    source: Source, input_shape: tuple[int, ...], outputs: int, tokens: bool, adapters: str, causal: bool
+) -> Network:
+    with waiting_for(f"converting {source.name} from PyTorch"):
+        return _convert_in_first_layout(source, input_shape, outputs, tokens, adapters, causal)
+
+
+def _convert_in_first_layout(
     source: Source, input_shape: tuple[int, ...], outputs: int, tokens: bool, adapters: str, causal: bool
 ) -> Network:
     try:

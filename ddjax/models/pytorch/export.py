@@ -1,6 +1,7 @@
 """Conversion of PyTorch modules into programs for JAX."""
 
 import contextlib
+import dataclasses
 import functools
 import io
 import logging
@@ -18,7 +19,10 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
+from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
+from ddjax.models.pytorch.cache import find_cache_file, load_programs, store_programs
+from ddjax.models.pytorch.fingerprint import fingerprint_module
 from ddjax.models.pytorch.graph import Graph, Network
 from ddjax.models.pytorch.layers import standardize_weights
 from ddjax.models.pytorch.recorder import Recorder
@@ -55,6 +59,9 @@ def convert_module(
 ) -> Network:
     """Convert the module that `make` constructs, and compare the result with PyTorch (see `verify_conversion`).
 
+    The constructor always runs. Export and comparison are skipped if the cache holds programs that have passed the
+    comparison for a module with the same fingerprints (see `fingerprint_module`).
+
     Args:
       make: constructor.
       name: name of the model in messages.
@@ -82,22 +89,23 @@ def convert_module(
             module = adapt(module, recorder.is_drawn)
     returned = call_module(module, example, name)
     _select_output([getattr(part, "shape", None) for part in returned], name, outputs, causal)
-    programs = [_export_program(module, training, example, name) for training in (True, False)]
-    updated = {spec.target for spec in programs[0].graph_signature.output_specs if spec.kind.name == "BUFFER_MUTATION"}
+    with _without_messages():
+        # Varied inputs reveal a tensor that depends on them by a route that PyTorch does not report.
+        varied = example if tokens else torch.linspace(0.1, 0.9, example.numel(), dtype=dtype).reshape(example.shape)
+        fingerprints = [fingerprint_module(module, training, varied) for training in (True, False)]
+    path = find_cache_file(fingerprints, outputs, causal, image) if all(fingerprints) else None
+    stored = path and load_programs(path)
+    one_mode = all(fingerprints) and fingerprints[0] == fingerprints[1]
+    training, evaluation = stored or _export_graphs(module, example, name, outputs, causal, one_mode)
     parameters = dict(module.named_parameters())
-    statistics = {n: t for n, t in module.named_buffers() if n in updated and t.is_floating_point()}
-    state = {**parameters, **statistics}
-    names = {id(tensor): name for name, tensor in state.items()}
-    named = [*module.named_parameters(remove_duplicate=False), *statistics.items()]
-    aliases = {alias: names[id(tensor)] for alias, tensor in named}  # one name for parameters that layers share
-    evaluation = _translate_program(programs[1], aliases, name, outputs, causal)
+    statistics = {n: tensor for n, tensor in module.named_buffers() if n in training.updates}
+    state, aliases = {**parameters, **statistics}, _find_aliases(module, statistics)
     evaluated = {*evaluation.names.values()} & parameters.keys()
-    training = _translate_program(programs[0], aliases, name, outputs, causal, evaluated)
     start, untrained = recorder.start(state), {name for name, tensor in parameters.items() if not tensor.requires_grad}
     frozen = {
         name: value for name, value in start.tensors.items() if name in untrained and isinstance(value, np.ndarray)
     }
-    start = start._replace(tensors={name: value for name, value in start.tensors.items() if name not in frozen})
+    start = dataclasses.replace(start, tensors={n: value for n, value in start.tensors.items() if n not in frozen})
     image = image and len(shape) > 1
 
     @functools.cache
@@ -114,11 +122,34 @@ def convert_module(
         shape=None if image else shape,
         export_again=export_again,
         check_token_ids=lambda ids: call_module(module, torch.from_numpy(ids), name),
-        layers={path: tuple(kind.__name__ for kind in type(part).__mro__) for path, part in module.named_modules()},
+        layers={layer: tuple(kind.__name__ for kind in type(part).__mro__) for layer, part in module.named_modules()},
     )
-    with _without_messages():
-        verify_conversion(network, module, name, shape, tokens)
+    if not stored:
+        with waiting_for(f"comparing {name} with PyTorch"), _without_messages():
+            verify_conversion(network, module, name, shape, tokens)
+        if path:
+            store_programs(path, training, evaluation)
     return network
+
+
+def _export_graphs(
+    module: torch.nn.Module, example: torch.Tensor, name: str, outputs: int, causal: bool, one_mode: bool
+) -> tuple[Graph, Graph]:
+    """Return the programs for training and for evaluation; `one_mode` says that the module does the same in both."""
+    trained = _export_program(module, True, example, name)
+    tested = trained if one_mode else _export_program(module, False, example, name)
+    updated = {spec.target for spec in trained.graph_signature.output_specs if spec.kind.name == "BUFFER_MUTATION"}
+    aliases = _find_aliases(module, [n for n, t in module.named_buffers() if n in updated and t.is_floating_point()])
+    evaluation = _translate_program(tested, aliases, name, outputs, causal)
+    evaluated = {*evaluation.names.values()} & dict(module.named_parameters()).keys()
+    return _translate_program(trained, aliases, name, outputs, causal, evaluated), evaluation
+
+
+def _find_aliases(module: torch.nn.Module, statistics: Iterable[str]) -> dict[str, str]:
+    """Map the names of parameters and statistics to one name per tensor, because layers may share a parameter."""
+    names = {id(tensor): name for name, tensor in module.named_parameters()}
+    aliases = {alias: names[id(tensor)] for alias, tensor in module.named_parameters(remove_duplicate=False)}
+    return aliases | {name: name for name in statistics}
 
 
 class _Diagnosis(TorchFunctionMode):

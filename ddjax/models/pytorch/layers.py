@@ -3,16 +3,18 @@
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from ddjax.backend import sharding
 from ddjax.models.convolution import TORCH_LAYOUT
+from ddjax.models.kernels.operations import kernels_accept
 from ddjax.models.layers import normalize_groups
-from ddjax.models.normalization import batch_norm, normalize_channels
+from ddjax.models.normalization import _weight_of_values, batch_norm, normalize_channels, weighted_examples
 from ddjax.models.pytorch.values import (
     ChannelsLast,
     channels_last,
@@ -49,7 +51,28 @@ class Tools(NamedTuple):
 
 def with_channels_last(function: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
     """Make `Tools.convolve` from a function like `lax.conv_general_dilated`."""
-    return functools.partial(function, dimension_numbers=TORCH_LAYOUT)
+
+    def convolve(x: jax.Array, weight: jax.Array, strides: Sequence[int], pads: Sequence, **options: Any) -> jax.Array:
+        options |= {"dimension_numbers": TORCH_LAYOUT}
+        return _call_layer(function, [x, weight], tuple(strides), tuple(pads), **options)
+
+    return convolve
+
+
+def _call_layer(function: Callable, arrays: Sequence[jax.Array | None], *arguments: Any, **options: Any) -> Any:
+    """Call `function(*arrays, *arguments, **options)` under `jax.jit`, if a program is being traced.
+
+    JAX then traces, differentiates and vectorizes the function once for all layers and programs with these shapes.
+    """
+    if not any(isinstance(array, jax.core.Tracer) for array in arrays):
+        return function(*arrays, *arguments, **options)
+    context = sharding.mesh_platform(), kernels_accept(cast(jax.Array, arrays[0]))  # the function reads these itself
+    return _layer(arrays, function, arguments, tuple(options.items()), context)
+
+
+@functools.partial(jax.jit, static_argnums=(1, 2, 3, 4))
+def _layer(arrays: Sequence, function: Callable, arguments: tuple, options: tuple, context: tuple) -> Any:
+    return function(*arrays, *arguments, **dict(options))
 
 
 WITH_TOOLS: set[Callable] = set()  # operations that take `Tools` first
@@ -169,17 +192,20 @@ def _pad_with_mode(value: Any, pads: Sequence[int], mode: str = "constant", fill
 @register_operation("_native_batch_norm_legit_functional")
 def _batch_norm(value, weight, bias, mean, variance, training: bool, momentum: float, epsilon: float) -> tuple:
     x = channels_last(value)
-    y, mean, variance = batch_norm(x, weight, bias, mean, variance, momentum=momentum, epsilon=epsilon)
+    arrays = x, weight, bias, mean, variance, _weight_of_values(x, None)
+    y, mean, variance = _call_layer(_weighted_batch_norm, arrays, momentum=momentum, epsilon=epsilon)
     return wrap_channels_last(y), None, None, mean, variance
+
+
+def _weighted_batch_norm(x, scale, bias, mean, variance, example_weights: jax.Array | None, **options: Any) -> tuple:
+    with weighted_examples(example_weights):
+        return batch_norm(x, scale, bias, mean, variance, **options)
 
 
 @register_operation("_native_batch_norm_legit_no_training")
 def _fixed_batch_norm(value, weight, bias, mean, variance, momentum: float, epsilon: float) -> tuple:
-    return (
-        wrap_channels_last(normalize_channels(channels_last(value), weight, bias, mean, variance, epsilon=epsilon)),
-        None,
-        None,
-    )
+    y = _call_layer(normalize_channels, (channels_last(value), weight, bias, mean, variance), epsilon=epsilon)
+    return wrap_channels_last(y), None, None
 
 
 @register_operation("_native_batch_norm_legit.no_stats")

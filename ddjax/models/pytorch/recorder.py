@@ -25,6 +25,11 @@ class Recorder(TorchDispatchMode):
     that depends on them.
     """
 
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        """Keep PyTorch from importing its compiler, which takes two seconds, only to switch it off."""
+        return False
+
     def __init__(self) -> None:
         super().__init__()
         self.numbers: dict[int, int] = {}

@@ -1,6 +1,9 @@
 """Random initialization of parameters, recorded from a PyTorch constructor and repeated in JAX."""
 
-from typing import NamedTuple
+import dataclasses
+import functools
+import itertools
+from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
@@ -11,7 +14,8 @@ from ddjax.models.pytorch.layers import Tools
 from ddjax.models.pytorch.steps import Region, Step, to_working_dtype
 
 
-class Start(NamedTuple):
+@dataclasses.dataclass(frozen=True, eq=False)
+class Start:
     """Recorded initialization of a module's parameters.
 
     Attributes:
@@ -26,9 +30,19 @@ class Start(NamedTuple):
 
     def draw(self, key: jax.Array) -> dict[str, jax.Array]:
         """Draw all parameters as the constructor does, but with JAX's random numbers."""
+        # A run traces its initialization many times, mostly for the shapes.
+        drawn = (self._traced_steps if isinstance(key, jax.core.Tracer) else self._run_steps)(key)
+        return {n: drawn[n] if isinstance(t, Region) else to_working_dtype(t) for n, t in self.tensors.items()}
+
+    @functools.cached_property
+    def _traced_steps(self) -> Callable[[jax.Array], dict[str, jax.Array]]:
+        return jax.jit(self._run_steps)
+
+    def _run_steps(self, key: jax.Array) -> dict[str, jax.Array]:
         memory = {storage: jnp.zeros(size) for storage, size in self.sizes.items()}
-        count = iter(range(2**31))
-        tools = Tools(lax.conv_general_dilated, lambda: jax.random.fold_in(key, next(count)))
+        # Each call of `fold_in` is a loop to compile, so one call makes the keys of all steps that may need one.
+        keys, count = jax.vmap(jax.random.fold_in, (None, 0))(key, jnp.arange(len(self.steps))), itertools.count()
+        tools = Tools(lax.conv_general_dilated, lambda: keys[next(count)])
 
         def find(region: Region) -> jax.Array:
             return memory[region.storage][region.places].reshape(region.shape)
@@ -39,4 +53,4 @@ class Start(NamedTuple):
                 values = jnp.broadcast_to(result, region.shape).reshape(-1)
                 complete = values.size == self.sizes[region.storage] and isinstance(region.places, slice)
                 memory[region.storage] = values if complete else memory[region.storage].at[region.places].set(values)
-        return {n: find(t) if isinstance(t, Region) else to_working_dtype(t) for n, t in self.tensors.items()}
+        return {name: find(tensor) for name, tensor in self.tensors.items() if isinstance(tensor, Region)}

@@ -1,0 +1,72 @@
+"""Verified programs of PyTorch modules, stored beside JAX's compiled programs and trusted as much as these."""
+
+import contextlib
+import functools
+import hashlib
+import io
+import pickle
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+import torch
+
+from ddjax.models.pytorch.graph import Graph
+from ddjax.models.pytorch.values import OPERATIONS
+
+
+def find_cache_file(*key: Any) -> Path | None:
+    """Return the file for the programs that plain values identify; `None` unless JAX has a local compilation cache."""
+    folder = jax.config.jax_compilation_cache_dir
+    if not folder or "://" in folder or not jax.config.jax_enable_compilation_cache:
+        return None
+    versions = sys.version, torch.__version__, torch.version.git_version, jax.__version__, np.__version__
+    operations = [(name, getattr(function, "__module__", "")) for name, function in OPERATIONS.items()]
+    digest = hashlib.sha256(repr((key, versions, sorted(operations), _digest_converter())).encode())
+    return Path(folder) / f"torch-{digest.hexdigest()}"
+
+
+@functools.cache
+def _digest_converter() -> str:
+    """Digest the sources of the converter, and of the layers that converted programs call."""
+    sources = sorted(Path(__file__).parents[1].rglob("*.py"))
+    return hashlib.sha256(b"".join(path.read_bytes() for path in sources)).hexdigest()
+
+
+class _Writer(pickle.Pickler):
+    def persistent_id(self, value: Any) -> str | None:
+        """Store an operation by its name, because most operations are closures."""
+        names = (name for name, function in OPERATIONS.items() if function is value)
+        return next(names, None) if callable(value) else None
+
+
+class _Reader(pickle.Unpickler):
+    def persistent_load(self, name: str) -> Callable:
+        """Return the operation of a name."""
+        return OPERATIONS[name]
+
+
+def load_programs(path: Path) -> tuple[Graph, Graph] | None:
+    """Return the programs for training and for evaluation; `None` if the file is missing or damaged."""
+    try:
+        content = path.read_bytes()
+    except OSError:
+        return None
+    checksum, data = content[:32], content[32:]
+    return _Reader(io.BytesIO(data)).load() if hashlib.sha256(data).digest() == checksum else None
+
+
+def store_programs(path: Path, training: Graph, evaluation: Graph) -> None:
+    """Store programs if possible; other processes see the whole file or none."""
+    data = io.BytesIO()
+    # An `AttributeError` means a step that is a local function.
+    with contextlib.suppress(OSError, pickle.PicklingError, AttributeError):
+        _Writer(data).dump((training, evaluation))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=path.parent) as work:
+            (new := Path(work) / "new").write_bytes(hashlib.sha256(data.getvalue()).digest() + data.getvalue())
+            new.replace(path)

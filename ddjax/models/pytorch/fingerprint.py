@@ -1,0 +1,172 @@
+"""Fingerprints of what a PyTorch module computes.
+
+Source files cannot identify a module, which may also depend on arguments, global variables, files and the environment.
+A fingerprint is therefore taken from a real call. It covers each function of PyTorch that the call reaches, with its
+arguments and their origin, and the values of all tensors other than parameters. What would happen with other batch
+sizes is covered by the arithmetic and comparisons with sizes, the bytecode of the callers, and the plain values among
+their global variables and the attributes of the layers.
+"""
+
+import hashlib
+import inspect
+import types
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves
+
+from ddjax.models.pytorch.tracing import in_mode
+
+_PLAIN = (bool, int, float, complex, str, type(None), type(...), np.number, np.bool_)
+_OPTIONS = (torch.dtype, torch.device, torch.layout, torch.memory_format)
+_SIZE_QUERIES = {"size", "shape", "numel", "nelement", "stride"}
+_TORCH = str(Path(torch.__file__).parent)
+
+
+class _OpaqueError(Exception):
+    """A call does something that a fingerprint cannot cover."""
+
+
+class _Size(int):
+    """Size of a tensor, or an integer that was computed from one, which reports how it is used."""
+
+    log: "_CallLog"
+    number: int
+
+
+def _make_logged_operator(name: str) -> Callable:
+    def apply(size: _Size, *operands: Any) -> Any:
+        size.log.add(name, size, operands)
+        result = getattr(int, name)(size, *operands)
+        return size.log.watch(result) if name not in ("__int__", "__hash__") else result
+
+    return apply
+
+
+for _name in ("add", "sub", "mul", "floordiv", "truediv", "mod", "divmod", "pow", "and", "or", "lshift", "rshift"):
+    for _side in ("", "r"):
+        setattr(_Size, f"__{_side}{_name}__", _make_logged_operator(f"__{_side}{_name}__"))
+for _name in ("eq", "ne", "lt", "le", "gt", "ge", "neg", "abs", "bool", "int", "float", "hash"):
+    setattr(_Size, f"__{_name}__", _make_logged_operator(f"__{_name}__"))
+
+
+class _CallLog(TorchFunctionMode):
+    """Digests the calls of PyTorch's functions.
+
+    Attributes:
+      digest: digest of all that was added.
+      opaque: whether anything could not be added; the module's code may have caught the error.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.digest, self.opaque = hashlib.sha256(), False
+        self._tensors: dict[int, tuple[int, torch.Tensor]] = {}  # kept, so that no other tensor gets the same id
+        self._sizes, self._codes = 0, set[types.CodeType]()
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run a function of PyTorch."""
+        owner = function.__self__ if function.__name__ in ("__get__", "__set__") else function
+        owner = getattr(owner, "fget", owner)
+        origin = getattr(owner, "__objclass__", owner).__module__ or "torch"
+        self.opaque |= origin.partition(".")[0] != "torch" or origin.startswith("torch._ops")
+        modes = torch.is_grad_enabled(), torch.is_autocast_enabled("cpu")
+        self.add(origin, owner.__qualname__, function.__name__, modes, args, kwargs)
+        self._add_callers()
+        result = function(*args, **(kwargs or {}))
+        for part in tree_leaves(result):
+            if isinstance(part, torch.Tensor):
+                self.declare(part)
+        return self.watch(result) if owner.__name__ in _SIZE_QUERIES else result
+
+    def declare(self, tensor: torch.Tensor) -> None:
+        """Add a tensor without its values, because they are an input or follow from earlier calls."""
+        self._tensors.setdefault(id(tensor), (len(self._tensors), tensor))
+        self.add(tensor)
+
+    def watch(self, value: Any) -> Any:
+        """Make a `_Size` of an integer, or of each integer of a shape."""
+        if isinstance(value, tuple):
+            return type(value)(map(self.watch, value))
+        if not isinstance(value, int) or isinstance(value, bool):
+            return value
+        size = _Size(value)
+        self._sizes += 1
+        size.log, size.number = self, self._sizes
+        return size
+
+    def add(self, *values: Any) -> None:
+        """Add values to the digest."""
+        try:
+            with torch._C.DisableTorchFunction():
+                self.digest.update(repr(self._describe(values)).encode())
+        except _OpaqueError:
+            self.opaque = True
+
+    def _describe(self, value: Any) -> Any:
+        if isinstance(value, _Size):
+            return "size", value.number, int.__repr__(value)
+        if isinstance(value, _PLAIN + _OPTIONS):
+            return repr(value)
+        if isinstance(value, list | tuple):
+            return type(value).__name__, [*map(self._describe, value)]
+        if isinstance(value, dict):
+            return "dict", self._describe([*value.items()])
+        if isinstance(value, slice):
+            return "slice", self._describe([value.start, value.stop, value.step])
+        if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+            return value.shape, str(value.dtype), hashlib.sha256(value.tobytes()).hexdigest()
+        if type(value) not in (torch.Tensor, torch.nn.Parameter):
+            raise _OpaqueError  # such as a hook
+        if isinstance(value.grad_fn, torch.autograd.function.BackwardCFunction):
+            raise _OpaqueError  # the `backward` of an `autograd.Function` does not run here
+        if id(value) in self._tensors:
+            return "tensor", self._tensors[id(value)][0], str(value.dtype), tuple(value.shape), value.requires_grad
+        if value.requires_grad:
+            raise _OpaqueError  # not a constant, but computed out of sight
+        return "constant", str(value.dtype), self._describe(value.numpy(force=True))
+
+    def _add_callers(self) -> None:
+        """Add the lines of the module's code that led to a call, and the bytecode of their functions."""
+        frame = inspect.currentframe()
+        while frame and (code := frame.f_code) is not fingerprint_module.__code__:
+            if not code.co_filename.startswith(_TORCH):
+                self.add(Path(code.co_filename).name, frame.f_lineno, frame.f_lasti)
+                if code not in self._codes:
+                    self._codes.add(code)
+                    named = {name: frame.f_globals.get(name) for name in code.co_names}
+                    self.add(code.co_code.hex(), _plain_items(named), _plain_items(dict(enumerate(code.co_consts))))
+            frame = frame.f_back
+
+
+def _plain_items(values: dict) -> dict:
+    return {name: value for name, value in values.items() if isinstance(value, _PLAIN)}
+
+
+def fingerprint_module(module: torch.nn.Module, training: bool, example: torch.Tensor) -> str | None:
+    """Digest what a module computes in one mode, whatever the values of its parameters are; it stays as it is.
+
+    Returns:
+      The digest; `None` if the call fails, or has a backward pass of its own, a hook on gradients or a custom operator.
+    """
+    log, parameters = _CallLog(), dict(module.named_parameters())
+    try:
+        tensors = {name: tensor.detach().clone() for name, tensor in [*parameters.items(), *module.named_buffers()]}
+        for name, tensor in tensors.items():
+            log.add(name, tensor.requires_grad_(parameters[name].requires_grad).shape if name in parameters else tensor)
+            log.declare(tensor)
+        log.add([name for name, _ in module.named_parameters(remove_duplicate=False)])
+        for name, part in module.named_modules():
+            log.add(name, type(part).__name__, _plain_items(vars(part) | {"training": None}))
+            log.opaque |= bool(part._backward_hooks or part._backward_pre_hooks)
+        log.declare(x := example.clone())
+        with in_mode(module, training), torch.random.fork_rng(devices=[]), torch.enable_grad(), log:
+            outputs = torch.func.functional_call(module, tensors, (x,))
+        log.add(tree_leaves(outputs))
+    except Exception:  # of any type, from the user's code; the conversion explains it
+        return None
+    return None if log.opaque else log.digest.hexdigest()
