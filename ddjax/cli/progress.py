@@ -1,20 +1,26 @@
 """Live progress of one run, on stderr."""
 
+import contextlib
 import importlib.util
+import math
 import sys
+import threading
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, TextIO
 
 import jax
 from tqdm import tqdm
 
+from ddjax.backend.waits import observe_waits
 from ddjax.experiments.formatting.scores import summarize_evaluation
 from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.simulation import Evaluation, Progress
 
 _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
+_SHORT_WAIT = 2.0  # seconds of a wait that is not shown
+_WARM_UP = 0.5  # seconds of training that do not count for the rate
 
 
 def open_progress_bar(hidden: bool = False, **options: Any) -> Any:
@@ -23,42 +29,105 @@ def open_progress_bar(hidden: bool = False, **options: Any) -> Any:
     kind: Any = tqdm
     if in_notebook and importlib.util.find_spec("ipywidgets"):
         kind = importlib.import_module("tqdm.notebook").tqdm
-    return kind(disable=hidden or not (in_notebook or sys.stderr.isatty()), dynamic_ncols=True, **options)
+    watched = in_notebook or options.get("file", sys.stderr).isatty()
+    return kind(disable=hidden or not watched, dynamic_ncols=True, **options)
 
 
 class Pace:
     """Rate of a run so far, and the time left at this rate.
 
+    Costs that occur once would be multiplied by all remaining rounds. The rate therefore leaves out the first scans,
+    which allocate memory and hold few rounds, and the time of an evaluation leaves out the slowest one so far.
+
     Args:
       rounds: number of rounds of the whole run.
       timer: function that returns the time in seconds, from a clock that never goes back.
+      eval_every: number of rounds between two evaluations; 0 if only the last round is evaluated.
     """
 
-    def __init__(self, rounds: int, timer: Callable[[], float] = time.monotonic):
-        self._rounds, self._now = rounds, timer
-        self._first: tuple[float, Progress] | None = None  # after compilation
-        self._spent, self._latest = 0.0, Progress(0, 0.0, 0.0)
+    def __init__(self, rounds: int, timer: Callable[[], float] = time.monotonic, eval_every: int = 0):
+        self._rounds, self._now, self._every = rounds, timer, eval_every or max(rounds, 1)
+        self._first: Progress | None = None  # after compilation
+        self._warm: Progress | None = None  # after the warm-up
+        self._latest, self._moment = Progress(0, 0.0, 0.0), 0.0
+        self._evaluations, self._seconds_evaluate, self._slowest = 0, 0.0, 0.0
 
     def follow(self, progress: Progress) -> None:
         """Record the progress at the end of a scan, which is a compiled loop over rounds."""
-        self._first = self._first or (self._now(), progress)
-        self._spent, self._latest = self._now() - self._first[0], progress
+        moment, before = self._now(), self._latest
+        if not self._first:
+            self._first = progress
+            self._add_evaluation(progress.seconds_evaluate)
+        elif before.round % self._every == 0 and before is not self._first:
+            self._add_evaluation(moment - self._moment - (progress.seconds_train - before.seconds_train))
+        if not self._warm and progress.seconds_train - self._first.seconds_train >= _WARM_UP:
+            self._warm = progress
+        self._latest, self._moment = progress, moment
 
-    def seconds_train(self) -> float:
-        """Return the seconds of training rounds since the run started or was resumed."""
-        return self._latest.seconds_train - self._first[1].seconds_train if self._first else 0.0
-
-    def _done(self) -> int:
-        return self._latest.round - self._first[1].round if self._first else 0
+    def _add_evaluation(self, seconds: float) -> None:
+        self._evaluations += 1
+        self._seconds_evaluate += seconds
+        self._slowest = max(self._slowest, seconds)
 
     def rate(self) -> float:
-        """Compute the rounds per second of training; 0 before the first round."""
-        seconds = self.seconds_train()
-        return self._done() / seconds if seconds > 0 else 0.0
+        """Compute the rounds per second of training; 0 until a scan has followed the warm-up."""
+        warm = self._warm or self._latest
+        seconds = self._latest.seconds_train - warm.seconds_train
+        return (self._latest.round - warm.round) / seconds if seconds > 0 else 0.0
 
     def seconds_left(self) -> float | None:
-        """Compute the seconds that remain if training, evaluating and saving go on as before; `None` at the start."""
-        return self._spent * (self._rounds - self._latest.round) / self._done() if self._done() else None
+        """Compute the seconds that remain if training, evaluating and saving go on as before; `None` without a rate."""
+        if not (rate := self.rate()):
+            return None
+        evaluation = self._seconds_evaluate
+        if self._evaluations > 1:
+            evaluation = (evaluation - self._slowest) / (self._evaluations - 1)
+        evaluations = math.ceil(self._rounds / self._every) - (self._latest.round - 1) // self._every
+        return (self._rounds - self._latest.round) / rate + evaluations * evaluation
+
+
+class WaitDisplay:
+    """Shows on stderr what a run waits for, and for how long, when it is given to `observe_waits`.
+
+    In a terminal, it is a line that disappears after the wait; otherwise, a line after every ten seconds of silence.
+
+    Attributes:
+      said: moment of the latest line on stderr.
+    """
+
+    def __init__(self) -> None:
+        self.said = time.monotonic()
+        self._waits: list[tuple[str, float]] = []  # activities with their beginnings; the innermost is the last
+
+    @contextlib.contextmanager
+    def __call__(self, activity: str) -> Iterator[None]:
+        """Show an activity while a block runs."""
+        with contextlib.ExitStack() as stack:
+            self._waits.append((activity, time.monotonic()))
+            stack.callback(self._waits.pop)
+            if len(self._waits) == 1:
+                ended = threading.Event()
+                # The stream is fixed here, because a conversion redirects `sys.stderr`.
+                thread = threading.Thread(target=self._show, args=(ended, sys.stderr), daemon=True)
+                thread.start()
+                stack.callback(thread.join)
+                stack.callback(ended.set)
+            yield
+
+    def _show(self, ended: threading.Event, stream: TextIO) -> None:
+        if ended.wait(_SHORT_WAIT) or jax.process_index() > 0:
+            return
+        with open_progress_bar(file=stream, bar_format="{desc}", leave=False) as line:
+            while True:
+                activity, since = self._waits[-1]
+                text = f"{activity}: {format_duration(time.monotonic() - since)} so far"
+                if not line.disable:
+                    line.set_description_str(text)
+                elif time.monotonic() - self.said > _SAY_EVERY:
+                    self.said = time.monotonic()
+                    print(text, file=stream, flush=True)
+                if ended.wait(_SHORT_WAIT / 2):
+                    return
 
 
 class Display:
@@ -67,42 +136,44 @@ class Display:
     Args:
       rounds: number of rounds of the whole run.
       start: number of rounds that are already done.
+      eval_every: as in `Pace`.
+
+    Attributes:
+      waits: display of the waits in between.
     """
 
-    def __init__(self, rounds: int, start: int):
+    def __init__(self, rounds: int, start: int, eval_every: int = 0):
         self._bar = open_progress_bar(
             hidden=jax.process_index() > 0,  # processes may share a terminal
             total=rounds,
             initial=start,
             bar_format="round {n_fmt}/{total_fmt} |{bar}| {elapsed}{postfix}",
         )
-        self._rounds, self._pace = rounds, Pace(rounds)
-        self._said, self._latest, self._ahead = time.monotonic(), "", ""
-        self.seconds_compile, self.seconds_train = 0.0, 0.0
+        self._rounds, self._round, self._pace = rounds, start, Pace(rounds, eval_every=eval_every)
+        self._scores, self._evaluated, self.waits = "", start, WaitDisplay()
+        self._said = time.monotonic()
+
+    def _describe(self) -> str:
+        parts = [self._scores if self._evaluated == self._round else f"{self._scores} at round {self._evaluated:,}"]
+        if (seconds := self._pace.seconds_left()) is not None:
+            parts.append(f"{self._pace.rate():.3g} rounds/s")
+            parts += [f"about {format_duration(seconds)} left"] * (self._round < self._rounds)
+        return ", ".join(parts if self._scores else parts[1:])
 
     def progress(self, progress: Progress) -> None:
         """Show the progress at the end of a scan."""
-        self.seconds_compile = progress.seconds_compile
         self._pace.follow(progress)
-        self.seconds_train = self._pace.seconds_train()
-        seconds_left = self._pace.seconds_left()
-        self._ahead = (
-            ""
-            if seconds_left is None
-            else f", {self._pace.rate():.3g} rounds/s, about {format_duration(seconds_left)} left"
-        )
-        text = self._latest + self._ahead
-        self._bar.set_postfix_str(text, refresh=False)
+        advanced, self._round = progress.round > self._round, progress.round
+        self._bar.set_postfix_str(text := self._describe(), refresh=False)
         self._bar.update(progress.round - self._bar.n)
-        due = seconds_left is not None and time.monotonic() - self._said > _SAY_EVERY
-        if self._bar.disable and jax.process_index() == 0 and due:
-            self._said = time.monotonic()
+        if self._bar.disable and jax.process_index() == 0 and advanced and time.monotonic() - self._said > _SAY_EVERY:
+            self._said = self.waits.said = time.monotonic()
             print(f"round {progress.round:,}/{self._rounds:,}: {text}", file=sys.stderr)
 
     def evaluation(self, latest: Evaluation) -> None:
         """Show an evaluation."""
-        self._latest = summarize_evaluation(latest)
-        self._bar.set_postfix_str(self._latest + self._ahead)
+        self._scores, self._evaluated = summarize_evaluation(latest), latest.round
+        self._bar.set_postfix_str(self._describe())
 
     def close(self) -> None:
         """Close the display, and leave its last state on the screen."""
@@ -113,19 +184,22 @@ class ProgressBar(Callback):
     """Callback that shows the progress of a run on a `Display`."""
 
     def __init__(self) -> None:
-        self._displays: list[Display] = []
+        self._opened = contextlib.ExitStack()
 
     def on_start(self, run: RunState) -> None:
         """Open the display."""
-        self._displays.append(Display(run.experiment.settings.rounds, run.progress.round))
+        settings = run.experiment.settings
+        self._display = Display(settings.rounds, run.progress.round, settings.eval_every)
+        self._opened.callback(self._display.close)
+        self._opened.enter_context(observe_waits(self._display.waits))
 
     def on_progress(self, run: RunState) -> None:
         """Show the round and the time left."""
-        self._displays[0].progress(run.progress)
+        self._display.progress(run.progress)
 
     def on_evaluation(self, run: RunState) -> None:
         """Show the scores."""
-        self._displays[0].evaluation(run.evaluation)
+        self._display.evaluation(run.evaluation)
 
     def on_end(self, run: RunState) -> None:
         """Close the display before the results are printed."""
@@ -133,5 +207,4 @@ class ProgressBar(Callback):
 
     def close(self) -> None:
         """Close the display."""
-        while self._displays:
-            self._displays.pop().close()
+        self._opened.close()

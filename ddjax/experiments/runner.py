@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.backend.waits import waiting_for
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.options.measurements import enabled_measurements
@@ -150,7 +151,8 @@ def run_experiment(
             pending = [choice.spec for choice in enabled_measurements(settings)]
             run.summary = summarize() | ({"unfinished_measurements": pending} if pending else {})
             notify("on_training_end")
-            run.evaluation = experiment.measure(run.snapshot.state, run.evaluation)
+            with waiting_for(f"measuring {', '.join(pending)}"):
+                run.evaluation = experiment.measure(run.snapshot.state, run.evaluation)
             run.rows[-1] = records.metrics_row(settings, run.evaluation, reference)
             run.summary = summarize() | {name: run.summary[name] for name in ("models",) if name in run.summary}
             notify("on_end")

@@ -9,6 +9,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from ddjax.backend import host
+from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
 from ddjax.learning import infer_task
@@ -126,10 +127,12 @@ def iterate(
         raise InputError(f"rounds must be at least 0 and eval_every at least 1, got {rounds} and {eval_every}")
     seconds_evaluate = 0.0
     if resume is None:
-        state = simulation.init(key)
-        totals = simulation.begin(state)
+        with waiting_for("initializing the devices"):
+            state = simulation.init(key)
+            totals = simulation.begin(state)
         messages = accounting.as_counts(totals.info.messages)
-        simulation.lower("measure").compile()
+        with waiting_for("compiling the evaluation"):
+            simulation.lower("measure").compile()
         start = time.perf_counter()
         last = _evaluate_state(simulation, state, messages, None, 0, None, 0.0)
         seconds_evaluate = time.perf_counter() - start
@@ -142,7 +145,8 @@ def iterate(
     if rounds_done >= rounds:
         return
     start = time.perf_counter()
-    state, totals = simulation.advance(key, state, totals, rounds_done)  # runs no round, only compiles
+    with waiting_for("compiling the rounds"):
+        state, totals = simulation.advance(key, state, totals, rounds_done)  # runs no round
     host.release_freed_memory()
     seconds_compile = time.perf_counter() - start
     progress(Progress(rounds_done, seconds, seconds_compile, seconds_evaluate))
@@ -155,7 +159,8 @@ def iterate(
                 yield Snapshot(state, messages, totals, seconds), last
                 return
             start = time.perf_counter()
-            state, totals = simulation.advance(key, state, totals, until)
+            with waiting_for(f"training round {rounds_done + 1:,}"):
+                state, totals = simulation.advance(key, state, totals, until)
             elapsed = time.perf_counter() - start
             seconds += elapsed
             pace = 2 * (until - rounds_done) if elapsed < _PACE else max(1, (until - rounds_done) // 2)
@@ -198,7 +203,8 @@ def _evaluate_state(
     seconds: float,
 ) -> Evaluation:
     """Evaluate a state; `totals` are those of the rounds since the last evaluation, `None` in round 0."""
-    measures, info = simulation.measure(state), totals and totals.info
+    with waiting_for(f"evaluating round {round:,}"):
+        measures, info = simulation.measure(state), totals and totals.info
     steps = int(np.asarray(info.steps, np.int64).sum()) if info else 0
     evaluation = Evaluation(
         round,

@@ -13,6 +13,7 @@ from jax.extend.core import jaxpr_as_fun
 from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import operation_count
 from ddjax.backend.placement import group_sizes, place_problem
+from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import renamed_parameters, with_legacy_fields
 from ddjax.errors import DivergedError
 from ddjax.networks import Faulty
@@ -146,7 +147,7 @@ class Simulation:
         """Trace a round with a state of these shapes."""
         round = jax.jit(lambda key, state, problem, values: self._make(values).round(key, state, problem))
         key = jax.eval_shape(jax.random.key, 0)
-        with jax.set_mesh(self.mesh):
+        with waiting_for("tracing a round"), jax.set_mesh(self.mesh):
             return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters)
 
     def _compile(self, traced: jax.stages.Traced) -> None:

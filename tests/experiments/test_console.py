@@ -1,5 +1,6 @@
 """Lines on the console: units, the time of a run, messages, and the time left."""
 
+import contextlib
 import dataclasses
 import functools
 import io
@@ -15,13 +16,14 @@ import pytest
 from commands import FAST, call, settings, summary
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli import sweep_progress, train
 from ddjax.cli.console import print_wall_time
 from ddjax.cli.progress import Display as Bar
-from ddjax.cli.progress import Pace
+from ddjax.cli.progress import Pace, WaitDisplay
 from ddjax.cli.sweep_progress import Display
 from ddjax.cli.sweep_progress import Pace as Left
-from ddjax.experiments import build
+from ddjax.experiments import Settings, build
 from ddjax.experiments.descriptions.messages import compare_with_model_size, message_lines
 from ddjax.experiments.formatting.units import common_unit, format_bytes, format_duration
 from ddjax.experiments.options.resolution import unused_settings
@@ -307,29 +309,27 @@ def test_a_size_is_compared_with_the_largest_model(count, text):
     assert compare_with_model_size(count, 38_440) == f"{text} largest model, 38.4 kB"
 
 
-def test_the_time_left_of_a_run_is_the_work_left_by_the_rate_so_far():
-    """100 rounds of 0.5 s, and evaluations of 3 s after every 20 of them."""
-    time = Time()
-    pace = Pace(100, time)
+@pytest.mark.parametrize("start", [0, 17])
+def test_the_time_left_of_a_run_is_not_inflated_by_what_happens_once(start):
+    """100 rounds of 0.5 s, and evaluations of 3 s after every 20; the first round and the first save take 10 s more."""
+    time, seconds = Time(), 1000.0 * bool(start)
+    pace = Pace(100, time, eval_every=20)
     assert pace.seconds_left() is None
-    pace.follow(Progress(0, 0.0, 9.0))
-    assert pace.seconds_left() is None
-    for number in range(1, 101):
-        time.pass_by(0.5)
-        pace.follow(Progress(number, 0.5 * number, 9.0))
-        spent = 0.5 * number + 3 * ((number - 1) // 20)
-        assert pace.seconds_left() == pytest.approx(spent / number * (100 - number))
+    pace.follow(Progress(start, seconds, 9.0, 0.0 if start else 3.0))
+    for number in range(start + 1, 101):
+        elapsed = 0.5 + 10 * (number == start + 1)
+        time.pass_by(elapsed)
+        seconds += elapsed
+        pace.follow(Progress(number, seconds, 9.0))
+        truth = 0.5 * (100 - number) + 3 * sum(number <= round for round in range(20, 101, 20))
+        if number == start + 1:
+            assert pace.seconds_left() is None
+        elif start:  # a resumed run has not evaluated round 0
+            assert 0.5 * (100 - number) <= pace.seconds_left() <= truth
+        else:
+            assert (pace.rate(), pace.seconds_left()) == pytest.approx((2, truth))
         if number % 20 == 0:
-            time.pass_by(3.0)
-
-
-def test_a_resumed_run_counts_only_what_it_does_itself():
-    time = Time()
-    pace = Pace(100, time)
-    pace.follow(Progress(40, 1000.0, 9.0))
-    time.pass_by(10.0)
-    pace.follow(Progress(45, 1010.0, 9.0))
-    assert (pace.rate(), pace.seconds_left()) == (0.5, pytest.approx(110.0))
+            time.pass_by(3.0 + 10 * (number == 20))
 
 
 def terminal(monkeypatch):
@@ -348,8 +348,9 @@ def test_an_evaluation_leaves_the_time_left_on_the_line(process, monkeypatch):
     monkeypatch.setattr("ddjax.cli.progress.summarize_evaluation", lambda evaluation: "accuracy 0.9")
     bar = Bar(100, 0)
     bar.progress(Progress(0, 0.0, 9.0))
-    bar.progress(Progress(50, 0.5, 9.0))
-    bar.evaluation(None)
+    bar.progress(Progress(1, 0.5, 9.0))
+    bar.progress(Progress(50, 0.99, 9.0))
+    bar.evaluation(SimpleNamespace(round=50))
     bar.close()
     drawn = screen.getvalue().split("\r")[-1].strip()
     if process == 0:
@@ -357,6 +358,54 @@ def test_an_evaluation_leaves_the_time_left_on_the_line(process, monkeypatch):
         assert drawn.endswith(", accuracy 0.9, 100 rounds/s, about 0 s left")
     else:
         assert drawn == ""
+
+
+def test_a_line_between_evaluations_names_the_round_of_its_score(monkeypatch, capsys):
+    monkeypatch.setattr("ddjax.cli.progress._SAY_EVERY", -1)
+    monkeypatch.setattr("ddjax.cli.progress.summarize_evaluation", lambda evaluation: "accuracy 0.1")
+    bar = Bar(100, 0)
+    bar.evaluation(SimpleNamespace(round=0))
+    for number in range(3):
+        bar.progress(Progress(number, 0.5 * number, 9.0))
+    assert capsys.readouterr().err.splitlines() == [
+        "round 1/100: accuracy 0.1 at round 0",
+        "round 2/100: accuracy 0.1 at round 0, 2 rounds/s, about 49 s left",
+    ]
+
+
+@pytest.mark.parametrize("in_terminal", [False, True])
+def test_a_long_wait_is_shown_until_it_ends(in_terminal, monkeypatch):
+    screen, before = terminal(monkeypatch), set(threading.enumerate())
+    screen.isatty = lambda: in_terminal
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
+    monkeypatch.setattr("ddjax.cli.progress._SAY_EVERY", 0.001)
+    monkeypatch.setattr("ddjax.cli.progress._SHORT_WAIT", 0.001)
+
+    def shows(text):
+        return any(text in screen.getvalue() or time.sleep(0.01) for _ in range(3000))
+
+    with observe_waits(WaitDisplay()), waiting_for("converting"):
+        assert shows("converting: ")
+        with waiting_for("comparing"), contextlib.redirect_stderr(io.StringIO()):
+            assert shows("comparing: ")
+    assert set(threading.enumerate()) <= before
+    assert ("\n" in screen.getvalue()) != in_terminal
+
+
+@pytest.mark.slow
+def test_a_run_names_each_of_its_waits():
+    activities = []
+    with observe_waits(lambda activity: contextlib.nullcontext(activities.append(activity))):
+        build(Settings(algorithm="local", models="linear", devices=2, rounds=1)).run()
+    assert activities == [
+        "tracing a round",
+        "initializing the devices",
+        "compiling the evaluation",
+        "evaluating round 0",
+        "compiling the rounds",
+        "training round 1",
+        "evaluating round 1",
+    ]
 
 
 def test_a_sweep_has_no_time_left_before_there_is_a_rate():
