@@ -100,6 +100,7 @@ class Source:
         self.constructs = not is_torch(source) or isinstance(source, type)
         self.parameters = _signature_parameters(source) if self.constructs else {}
         self._layouts: dict[tuple[int, ...], _Layout] = {}  # for each shape of inputs, as its conversion has found
+        self._tensor_counts: dict[str, int] = {}  # for the arguments of each construction so far
 
     def construct(self, input_shape: tuple[int, ...], outputs: int, rngs: nnx.Rngs | None = None) -> Any:
         """Construct the model.
@@ -123,14 +124,23 @@ class Source:
             )
         values = {"rngs": rngs, **dict.fromkeys(_CLASSES, outputs), **channels}
         arguments = {name: value for name, value in values.items() if name in self.parameters}
+        call = ", ".join(f"{name}={value}" for name, value in arguments.items() if name != "rngs")
         try:
-            return self.source(**arguments)
+            model = self.source(**arguments)
         except InputError:
             raise
         except Exception as error:  # of any type, from the user's code
-            call = ", ".join(f"{name}={value}" for name, value in arguments.items() if name != "rngs")
             text = " ".join(str(error).split())
             raise InputError(f"{self.name}({call}) fails: {type(error).__name__}: {text}") from error
+        if is_torch(model):
+            count = len([*model.parameters()])
+            if count != self._tensor_counts.setdefault(call, count):
+                raise InputError(
+                    f"{self.name}({call}) has {self._tensor_counts[call]} parameter tensors at first, and {count} "
+                    "when it is called again; look for a default such as hidden_dims=[] that a constructor changes, "
+                    "and pass a new list"
+                )
+        return model
 
     def _requires(self, name: str) -> bool:
         return name in self.parameters and self.parameters[name].default is inspect.Parameter.empty
@@ -343,6 +353,7 @@ def _has_convolutions(source: Source) -> bool:
     if "rngs" in source.parameters:
         model = nnx.eval_shape(lambda: source._call(channels, 10, nnx.Rngs(0)))
         return any(isinstance(layer, nnx.Conv) for _, layer in nnx.iter_modules(model))
+    source._call(channels, 10)  # a second call reveals a constructor whose later models differ from its first
     model = source._call(channels, 10)
     return is_torch(model) and any(hasattr(layer, "kernel_size") for layer in model.modules())
 

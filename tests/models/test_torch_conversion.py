@@ -9,6 +9,7 @@ from flax import nnx
 from ddjax.errors import InputError
 from ddjax.experiments.options.extensions import include_files
 from ddjax.models import MODELS, build_model
+from ddjax.models.modules import module_entry
 from ddjax.models.parameters import by_name
 from ddjax.models.pytorch.values import OPERATIONS, to_torch_order
 
@@ -261,3 +262,12 @@ def test_entries_call_nothing_when_they_are_compared_or_shown(tmp_path):
     assert MODELS["other"] in MODELS.additions()
     assert len({*MODELS.additions()}) == len(MODELS.additions())
     assert "main" in repr(MODELS.entries())
+
+
+def test_a_constructor_that_changes_its_own_default_is_refused():
+    def growing(num_classes, widths=[]):  # noqa: B006
+        widths.append(num_classes)
+        return nn.Sequential(*(nn.Linear(width, width) for width in widths))
+
+    with pytest.raises(InputError, match=r"has 2 parameter tensors at first, and 4 when it is called again"):
+        _ = module_entry(growing).convolutional

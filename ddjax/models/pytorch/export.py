@@ -94,7 +94,7 @@ def convert_module(
         varied = example if tokens else torch.linspace(0.1, 0.9, example.numel(), dtype=dtype).reshape(example.shape)
         fingerprints = [fingerprint_module(module, training, varied) for training in (True, False)]
     path = find_cache_file(fingerprints, outputs, causal, image) if all(fingerprints) else None
-    stored = path and load_programs(path)
+    stored = load_programs(path) if path else None
     one_mode = all(fingerprints) and fingerprints[0] == fingerprints[1]
     training, evaluation = stored or _export_graphs(module, example, name, outputs, causal, one_mode)
     parameters = dict(module.named_parameters())

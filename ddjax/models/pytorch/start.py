@@ -4,6 +4,7 @@ import dataclasses
 import functools
 import itertools
 from collections.abc import Callable
+from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -32,7 +33,7 @@ class Start:
         """Draw all parameters as the constructor does, but with JAX's random numbers."""
         # A run traces its initialization many times, mostly for the shapes.
         drawn = (self._traced_steps if isinstance(key, jax.core.Tracer) else self._run_steps)(key)
-        return {n: drawn[n] if isinstance(t, Region) else to_working_dtype(t) for n, t in self.tensors.items()}
+        return {n: drawn[n] if n in drawn else to_working_dtype(cast(np.ndarray, t)) for n, t in self.tensors.items()}
 
     @functools.cached_property
     def _traced_steps(self) -> Callable[[jax.Array], dict[str, jax.Array]]:
@@ -53,4 +54,9 @@ class Start:
                 values = jnp.broadcast_to(result, region.shape).reshape(-1)
                 complete = values.size == self.sizes[region.storage] and isinstance(region.places, slice)
                 memory[region.storage] = values if complete else memory[region.storage].at[region.places].set(values)
-        return {name: find(tensor) for name, tensor in self.tensors.items() if isinstance(tensor, Region)}
+        # Constant matrices stay outside, where a program can take them as arguments.
+        return {
+            name: find(tensor) if isinstance(tensor, Region) else to_working_dtype(tensor)
+            for name, tensor in self.tensors.items()
+            if isinstance(tensor, Region) or tensor.ndim < 2
+        }
