@@ -1,6 +1,7 @@
 """Measure the time and memory of a round on this machine, or predict them for other accelerators.
 
     ddjax benchmark --work=local_sgd,distillation --models=linear,mlp --devices=512 --baseline=torch
+    ddjax benchmark --work=local_sgd --include=net.py --models=Net --devices=1 --batch_size=32 --baseline=torch
     ddjax benchmark --target=v5e:4 --work=distillation,evaluation --models=mlp --devices=4096
 
 The command prints a row for each combination of the lists and writes all rows as JSON. It measures each row in a fresh
@@ -54,7 +55,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.progress import WaitDisplay
 from ddjax.commands import command_invocation
 from ddjax.errors import InputError
 from ddjax.experiments.benchmarks import comparison, tables
@@ -85,11 +88,11 @@ def run_benchmark(command_line: CommandLine) -> int:
     for path in (output, save_path):
         path.parent.mkdir(parents=True, exist_ok=True)
     if accelerators:
-        rows = _run_jobs(planning_jobs(planned), tables.PLANNED, output)
+        rows = _run_jobs(planning_jobs(planned), tables.PLANNED, output, settings.include)
         legend = tables.PLANNED_LEGEND
     else:
         execution = Settings(**{name: command_line.values[name] for name in PROCESS_FLAGS})
-        rows = _run_jobs(measurement_jobs(settings, execution, workloads), tables.MEASURED, output)
+        rows = _run_jobs(measurement_jobs(settings, execution, workloads), tables.MEASURED, output, settings.include)
         legend = tables.MEASURED_LEGEND
     print("", *dict.fromkeys(line for row in rows for line in tables.describe_row(row)), "", legend, sep="\n")
     print(f"results written to {output}")
@@ -98,13 +101,14 @@ def run_benchmark(command_line: CommandLine) -> int:
     return _print_regressions(rows, baseline, settings) if settings.compare else 0
 
 
-def _run_jobs(jobs: Sequence[Job], columns: tables.Columns, output: Path) -> list[dict]:
+def _run_jobs(jobs: Sequence[Job], columns: tables.Columns, output: Path, include: Sequence[str]) -> list[dict]:
     """Run each job in a fresh process, print its row, and write all rows so far."""
     print(tables.pad_columns(columns, columns), flush=True)
     rows: list[dict] = []
     for number, (case, job) in enumerate(jobs, 1):
         print(f"{number} of {len(jobs)}: {case.work}, {case.devices} × {case.models}", file=sys.stderr)
-        rows.append(run_in_fresh_process(job))
+        with observe_waits(WaitDisplay()), waiting_for(f"row {number}"):
+            rows.append(run_in_fresh_process(job, include))
         print(tables.format_row(rows[-1], columns), flush=True)
         write_atomically(output, json.dumps(rows, indent=2) + "\n")
     return rows

@@ -115,7 +115,8 @@ class WaitDisplay:
             yield
 
     def _show(self, ended: threading.Event, stream: TextIO) -> None:
-        if ended.wait(_SHORT_WAIT) or jax.process_index() > 0:
+        # `process_index` alone would start a backend, also in a process that only waits for others.
+        if ended.wait(_SHORT_WAIT) or (jax.distributed.is_initialized() and jax.process_index() > 0):
             return
         with open_progress_bar(file=stream, bar_format="{desc}", leave=False) as line:
             while True:

@@ -86,6 +86,33 @@ def test_pairs_with_baselines(tmp_path, capsys):
     assert row["versions"]["torch"]
 
 
+OWN_MODEL = """
+from torch import nn
+
+class Own(nn.Module):
+    def __init__(self, in_channels, num_classes):
+        super().__init__()
+        self.conv, self.out = nn.Conv2d(in_channels, 2, 16, 16), nn.Linear(8, num_classes)
+
+    def forward(self, x):
+        features = self.conv(x).flatten(1)
+        return features, self.out(features)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("in_this_process")
+def test_an_included_module_runs_in_ddjax_and_in_pytorch(tmp_path):
+    pytest.importorskip("torch")
+    (file := tmp_path / "own.py").write_text(OWN_MODEL)
+    flags = "--work=local_sgd", f"--include={file}", "--models=Own", "--devices=1", "--baseline=torch"
+    assert call(*TINY[2:], *flags, f"--output={tmp_path / 'rows.json'}") == 0
+    (row,) = json.loads((tmp_path / "rows.json").read_text())
+    assert row["ratio_to_torch"] > 0
+    by_hand = 2 * 2 * (2 * 8 * 16 * 16 * 3 + 3 * 8 * 10)  # two images of 32×32×3
+    assert row["flops_per_second"] * row["us_per_device_step"] / 1e6 == pytest.approx(by_hand)
+
+
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
@@ -101,6 +128,8 @@ def test_pairs_with_baselines(tmp_path, capsys):
         (["--seconds=nan"], "must be positive"),
         (["--baseline=tensorflow"], "accepted: torch"),
         (["--baseline=naive_jax", "--models=cnn"], "only the baseline torch can run --models=cnn"),
+        (["--baseline=torch", "--models=mlp_512_512"], "the baseline torch cannot run mlp_512_512"),
+        (["--include=missing.py"], "there is no such file"),
         (["--no_such_flag=1"], "no_such_flag"),
         (["positional"], "unexpected argument"),
     ],

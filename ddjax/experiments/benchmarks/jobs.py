@@ -12,6 +12,7 @@ from ddjax.experiments.benchmarks.planning import plan_row
 from ddjax.experiments.benchmarks.settings import BenchmarkSettings
 from ddjax.experiments.benchmarks.targets import Target
 from ddjax.experiments.benchmarks.workloads import Case
+from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.settings import Settings
 
 Job = tuple[Case, Callable[[], dict]]  # a workload, and the function that computes its row
@@ -30,14 +31,17 @@ def planning_jobs(planned: Iterable[tuple[Target, Case]]) -> list[Job]:
     return [(case, partial(plan_row, target, case)) for target, case in planned]
 
 
-def run_in_fresh_process(compute_row: Callable[[], dict]) -> dict:
+def run_in_fresh_process(compute_row: Callable[[], dict], include: Iterable[str] = ()) -> dict:
     """Compute a row in a new process, so that it shares no configuration, cache or peak memory with other rows.
+
+    The process first imports the files `include`.
 
     Raises:
       MemoryError: the process was killed.
     """
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
         try:
+            process.submit(include_files, include).result()
             return process.submit(compute_row).result()
         except BrokenProcessPool:
             raise MemoryError(

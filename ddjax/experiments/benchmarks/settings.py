@@ -9,10 +9,12 @@ from functools import partial
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.benchmarks.targets import TARGETS, Target, parse_target
-from ddjax.experiments.benchmarks.workloads import PRIVATE_EXAMPLES, REFERENCE_SIZE, WORK, Case
+from ddjax.experiments.benchmarks.workloads import PRIVATE_EXAMPLES, REFERENCE_SIZE, WORK, Case, is_included
+from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.fields import Field, setting, setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.models import MODELS, parse_models
+from ddjax.models.modules import NetworkEntry
 from ddjax.networks import TOPOLOGIES
 
 _lists = partial(setting, section="Workloads to measure or plan (comma-separated lists)")
@@ -21,6 +23,7 @@ PROCESS_FLAGS = ("host_devices", "coordinator_address", "num_processes", "proces
 _planned = partial(setting, section="Planning for other accelerators")
 _MEASURED = ("baseline", "repeats", "seconds", *PROCESS_FLAGS)  # only for measurements on this machine
 BASELINES = ("torch", "torch_batched", "torch_compile", "naive_jax")
+_REWRITTEN = ("linear", "mlp", "cnn", "resnet14")  # built-in models that `torch_baseline` has, too
 _LISTS = ("convolution", "precision")  # single values in other commands
 
 
@@ -62,6 +65,9 @@ class BenchmarkSettings:
     device_chunk: int = _measurement(0, setting_fields(Settings)["device_chunk"].help, minimum=0)
     micro_batch: int = _measurement(0, setting_fields(Settings)["micro_batch"].help, minimum=0)
     mixing_product: str = _measurement("", setting_fields(Settings)["mixing_product"].help)
+    include: tuple[str, ...] = _measurement(
+        (), "Python file with your own models, which get images of 32×32×3; may be repeated."
+    )
 
 
 def benchmark_fields() -> dict[str, Field]:
@@ -79,6 +85,7 @@ def expand_cases(settings: BenchmarkSettings) -> list[Case]:
     """
     for name, field in setting_fields(settings).items():
         field.check(getattr(settings, name))
+    include_files(settings.include)
     if not 0 < settings.reference_batch_size < REFERENCE_SIZE:
         raise InputError(
             f"reference_batch_size must be between 1 and {REFERENCE_SIZE - 1}, got {settings.reference_batch_size}"
@@ -111,7 +118,7 @@ def expand_cases(settings: BenchmarkSettings) -> list[Case]:
             raise InputError(
                 f"--baseline={settings.baseline} cannot run the workload 'evaluation'; leave out one of them"
             )
-        if set(baselines) - {"torch"} and spec not in ("linear", "mlp"):
+        if set(baselines) - {"torch"} and (spec not in ("linear", "mlp") or is_included(spec)):
             raise InputError(f"only the baseline torch can run --models={spec}; the others run linear or mlp")
         if TOPOLOGIES.parse(graph).entry.whole:
             raise InputError(f"topology {graph!r} changes from round to round; use one that does not")
@@ -134,11 +141,23 @@ def expand_cases(settings: BenchmarkSettings) -> list[Case]:
             examples_per_device=settings.examples_per_device,
             test_examples=settings.test_examples if work == "evaluation" else None,
         )
+        if baselines and (missing := [name for name, _ in case.groups if not _has_torch_form(name)]):
+            raise InputError(
+                f"the baseline torch cannot run {missing[0]}; it runs {', '.join(_REWRITTEN)} and PyTorch models of "
+                "--include"
+            )
         if len(case.groups) > 1 and work in ("dsgd", "fedavg"):
             raise InputError(f"{work} shares parameters, so all devices need the same model, got {spec!r}")
         case.graph()
         rows[case] = None  # a case appears once, even if lists have values that its work does not use
     return list(rows)
+
+
+def _has_torch_form(name: str) -> bool:
+    if not is_included(name):
+        return name in _REWRITTEN
+    entry = MODELS[name]
+    return isinstance(entry, NetworkEntry) and "rngs" not in entry.source.parameters
 
 
 def parse_targets(settings: BenchmarkSettings, flag_names: Collection[str]) -> list[Target]:

@@ -69,6 +69,7 @@ _WORK: Columns = {
 }
 
 MEASURED: Columns = _WORK | {
+    "models": (12, _WORK["models"][1]),
     "N×batch": (9, _WORK["N×batch"][1]),
     "µs/device-step": (21, lambda row: _format_spread(row["us_per_device_step"], row["us_per_device_step_repeats"])),
     "GFLOP/s": (11, lambda row: _format_share_of_peak(row["flops_per_second"], row["peak_flops_per_second"])),
@@ -110,5 +111,8 @@ def describe_row(row: dict) -> list[str]:
     for name in row.get("baselines", []):
         spread = _format_spread(row[f"ratio_to_{name}"], row[f"ratios_to_{name}"])
         cpu_ratio = _format_number(row[f"processor_ratio_to_{name}"])
-        lines.append(f"  {name} takes {spread} times as long, and {cpu_ratio} times the CPU time")
+        theirs, ours = (_format_number(row[f"{prefix}processor_us_per_device_step"]) for prefix in (f"{name}_", ""))
+        lines.append(
+            f"  {name} takes {spread} times as long, and {cpu_ratio} times the CPU time ({theirs} against {ours} µs)"
+        )
     return lines + ([f"{lines[0]} refused: {row['refusal']}"] if row.get("refusal") else [])

@@ -2,19 +2,24 @@
 
 Each device has its own `nn.Module` and optimizer; devices train one after another. The modules have ddjax's
 architectures and attribute names, so that a test can copy the parameters and compare a step. Images are channels-first.
+A PyTorch model of an included file runs as it is.
 """
 
 import math
 import time
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import scipy.sparse
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.utils._pytree import tree_leaves
 
+from ddjax.experiments.benchmarks.workloads import is_included
+from ddjax.models import registry
+from ddjax.models.modules import NetworkEntry
 from ddjax.types import Problem
 
 
@@ -106,6 +111,19 @@ def _gelu(x):
 MODELS: dict[str, Any] = {"linear": Linear, "mlp": MLP, "cnn": CNN, "resnet14": ResNet14}
 
 
+def _construct_model(name: str, input_shape: tuple[int, ...], torch_shape: Sequence[int], classes: int) -> nn.Module:
+    """Construct a user's own module, which returns only its first logits, or the counterpart of a built-in model."""
+    if not is_included(name):
+        return MODELS[name](torch_shape, classes)
+    model = cast(NetworkEntry, registry.MODELS[name]).source.construct(input_shape, classes)
+
+    def select_logits(module: nn.Module, inputs: tuple, outputs: Any) -> torch.Tensor:
+        return next(part for part in tree_leaves(outputs) if getattr(part, "shape", ())[1:] == (classes,))
+
+    model.register_forward_hook(select_logits)
+    return model
+
+
 class Device(NamedTuple):
     """One device: its model, optimizer and private data."""
 
@@ -153,7 +171,7 @@ class Network:
         self.reference = _to_channels_first(problem.reference).to(device)
         self.devices = []
         for name, rows in zip(models, np.asarray(problem.private_indices), strict=True):
-            model = MODELS[name](self.reference.shape[1:], classes).to(device)
+            model = _construct_model(name, problem.x.shape[1:], self.reference.shape[1:], classes).to(device)
             optimizer = torch.optim.SGD(model.parameters(), learning_rate)
             labels = torch.from_numpy(np.asarray(problem.y)[rows]).long()
             self.devices.append(

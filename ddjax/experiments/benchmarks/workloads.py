@@ -17,7 +17,7 @@ from ddjax.experiments.descriptions import execution_strategies
 from ddjax.learning import Group, Population, choose_chunk_size, supervised_learner
 from ddjax.learning.supervised import accumulate_gradients
 from ddjax.mixing.average import weighted_average
-from ddjax.models import build_model, micro_batch_for, parse_models
+from ddjax.models import MODELS, build_model, micro_batch_for, parse_models
 from ddjax.networks import Topology, as_network, build_topology
 from ddjax.simulation import Simulation
 from ddjax.types import Algorithm, Device, DevicesState, Info, Learner, Problem, StepInfo, Traffic
@@ -25,6 +25,11 @@ from ddjax.types import Algorithm, Device, DevicesState, Info, Learner, Problem,
 WORK = ("local_sgd", "distillation", "dsgd", "fedavg", "evaluation")
 CLASSES, PRIVATE_EXAMPLES, REFERENCE_SIZE = 10, 100, 2000
 LEARNING_RATE, DISTILLATION_WEIGHT, CONSENSUS_STEP_SIZE = 0.01, 1.0, 0.05
+
+
+def is_included(model: str) -> bool:
+    """Return whether a model is the user's own."""
+    return any(entry.name == model for entry in MODELS.additions())
 
 
 class Case(NamedTuple):
@@ -54,8 +59,9 @@ class Case(NamedTuple):
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """Shape of one example: that of CIFAR-10 if a device has a `resnet14`, otherwise that of MNIST."""
-        return (32, 32, 3) if "resnet14" in self.models else (28, 28)
+        """Shape of one example: that of CIFAR-10 with a `resnet14` or a user's model, otherwise that of MNIST."""
+        names = [part.partition(":")[0] for part in self.models.split("+")]
+        return (32, 32, 3) if "resnet14" in names or any(map(is_included, names)) else (28, 28)
 
     @property
     def examples(self) -> int:
