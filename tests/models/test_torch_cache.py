@@ -109,8 +109,11 @@ def with_backward_hook():
     return layer
 
 
-@pytest.mark.parametrize("between", [Reversed.apply, hooked, with_backward_hook(), lambda x: x[9]])
-def test_a_module_with_its_own_backward_pass_or_an_error_has_no_fingerprint(between):
+@pytest.mark.parametrize(
+    "between",
+    [Reversed.apply, hooked, with_backward_hook(), lambda x: x[9], lambda x: x if x.isfinite().all() else 0 * x],
+)
+def test_a_module_that_one_call_cannot_describe_has_no_fingerprint(between):
     assert fingerprints(Net(between)) == [None, None]
 
 

@@ -24,6 +24,9 @@ from ddjax.models.pytorch.tracing import in_mode
 _PLAIN = (bool, int, float, complex, str, type(None), type(...), np.number, np.bool_)
 _OPTIONS = (torch.dtype, torch.device, torch.layout, torch.memory_format)
 _SIZE_QUERIES = {"size", "shape", "numel", "nelement", "stride"}
+# With these, a call may take another path for other data.
+_VALUE_QUERIES = {"item", "tolist", "numpy", "equal", "allclose", "is_nonzero", "__contains__", "__array__"}
+_VALUE_QUERIES |= {"__bool__", "__int__", "__float__", "__index__"}
 _TORCH = str(Path(torch.__file__).parent)
 
 
@@ -74,6 +77,7 @@ class _CallLog(TorchFunctionMode):
         owner = getattr(owner, "fget", owner)
         origin = getattr(owner, "__objclass__", owner).__module__ or "torch"
         self.opaque |= origin.partition(".")[0] != "torch" or origin.startswith("torch._ops")
+        self.opaque |= owner.__name__ in _VALUE_QUERIES
         modes = torch.is_grad_enabled(), torch.is_autocast_enabled("cpu")
         self.add(origin, owner.__qualname__, function.__name__, modes, args, kwargs)
         self._add_callers()
@@ -151,7 +155,8 @@ def fingerprint_module(module: torch.nn.Module, training: bool, example: torch.T
     """Digest what a module computes in one mode, whatever the values of its parameters are; it stays as it is.
 
     Returns:
-      The digest; `None` if the call fails, or has a backward pass of its own, a hook on gradients or a custom operator.
+      The digest; `None` if the call fails, reads the values of a tensor in Python, or has a backward pass of its own, a
+        hook on gradients or a custom operator.
     """
     log, parameters = _CallLog(), dict(module.named_parameters())
     try:
