@@ -7,14 +7,14 @@ from flax import nnx
 import ddjax
 from ddjax.experiments.runner import RunState
 from ddjax.models import Dense
-from ddjax.models.layers import average_pool, conv
+from ddjax.models.layers import average_pool, make_conv
 
 
 class CNN(nnx.Module):
     """The CNN of `jobs.make_torch_model`."""
 
     def __init__(self, rngs: nnx.Rngs):
-        self.first, self.second = conv(1, 32, 5, rngs), conv(32, 64, 5, rngs)
+        self.first, self.second = make_conv(1, 32, 5, rngs), make_conv(32, 64, 5, rngs)
         self.hidden, self.out = Dense(3136, 512, rngs=rngs), Dense(512, 10, rngs=rngs)
 
     def __call__(self, x: jax.Array) -> jax.Array:
