@@ -14,8 +14,9 @@ import pandas as pd
 
 from ddjax.api.keywords import SweepKeywords, TrainKeywords
 from ddjax.api.translation import errors_in_keywords, in_keywords, read_keywords
+from ddjax.backend.waits import observe_waits
 from ddjax.cli import signals
-from ddjax.cli.progress import ProgressBar
+from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Field, builtin_fields
@@ -85,7 +86,8 @@ def train(
     caller = Caller(_say if verbose else lambda text: None, _warn, lambda: bool(signals.pending_signal()))
     with errors_in_keywords(), read_keywords(keywords, sweeping=False) as (request, names):
         collector = RunCollector(names.objects)
-        with signals.handle_signals("ddjax.train", ends=False, second_raises=True):
+        waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
+        with signals.handle_signals("ddjax.train", ends=False, second_raises=True), waits:
             outcome = run_training(request, [*[ProgressBar()] * verbose, collector, *observers], caller, Clock(PHASES))
             number = signals.pending_signal()
         if number and number != signal.SIGINT:

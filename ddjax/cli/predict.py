@@ -8,7 +8,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.progress import WaitDisplay
 from ddjax.commands import command_invocation, message_prefix
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import setting, setting_fields
@@ -53,7 +55,8 @@ def _run_predict(command_line: CommandLine) -> None:
     def say(note: str) -> None:
         print(f"{message_prefix('predict')}: note: {note}", file=sys.stderr)
 
-    table = TrainedRun(folder, settings.include, say, models=settings.models).predict(data, settings.device)
+    with observe_waits(WaitDisplay()):
+        table = TrainedRun(folder, settings.include, say, models=settings.models).predict(data, settings.device)
     texts = table.select_dtypes(exclude="number").columns
     table[texts] = table[texts].map(escape_formula)
     table = table.rename(columns=escape_formula)

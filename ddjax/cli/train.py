@@ -13,9 +13,10 @@ from functools import partial
 
 import jax
 
+from ddjax.backend.waits import observe_waits
 from ddjax.cli import console, signals
 from ddjax.cli.flags import CommandLine, one_line, run_with_flags
-from ddjax.cli.progress import ProgressBar
+from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.commands import command_invocation, message_prefix
 from ddjax.experiments.options.fields import setting_fields
 from ddjax.experiments.options.settings import Settings
@@ -66,7 +67,8 @@ def train(command_line: CommandLine, clock: Clock) -> None:
     caller = Caller(partial(print, flush=True), _warn, lambda: bool(signals.pending_signal()), own_process=True)
     output = _Console()
     try:
-        outcome = run_training(command_line, [ProgressBar(), output], caller, clock)
+        with observe_waits(WaitDisplay()):
+            outcome = run_training(command_line, [ProgressBar(), output], caller, clock)
         if outcome.status == "interrupted":
             raise signals.Interrupted(signals.pending_signal() or signal.SIGTERM)
     except BaseException:
