@@ -78,7 +78,7 @@ def batch_norm(
       ([2.0], [2.0], [-1.0, 1.0])
     """
     axes = tuple(number for number in range(x.ndim) if number != axis % x.ndim)
-    weight = _weight_of_values(x, where)
+    weight = weight_of_values(x, where)
     count: jax.Array | int
     if where is None and axes == (0, 1, 2) and kernels.kernels_accept(x):
         means, variances = kernels.image_moments(x)
@@ -130,7 +130,7 @@ def normalize_channels(
     return y if bias is None else y + bias.reshape(shape)
 
 
-def _weight_of_values(x: jax.Array, where: jax.Array | None) -> jax.Array | None:
+def weight_of_values(x: jax.Array, where: jax.Array | None) -> jax.Array | None:
     """Return weights that broadcast to `x`; `None` if all are equal."""
     weight, readers = _WEIGHTS.get((None, []))
     readers.append(None)

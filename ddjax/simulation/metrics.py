@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import Jaxpr, subjaxprs
 
 from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import byte_counter_for, peak_bytes
@@ -17,6 +18,7 @@ from ddjax.types import Problem, working_dtype
 # Number of soft decisions (examples times devices) that a CPU evaluates at a time; this many fit in cache.
 _BLOCK = 16_384
 _CLASSES = 256  # a soft decision counts once per this many classes, and at least once
+_IMAGES = 64  # examples at a time in the CPU kernels, whose activations take up to a megabyte per example
 _SAMPLE = 8  # examples from which the memory of an evaluation is estimated
 
 
@@ -178,12 +180,20 @@ def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
         peak = peak_bytes(jax.make_jaxpr(function)(*sample).jaxpr, sharding.shard_count(), byte_counter_for(platform))
         # A block takes half of the memory that a chunk of devices may take in a round; a larger block is no faster.
         block = strategies.chunk_size_that_fits(platform, size, 2 * peak / sharding.shard_count() / _SAMPLE)
+    elif block > _IMAGES:
+        sample = [jax.ShapeDtypeStruct((_IMAGES, *example.shape[1:]), example.dtype) for example in examples]
+        block = _IMAGES if _convolves(jax.make_jaxpr(function)(*sample).jaxpr) else block
     rows = jnp.arange(math.ceil(size / block) * block).reshape(-1, block) % size
 
     def join(parts: jax.Array) -> jax.Array:
         return jnp.moveaxis(parts, 0, -2).reshape(*parts.shape[1:-1], -1)[..., :size]
 
     return jax.tree.map(join, jax.lax.map(lambda r: function(*(e[r] for e in examples)), rows))
+
+
+def _convolves(program: Jaxpr) -> bool:
+    """Return whether a program calls one of the CPU kernels."""
+    return any(step.primitive.name == "ffi_call" for step in program.eqns) or any(map(_convolves, subjaxprs(program)))
 
 
 def additional_scores(measures: Measures, problem: Problem) -> dict[str, np.ndarray]:

@@ -19,7 +19,7 @@ from ddjax.backend.host import cache_folder
 
 _SOURCES = Path(__file__).parent
 _OPTIONS = ("-std=c++17", "-O2", "-ffp-contract=fast", "-shared", "-fPIC")
-_TIMEOUT = 120  # seconds; compiling takes about five
+_TIMEOUT = 120  # seconds; compiling takes about ten
 
 
 @functools.cache

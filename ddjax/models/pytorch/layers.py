@@ -14,7 +14,7 @@ from ddjax.backend import sharding
 from ddjax.models.convolution import TORCH_LAYOUT
 from ddjax.models.kernels.operations import kernels_accept
 from ddjax.models.layers import normalize_groups
-from ddjax.models.normalization import _weight_of_values, batch_norm, normalize_channels, weighted_examples
+from ddjax.models.normalization import batch_norm, normalize_channels, weight_of_values, weighted_examples
 from ddjax.models.pytorch.values import (
     ChannelsLast,
     channels_last,
@@ -192,7 +192,7 @@ def _pad_with_mode(value: Any, pads: Sequence[int], mode: str = "constant", fill
 @register_operation("_native_batch_norm_legit_functional")
 def _batch_norm(value, weight, bias, mean, variance, training: bool, momentum: float, epsilon: float) -> tuple:
     x = channels_last(value)
-    arrays = x, weight, bias, mean, variance, _weight_of_values(x, None)
+    arrays = x, weight, bias, mean, variance, weight_of_values(x, None)
     y, mean, variance = _call_layer(_weighted_batch_norm, arrays, momentum=momentum, epsilon=epsilon)
     return wrap_channels_last(y), None, None, mean, variance
 
