@@ -21,7 +21,7 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.settings import Settings
 
 # M_TRIM_THRESHOLD, M_TOP_PAD and M_MMAP_THRESHOLD of mallopt(3), and their values in bytes.
-_MALLOC = {-1: 2**31 - 1, -2: 2**26, -3: 2**30}
+_MALLOC = {-1: 2**31 - 1, -2: 2**26, -3: 2**31 - 1}
 
 # Precisions of matrix multiplications. With float64, all other operations have that precision too.
 PRECISIONS = ("float32", "tf32", "bfloat16", "float64")
