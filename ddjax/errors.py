@@ -3,7 +3,7 @@
 import difflib
 import math
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 
@@ -29,8 +29,14 @@ class DivergedError(FloatingPointError):
             reason = (
                 f"the private loss of device {device} is {loss:.3g} in round {round}, but was {start:.3g} at the start"
             )
-        super().__init__(f"{reason}; try a smaller learning rate, distillation weight or consensus step size")
-        self.round, self.device = round, device
+        super().__init__(f"{reason}; try a smaller learning rate")
+        self.round, self.device, self._reason = round, device, reason
+
+    def advise(self, settings: Sequence[str]) -> None:
+        """Let the message suggest smaller values of these settings; without settings, it only gives the reason."""
+        names = [name.replace("_", " ") for name in settings]
+        listing = f"{', '.join(names[:-1])} or {names[-1]}" if len(names) > 1 else "".join(names)
+        self.args = (f"{self._reason}; try a smaller {listing}" if names else self._reason,)
 
 
 def missing_file_error(path: str) -> InputError:

@@ -56,6 +56,10 @@ def test_help_of_each_command_fits_on_a_screen_and_names_the_rest(call):
     assert set(MAIN) <= main
 
 
+def test_help_of_a_command_with_few_flags_shows_all(call):
+    assert flags_in(call("ddjax", "plots", "--help")[1]) == {"network", "confusion", "clock", "partition"}
+
+
 def test_help_on_a_section_or_a_setting(call):
     every = call("ddjax", "train", "--helpfull")[1].strip().split("\n\n")
     sections = {text.partition(":")[0]: text + "\n" for text in every}

@@ -17,7 +17,7 @@ TEMPLATE = PACKAGE / "cli/template"  # files for `ddjax new`, which nothing impo
 # Subpackages and top-level modules. Those on one line may import one another.
 LAYERS = (
     ("deprecated",),
-    ("types", "errors", "registry", "text_files", "commands", "version"),
+    ("types", "errors", "registry", "text_files", "commands", "phrases", "version"),
     ("stacked", "schedules"),
     ("backend",),
     ("networks", "mixing", "models"),

@@ -349,4 +349,4 @@ def test_the_opening_lines_name_what_was_understood(tmp_path, capsys):
     assert "missing    1 values" in said
     assert "ignored    id\n" in said
     assert "ignored    junk\n" in said
-    assert "test examples are training examples too" in said
+    assert "in the training data" in said

@@ -8,7 +8,7 @@ import textwrap
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any, Never, Unpack
 
 import pandas as pd
 
@@ -38,8 +38,15 @@ def _warn(text: str) -> None:
     warnings.warn(in_keywords(text), stacklevel=2)
 
 
+def _refuse_positional(function: str, arguments: Sequence[Any]) -> None:
+    if arguments:
+        raise InputError(
+            f"ddjax.{function} takes only keywords, as in ddjax.{function}(dataset=(x, y), algorithm='fedavg')"
+        )
+
+
 def train(
-    *,
+    *positional: Never,
     callbacks: Sequence[Callback | Callable[[dict[str, float]], Any]] = (),
     verbose: bool = True,
     **settings: Unpack[TrainKeywords],
@@ -60,6 +67,7 @@ def train(
     function returns the run as far as it came, with a warning.
 
     Args:
+      *positional: not accepted; every setting is a keyword.
       callbacks: instances of `Callback`, or functions that get the metrics of each evaluation as a dictionary. Either
         kind returns `True` to stop training early.
       verbose: whether to print how ddjax understood the settings and the data, and to show a progress bar.
@@ -77,6 +85,7 @@ def train(
       >>> run.metrics["round"].tolist(), run.summary["bytes_sent_total"]
       ([0, 10, 20], 416000)
     """
+    _refuse_positional("train", positional)
     keywords: dict[str, Any] = dict(settings)
     if not keywords.get("output_dir"):
         keywords.setdefault("model_megabytes", 2**31 - 1)  # the limit is meant for the disk
@@ -125,7 +134,7 @@ class _Reporter(Reporter):
         return Display(total, done, works, stage) if self._verbose else super().display(total, done, works, stage)
 
 
-def sweep(*, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.DataFrame:
+def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.DataFrame:
     """Run every combination of the values in lists, as the command `ddjax sweep` does.
 
     The keywords are those of `train`, and a list gives several values. A list within the list stands for what a list
@@ -134,6 +143,7 @@ def sweep(*, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.Data
     the finished runs, with a warning. Runs that fail or diverge cause a warning, too.
 
     Args:
+      *positional: not accepted; every setting is a keyword.
       verbose: whether to print the plan of the sweep, and to show a progress bar.
       **settings: the settings; `flagfile` reads further ones from a flag file, and `output_dir` is `sweep_dir`.
 
@@ -149,6 +159,7 @@ def sweep(*, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.Data
       >>> results[results["round"] == 10]["bytes_sent_total"].tolist()
       [0, 208000]
     """
+    _refuse_positional("sweep", positional)
     keywords: dict[str, Any] = dict(settings)
     folders = {Path(folder) for name in ("output_dir", "sweep_dir") if (folder := keywords.pop(name, None))}
     if len(folders) > 1:

@@ -27,13 +27,14 @@ from ddjax.data.preprocessing.pretrained import (
 )
 from ddjax.data.preprocessing.transform import describe_unscaled
 from ddjax.errors import InputError
-from ddjax.experiments.formatting.units import format_bytes, format_count, format_duration
+from ddjax.experiments.formatting.units import format_bytes, format_duration
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import setting, setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.files import atomic_output_path, errors_with_filename
 from ddjax.models.hub import Pretrained, is_pretrained
 from ddjax.models.modules import module_features
+from ddjax.phrases import format_count
 
 _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
 
@@ -93,7 +94,7 @@ def _run_features(command_line: CommandLine) -> None:
         if dataset.owner is not None:
             optional["owner"] = _labels_to_names(dataset.owners, dataset.owner)
         np.savez(file, x_train=x_train, y_train=y_train, x_test=x_test, y_test=y_test, **optional)
-    print(f"{output}: {x_train.shape[1]:,} features of each, {format_bytes(output.stat().st_size)}")
+    print(f"{output}: {format_count(x_train.shape[1], 'feature')} per example, {format_bytes(output.stat().st_size)}")
     print(f"for example: {command_invocation('train')} {shlex.quote(f'--dataset={output}')} --models=linear")
 
 

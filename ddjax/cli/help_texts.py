@@ -14,6 +14,7 @@ MAIN = (  # settings that most runs need, in any command
     *("topology", "learning_rate", "batch_size", "local_steps", "output_dir", "eval_every", "seeds", "sweep_dir"),
     *("megabytes_per_day", "days", "work", "target", "output"),
 )
+_FEW = 6  # `--help` shows all flags of a command that has at most this many
 
 
 def full_help(summary: str, fields: Mapping[str, Field]) -> str:
@@ -35,7 +36,7 @@ def main_help(summary: str, fields: Mapping[str, Field]) -> str:
     if not fields:
         return summary
     main = [f for f in fields.values() if f.name in (*MAIN, *ADDED_SETTINGS) or (f.registry and f.registry.additions())]
-    main = main or list(fields.values())
+    main = main if main and len(fields) > _FEW else list(fields.values())
     width = max(len(field.flag) for field in main) + 6
     lines = [summary, ""]
     for field in main:

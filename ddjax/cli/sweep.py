@@ -20,9 +20,9 @@ from tqdm import tqdm
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.sweep_progress import Display
 from ddjax.commands import command_invocation, current_command_line, message_prefix
-from ddjax.experiments.formatting.units import format_count
 from ddjax.experiments.sweeps import course, plan
 from ddjax.experiments.sweeps.reporter import Reporter, SweepDisplay
+from ddjax.phrases import format_count
 
 
 class _Console(Reporter):

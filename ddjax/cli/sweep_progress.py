@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable, Mapping
 
 from ddjax.cli.progress import open_progress_bar
-from ddjax.experiments.formatting.units import format_count, format_duration
+from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import SweepDisplay
+from ddjax.phrases import format_count
 
 _DRAW_EVERY = 1.0  # seconds between two refreshes of the progress bar in a terminal
 _SAY_EVERY = 30.0  # seconds between two lines if stderr is not a terminal and no run ends

@@ -129,7 +129,10 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     columns, input_notes = fit_columns(table, parsed, roles, train)
     notes += tuple(input_notes)
     if absent := set(range(len(classes))) - set(np.unique(y[train]).tolist()):
-        notes += (f"{len(absent)} of the classes occur only in test rows (the first is {classes[min(absent)]})",)
+        notes += (
+            f"{len(absent)} of the classes {'occur' if len(absent) > 1 else 'occurs'} only in test rows (the first is "
+            f"{classes[min(absent)]})",
+        )
     make = partial(
         Dataset, y_train=y[train], y_test=y[test], outputs=outputs, classes=classes, columns=columns,
         owner=None if owner is None else owner[train], owners=owners,

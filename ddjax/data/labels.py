@@ -177,7 +177,7 @@ def check_classes(dataset: Dataset, source: str) -> None:
         )
         raise InputError(
             f"{source}: no test example has a class of the training examples ({train}); the classes of the test "
-            f"examples are {test}; write both alike"
+            f"examples are {test}; spell the classes the same way in both"
         )
 
 

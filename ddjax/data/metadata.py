@@ -10,6 +10,7 @@ from ddjax.data.labels import join_names
 from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
 from ddjax.data.rows import locate_rows
+from ddjax.phrases import format_count
 from ddjax.types import Problem
 
 
@@ -282,17 +283,17 @@ def collect_notes(
         yield f"{unknown} of the {len(problem.reference)} reference examples are unknown to all devices"
     labels = dataset.y_train[rows.private]
     if labels.dtype.kind != "f" and not dataset.next_token and (missing := dataset.outputs - len(np.unique(labels))):
-        yield f"{missing} of the classes have no example on any device"
+        yield f"no device has an example of {missing} of the classes"
     if problem.new_devices:
         inputs, _, holders = problem.new_devices
         yield (
-            f"{int(holders.max()) + 1} new devices with {len(inputs):,} examples take no part and are tested after the "
-            "last round"
+            f"{format_count(int(holders.max()) + 1, 'new device')} with {format_count(len(inputs), 'example')} will "
+            "join after the last round, to be tested"
         )
     if problem.private_test:
         untested = np.setdiff1d(np.arange(problem.network.devices), problem.private_test[2])
         if untested.size:
-            yield f"devices with too few examples for a private test: {join_names([*map(str, untested)])}"
+            yield f"devices with too few examples for a local test set: {join_names([*map(str, untested)])}"
 
 
 def _count_duplicates(dataset: Dataset, training: np.ndarray, tests: np.ndarray) -> int:

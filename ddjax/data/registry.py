@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ddjax.data.examples import Splits
-from ddjax.registry import Entry, Registry
+from ddjax.errors import InputError
+from ddjax.registry import Choice, Entry, Registry
 
 
 class ReadOptions(NamedTuple):
@@ -109,5 +110,16 @@ class PartitionEntry(Entry):
     by_owner: bool = False
 
 
+class _Partitions(Registry[PartitionEntry]):
+    def parse(self, spec: str) -> Choice[PartitionEntry]:
+        """Parse a specification; for one such as `dirichlet:0.1`, the error names the setting for the number."""
+        name, _, text = spec.partition(":")
+        if text and not self[name].arguments and "dirichlet_alpha" in self[name].uses:
+            raise InputError(
+                f"partition {spec!r}: {name} takes no argument; use --partition={name} --dirichlet_alpha={text}"
+            )
+        return super().parse(spec)
+
+
 DATASETS: Registry[DatasetEntry] = Registry("dataset")
-PARTITIONS: Registry[PartitionEntry] = Registry("partition")
+PARTITIONS: Registry[PartitionEntry] = _Partitions("partition")

@@ -311,7 +311,7 @@ NAMES: dict[str, dict[str, str]] = {
         "spread": "score_statistics",
     },
     "experiments.numbers.units": {
-        "counted": "format_count",
+        "counted": "phrases.format_count",
         "duration": "format_duration",
         "short": "format_number",
         "simulated": "format_simulated_time",

@@ -22,6 +22,7 @@ from ddjax.learning import OPTIMIZERS
 from ddjax.models import MODELS
 from ddjax.models.modules import is_torch, module_entry
 from ddjax.networks import TOPOLOGIES, TopologyEntry
+from ddjax.phrases import format_count
 from ddjax.registry import Entry, Registry
 
 
@@ -69,7 +70,9 @@ class ObjectNames:
         if not isinstance(models, list | tuple):
             return self.name("models", models)
         if not 0 < len(models) <= devices:
-            raise InputError(f"models lists {len(models)} models for {devices} devices; each model needs a device")
+            raise InputError(
+                f"models lists {len(models)} models for {format_count(devices, 'device')}; each model needs a device"
+            )
         groups: list[list[Any]] = []
         for place, model in enumerate(models):
             name, count = self.name("models", model), devices // len(models) + (place < devices % len(models))

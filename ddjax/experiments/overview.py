@@ -21,18 +21,18 @@ from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, drop_nan, fo
 from ddjax.experiments.formatting.units import (
     common_unit,
     format_bytes,
-    format_count,
     format_number,
     format_simulated_time,
 )
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Role, setting_fields
 from ddjax.experiments.options.measurements import enabled_measurements
-from ddjax.experiments.options.resolution import has_own_learning_rate, unused_settings
+from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE, has_own_learning_rate, unused_settings
 from ddjax.experiments.storage import records
 from ddjax.learning import TASKS
 from ddjax.learning.optimizers import default_weight_decay
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.models import view_range
+from ddjax.phrases import format_count
 from ddjax.simulation import Evaluation
 from ddjax.types import working_dtype
 
@@ -87,7 +87,11 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     for line in message_lines(experiment, _reference_batch(experiment)):
         yield (f"  {line}")
     as_run = dataclasses.replace(settings, partition=experiment.facts["examples"]["partition"])
-    if unused := unused_settings(as_run, present):
+    unused = unused_settings(as_run, present)
+    if "reference_dataset" in unused:
+        unused.remove("reference_dataset")
+        yield f"  note       {IGNORED_NO_REFERENCE}"
+    if unused:
         yield (f"  not used:  {', '.join(f'--{ESTABLISHED_NAMES.get(name, name)}' for name in unused)}")
 
 
@@ -183,7 +187,10 @@ def data_lines(experiment: Experiment) -> list[str]:
     )
     if duplicates := metadata["duplicates"]:
         kind = examples["evaluated_on"]
-        lines.append(f"note       {duplicates:,} of the {examples['test']:,} {kind} examples are training examples too")
+        lines.append(
+            f"note       {duplicates:,} of the {examples['test']:,} {kind} examples also "
+            f"{'occur' if duplicates > 1 else 'occurs'} in the training data"
+        )
     lines += [f"note       {note}" for note in metadata["notes"]] + privacy.privacy_lines(experiment)
     return lines + [
         line for choice in enabled_measurements(experiment.settings) for line in choice.entry.opening(experiment)
@@ -255,7 +262,8 @@ def _describe_inputs(metadata: Metadata) -> list[str]:
     lines.append(f"           {shape} numbers from these columns, {scale}")
     if missing := sum(column["missing"] for column in columns):
         lines.append(
-            f"missing    {missing:,} values: a column's median replaces missing numbers; a missing text has no category"
+            f"missing    {format_count(missing, 'value')}: a column's median replaces missing numbers; a missing text "
+            "has no category"
         )
     for column in columns:
         if column["kind"] == "ignored":

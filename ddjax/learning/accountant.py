@@ -9,6 +9,7 @@ import numpy as np
 from ddjax.backend.sharding import to_host
 from ddjax.errors import InputError, check_number
 from ddjax.learning.population import Population
+from ddjax.phrases import install_hint
 from ddjax.types import Problem, Protection, working_dtype
 
 # Uniform float32 numbers are multiples of this number; so are the sampling rates, which are therefore exact.
@@ -159,7 +160,7 @@ def _find_noise_multipliers(
     try:
         import dp_accounting  # an optional extra
     except ImportError:
-        raise InputError("epsilon needs dp-accounting, which is not installed: pip install 'ddjax[privacy]'") from None
+        raise InputError(f"epsilon needs dp-accounting, which is not installed; {install_hint('privacy')}") from None
 
     def accountant() -> dp_accounting.pld.PLDAccountant:
         return dp_accounting.pld.PLDAccountant(value_discretization_interval=_discretization_interval(epsilon, steps))

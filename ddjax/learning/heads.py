@@ -54,7 +54,10 @@ class _HeadAccess:
             raise InputError(f"{algorithm} needs models whose last layer is a dense layer with a bias")
         self._bias, self._kernel = sorted(layer, key=lambda name: named[name].ndim)
         if named[self._bias].size == size:
-            raise InputError(f"{algorithm} needs another number of features than the {size} outputs; widen the model")
+            raise InputError(
+                f"{algorithm} needs a last layer whose input and output sizes differ, but both are {size}; widen the "
+                "model"
+            )
         self._transposed = named[self._kernel].shape[0] != size
         self._pooling = None if size == width else pooling_matrix(size, width)
 

@@ -10,6 +10,7 @@ import numpy as np
 from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
 from ddjax.learning import losses
+from ddjax.phrases import format_count
 from ddjax.types import Problem
 
 
@@ -128,7 +129,8 @@ def check_targets(problem: Problem, outputs: int) -> None:
         if y.dtype.kind == "f":
             if y.shape[1:] != (outputs,):
                 raise InputError(
-                    f"the {name} have {y.shape[1]} regression targets each, but the models have {outputs} outputs"
+                    f"the {name} have {format_count(y.shape[1], 'regression target')} each, but the models have "
+                    f"{format_count(outputs, 'output')}"
                 )
         elif wrong := [int(label) for label in (y.min(), y.max()) if not 0 <= label < outputs]:
             raise InputError(

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 from ddjax.errors import InputError
 from ddjax.learning.layers import mark_last_layer
 from ddjax.models.parameters import by_name, from_names
+from ddjax.phrases import format_count
 from ddjax.types import Device, Learner, Problem
 
 
@@ -71,7 +72,9 @@ def find_unmatched_weights(
         ):
             raise InputError(f"{name} has the shape {[*weights[name].shape]}, but {[*shapes[name]]} in the model")
     if len(last) == len(shapes):
-        raise InputError(f"the model has a single layer, for which there are no weights with {outputs} outputs")
+        raise InputError(
+            f"the model has a single layer, for which there are no weights with {format_count(outputs, 'output')}"
+        )
     return last, unused
 
 

@@ -16,6 +16,7 @@ from ddjax.models.modules import NetworkEntry, module_entry
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.registry import ACTIVATIONS, MODELS
 from ddjax.models.views import OnView, view_range, view_shape
+from ddjax.phrases import format_count
 
 CONVOLUTIONS: dict[str, Callable] = {
     "kernels": kernels.conv_general_dilated,
@@ -159,5 +160,5 @@ def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:
         groups.append((name, int(count or devices)))
     total = sum(count for _, count in groups)
     if total != devices:
-        raise InputError(f"models {spec!r} need {total} devices, but there are {devices}")
+        raise InputError(f"models {spec!r} need {format_count(total, 'device')}, but the run has {devices}")
     return groups

@@ -13,6 +13,7 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.models.hub_files import ModelFiles, Origin, find_origin
+from ddjax.phrases import install_hint
 
 # What a model takes, by the name of its first argument.
 _KINDS = {"input_ids": "texts", "pixel_values": "images", "input_features": "sounds", "input_values": "sounds"}
@@ -41,8 +42,8 @@ def _report_load_errors(name: str) -> Iterator[None]:
         raise
     except ImportError as error:
         reason = " ".join(str(error).split()).split(". ")[0] or type(error).__name__
-        packages = "timm" if "timm" in reason.lower() else "'ddjax[hub,torch]'"
-        raise InputError(f"model {name!r}: {reason}; try pip install {packages}") from error
+        remedy = "try pip install timm" if "timm" in reason.lower() else install_hint("hub,torch")
+        raise InputError(f"model {name!r}: {reason}; {remedy}") from error
     except Exception as error:  # of many types, from the libraries or from a damaged file
         reason = " ".join(str(error).strip().split("\n")[0].split()) or type(error).__name__
         raise InputError(f"model {name!r} cannot be loaded: {reason}") from error

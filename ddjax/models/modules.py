@@ -18,6 +18,7 @@ from ddjax.models.hub import Pretrained, is_pretrained, load_language_model, loa
 from ddjax.models.mlp import mlp_entry
 from ddjax.models.pytorch import CausalTorchModule, Network, TorchModule
 from ddjax.models.registry import ADAPTERS, MODELS, Activation, ModelEntry
+from ddjax.phrases import install_hint
 from ddjax.types import working_dtype
 
 # Names of the constructor arguments that ddjax fills in.
@@ -372,7 +373,7 @@ def _convert_in_first_layout(
     try:
         from ddjax.models.pytorch.export import TRACED_BATCH, ShapeError, convert_module
     except ImportError as error:
-        raise InputError(f"model {source.name!r} needs PyTorch; install it with pip install 'ddjax[torch]'") from error
+        raise InputError(f"model {source.name!r} needs PyTorch; {install_hint('torch')}") from error
     adapt = ADAPTERS.parse(adapters).build() if adapters else None
     failures = []
     for layout in _candidate_layouts(input_shape, tokens):

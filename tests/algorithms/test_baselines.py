@@ -484,7 +484,7 @@ def test_label_flipping_changes_the_labels_of_the_byzantine_devices_only():
             {"algorithm": "fedproto", "dataset": "synthetic_regression:4", "learning_rate": 0.1},
             "only for classification",
         ),
-        ({"algorithm": "fedgh", "models": "mlp_3"}, "another number of features than the 3 outputs"),
+        ({"algorithm": "fedgh", "models": "mlp_3"}, "input and output sizes differ, but both are 3"),
         ({"algorithm": "fedavg", "mixing": "krum"}, "needs at least 5 devices in a round, but got 4"),
         ({"algorithm": "fedper", "models": "linear"}, "only one layer"),
     ],

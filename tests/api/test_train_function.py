@@ -232,3 +232,35 @@ def test_the_command_predicts_with_a_run_from_python_into_a_new_file(capsys):
     np.testing.assert_allclose(pd.read_csv("predictions.csv")["probability_1"], run.predict(X[:5])["probability_1"])
     assert predict.main(command) == 2
     assert "exists already" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("function", [ddjax.train, ddjax.sweep])
+def test_positional_arguments_are_refused_with_an_example(function):
+    with pytest.raises(ddjax.InputError, match=rf"only keywords, as in ddjax.{function.__name__}\(dataset=\(x, y\)"):
+        function(X, Y)
+
+
+@pytest.mark.parametrize("name", ["dirichlet", "class_shares", "quantity"])
+def test_a_concentration_in_the_partition_points_to_its_setting(name):
+    with pytest.raises(ddjax.InputError, match=f"use partition='{name}' dirichlet_alpha=0.1$"):
+        ddjax.train(**SMALL, partition=f"{name}:0.1")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"algorithm": "dsgd"}, "learning rate"),
+        ({"algorithm": "fedprox"}, "learning rate or proximal weight"),
+        ({"consensus": "tracking"}, "learning rate or distillation weight"),
+        ({}, "learning rate, distillation weight or consensus step size"),
+    ],
+)
+def test_a_diverged_run_advises_only_on_its_own_settings(settings, advice, monkeypatch):
+    def diverge(*arguments, **keywords):
+        raise ddjax.DivergedError(3, 0)
+        yield
+
+    monkeypatch.setattr("ddjax.experiments.construction.experiment.iterate", diverge)
+    with pytest.raises(ddjax.DivergedError, match=f"in round 3; try a smaller {advice}$"):
+        ddjax.train(**SMALL, **settings)

@@ -309,7 +309,7 @@ def test_csv_of_labels(tmp_path):
         ("size,price", [(i, i) for i in range(9)], "prize", "did you mean 'price'"),
         ("a,b", [(i, i) for i in range(4)], "a", "5 examples are needed to hold out a fifth for testing, got 4"),
         ("a,b", [], "a", "has no rows below its header"),
-        ("a,b", [(i, i if i != 3 else None) for i in range(9)], "b", "is missing in 1 rows, beginning with line 5"),
+        ("a,b", [(i, i if i != 3 else None) for i in range(9)], "b", "is missing in 1 row, beginning with line 5"),
         ("a,b", [(None, i) for i in range(9)], "b", "column 'a' has no value"),
         ("a,b", [(None, i) for i in range(9)], "a", "column 'a' has no value"),
         (
@@ -329,7 +329,7 @@ def test_csv_of_labels(tmp_path):
         ("a,b", [(i if i != 4 else "34%", i) for i in range(9)], "b", "'34%' on line 6"),
         ("a,b", [('"34,000"', i) for i in range(9)], "b", "'34,000' on line 2"),
         ("a,b", [(i, i if i != 4 else "x") for i in range(9)], "b", "'b' holds numbers, except 'x' on line 6"),
-        ("a,b", [(i, i if i != 4 else "?") for i in range(9)], "b", "missing ('?') in 1 rows, beginning with line 6"),
+        ("a,b", [(i, i if i != 4 else "?") for i in range(9)], "b", "missing ('?') in 1 row, beginning with line 6"),
         (",b", [(i, i * i) for i in range(9)], "b", "no column besides 'b'"),
     ],
 )

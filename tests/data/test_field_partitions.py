@@ -137,7 +137,7 @@ def test_new_devices_local_tests_and_repeated_examples():
     tests = np.array(indices(problem.private_test[0]))
     for n, part in enumerate(parts):
         assert sorted([*part, *tests[np.asarray(problem.private_test[2]) == n]]) == sorted(PARTS[n])
-    assert "a.json lists 1 examples more than once" in metadata["notes"]
+    assert "a.json lists 1 example more than once" in metadata["notes"]
     assert [*map(len, divide(new_devices=0.3, examples_per_device=3)[0])] == [3, 2, 3]
 
 

@@ -39,7 +39,7 @@ def test_a_dataset_of_the_hub(monkeypatch):
         with pytest.raises(InputError, match=message):
             load_dataset(f"hf:{name}")
     monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(InputError, match=r"pip install 'ddjax\[hub\]'"):
+    with pytest.raises(InputError, match=r'pip install "\.\[hub\]"'):
         load_dataset("hf:team/letters")
 
 

@@ -70,7 +70,7 @@ def test_rows_of_a_table(table):
     shuffled.rename(columns={"Weight": "weight"}).to_csv(new, index=False)  # with points as decimal signs
     again = read_new_examples(new, metadata, options)
     np.testing.assert_array_equal(again.x, examples.x)
-    assert again.notes == ("the column 'room' had no part in training, and is not used",)
+    assert again.notes == ("the column 'room' did not occur in training, and is not used",)
     np.testing.assert_array_equal(read_new_examples(shuffled, metadata, options).x, examples.x)
     for row in range(5):  # 01/02/2024, or 1.234 alone, show neither the form of dates nor the decimal sign
         PATIENTS[40 + row : 41 + row].to_csv(new, index=False, sep=";", decimal=",")

@@ -248,7 +248,7 @@ def test_two_tables_are_for_training_and_for_testing(tmp_path, train, test):
     assert f"{test} beside it is not read" in " ".join(one.notes)
     FRAME[45:].assign(colour="lila").to_csv(tmp_path / test, index=False)
     notes = " ".join(load_dataset(str(tmp_path), target_column="label").notes)
-    assert "15 test rows have texts that no training row has (the first is 'lila' on line 2" in notes
+    assert "15 of the test rows have texts that no training row has (the first is 'lila' on line 2" in notes
     FRAME[45:].drop(columns="label").to_csv(tmp_path / test, index=False)
     unlabeled = load_dataset(str(tmp_path), target_column="label")
     assert len(unlabeled.x_test) == 9

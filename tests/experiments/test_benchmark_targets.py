@@ -293,7 +293,7 @@ def test_a_baseline_without_the_rows_is_refused(installed, tmp_path, capsys):
 def test_without_the_compiler(spec, package, extra, monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     assert call(f"--target={spec}", f"--output={tmp_path / 'rows.json'}") == 2
-    assert f"{package}, which is not installed: pip install 'ddjax[{extra}]'" in one_line(capsys)
+    assert f'{package}, which is not installed; run `pip install ".[{extra}]"`' in one_line(capsys)
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_one_process_per_node_uses_all_gpus(visible, capsys):
 
 def test_several_processes_per_node_use_one_gpu_each(visible, capsys):
     assert visible(SLURM | {"SLURM_STEP_TASKS_PER_NODE": "2"}) == [0]
-    assert "2 GPUs of this node stay idle" in capsys.readouterr().err
+    assert "2 GPUs of this node will stay idle" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("text", "node", "count"), [("1(x2)", 1, 1), ("2(x3),1", 2, 2), ("2(x3),1", 3, 1), ("", 0, 0)])

@@ -45,7 +45,7 @@ def test_no_example_is_in_two_sets(partition, evaluate_on):
 def test_devices_without_a_test_are_named_or_refused():
     _, facts = prepared("quantity", examples_per_device=8, dirichlet_alpha=0.2)
     assert facts["examples"]["private_least"] == 1
-    assert any("too few examples for a private test" in note for note in facts["notes"])
+    assert any("too few examples for a local test set" in note for note in facts["notes"])
     with pytest.raises(InputError, match="no device has more than 1"):
         prepared(examples_per_device=1)
     with pytest.raises(InputError, match="below 1"):

@@ -46,4 +46,6 @@ def test_algorithms_that_learn_from_a_reference_set_keep_it(tmp_path, capsys):
     learning = "distillation server_distillation fedmd ds_fl kt_pfl fedct fedct_neighbors idkd corlsr co_regularization"
     assert keeping == {*learning.split(), "feddf", "cmfd", "dual_distillation"}
     assert call(*FAST, "--reference_dataset=none", f"--output_dir={tmp_path}") == 0
-    assert "not used:  --reference_dataset" in capsys.readouterr().out
+    printed = capsys.readouterr().out
+    assert "--reference_dataset=none is ignored, because the algorithm or a setting needs a reference set" in printed
+    assert "not used:" not in printed

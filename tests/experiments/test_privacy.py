@@ -40,7 +40,7 @@ def test_settings_that_do_not_go_with_a_budget(monkeypatch):
         build(Settings(**small, epsilon=1.0, dataset="synthetic_regression"))
     accountant._find_noise_multipliers.cache_clear()
     monkeypatch.setitem(sys.modules, "dp_accounting", None)
-    with pytest.raises(InputError, match=r"pip install 'ddjax\[privacy\]'"):
+    with pytest.raises(InputError, match=r'pip install "\.\[privacy\]"` in your clone'):
         build(Settings(**small, epsilon=1.0))
 
 

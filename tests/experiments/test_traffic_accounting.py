@@ -76,5 +76,5 @@ def test_each_exchange_has_the_defaults_of_its_quantity():
 
 
 def test_a_period_beyond_the_last_round_is_refused():
-    with pytest.raises(InputError, match="parameters_every 64 lies beyond the last of the 50 rounds, so no parameters"):
+    with pytest.raises(InputError, match="parameters_every 64 lies beyond the last round, 50, so no parameters"):
         build(settings("--parameters_every=64", "--rounds=50"))

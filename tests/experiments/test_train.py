@@ -168,7 +168,7 @@ def test_combinations_run_and_their_links_add_up_to_what_the_tables_say(tmp_path
         (["--learning_rate=fast"], "--learning_rate=fast: must be a number"),
         (["--resume=perhaps"], "--resume=perhaps: must be true or false"),
         (["--learning_rate_schedule=cosin"], "did you mean 'cosine'"),
-        (["--models=linear:2+mlp:1"], "3 devices, but there are 4"),
+        (["--models=linear:2+mlp:1"], "3 devices, but the run has 4"),
         (["--algorithm=dsgd", "--models=linear:2+mlp:2"], "shares parameters"),
         (["--algorithm=fedavg", "--models=linear:2+mlp:2"], "shares parameters"),
         (["--algorithm=fedavg", "--client_fraction=0"], "must lie in (0, 1]"),
@@ -360,7 +360,7 @@ def test_a_missing_tensorboard_leaves_the_tables_of_a_resumed_run_whole(tmp_path
     before = rows(out)
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     assert call(*FAST, "--checkpoint_every=3", "--tensorboard", f"--output_dir={out}", "--resume") == 2
-    assert "pip install 'ddjax[tensorboard]'" in capsys.readouterr().err
+    assert 'pip install ".[tensorboard]"' in capsys.readouterr().err
     assert rows(out) == before
 
 

@@ -151,7 +151,7 @@ def test_activation_is_used():
         ("mpl", "did you mean 'mlp'"),
         ("mlp_0", "unknown model"),
         ("distilgpt2", "pretrained models have a slash"),
-        ("linear:4+mlp:3", "7 devices, but there are 8"),
+        ("linear:4+mlp:3", "7 devices, but the run has 8"),
         ("linear+mlp:4", "needs a number"),
         ("linear:x", "needs a number"),
         ("linear:0+mlp:8", "needs a number"),

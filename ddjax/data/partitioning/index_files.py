@@ -14,6 +14,7 @@ import numpy as np
 
 from ddjax.data.readers.plain_pickles import load_plain_pickle
 from ddjax.errors import InputError, missing_file_error
+from ddjax.phrases import format_count
 from ddjax.text_files import LARGEST, check_not_special_file, read_content, read_text
 
 
@@ -57,8 +58,8 @@ def read_index_file(path: str, examples: int, devices: int) -> list[np.ndarray]:
             )
     if len(parts) != devices:
         raise InputError(
-            f"{path} lists the examples of {len(parts):,} devices, but the run has {devices:,}, including new devices; "
-            "set --devices accordingly"
+            f"{path} lists the examples of {format_count(len(parts), 'device')}, but the run has {devices:,}, "
+            "including new devices; set --devices accordingly"
         )
     return parts
 
@@ -173,5 +174,5 @@ def select_listed(
             f"{len(distinct):,} examples that it lists"
         )
     if repeated := int((counts > 1).sum()):
-        notes.append(f"{path} lists {repeated:,} examples more than once")
+        notes.append(f"{path} lists {format_count(repeated, 'example')} more than once")
     return selected, tuple(notes)

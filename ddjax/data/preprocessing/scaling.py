@@ -200,7 +200,8 @@ def scale_notes(train: np.ndarray, test: np.ndarray) -> list[str]:
         return []
     return [
         f"training inputs have mean {np.median(mean):.2g} and deviation {np.median(deviation):.2g}, but test inputs "
-        f"have {np.median(center):.2g} and {np.median(spread):.2g}; if only one of them was scaled, scale both alike"
+        f"have {np.median(center):.2g} and {np.median(spread):.2g}; if only one of them was scaled, scale both in the "
+        "same way"
     ]
 
 

@@ -11,6 +11,7 @@ import numpy as np
 from ddjax.data.dataset import Dataset, Raw
 from ddjax.errors import InputError
 from ddjax.models.hub import load_pretrained
+from ddjax.phrases import format_count
 
 VOCABULARY = 4096  # number of ids; 0 stands for no word
 _LONGEST = 64  # largest number of words that are kept per text
@@ -104,9 +105,9 @@ def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
 
     x_train, y_train = ended(dataset.x_train[train], lengths[0][train] - 1)
     x_test, y_test = ended(dataset.x_test[test], lengths[1][test] - 1)
-    notes = [f"{(lengths[0][train] - 1).sum():,} tokens in {len(train):,} training texts follow others"]
+    notes = [f"{(lengths[0][train] - 1).sum():,} tokens to predict in {format_count(len(train), 'training text')}"]
     if single := sum(map(len, lengths)) - len(train) - len(test):
-        notes.append(f"{single:,} texts with less than two tokens are left out")
+        notes.append(f"left out {format_count(single, 'text')} with fewer than two tokens")
     texts, tests = ([part[row] for row in rows] for part, rows in ((raw.train, train), (raw.test, test)))
     return dataset._replace(
         x_train=x_train, y_train=y_train, x_test=x_test, y_test=y_test, outputs=len(names), classes=names,

@@ -25,6 +25,7 @@ from ddjax.data.tabular.roles import assign_roles
 from ddjax.data.tabular.table import Table, match_ignoring_case
 from ddjax.data.texts import decode_utf8
 from ddjax.errors import InputError
+from ddjax.phrases import format_count
 
 _SAMPLE = 1000  # examples that are compared with the training examples
 _FAR = 10  # deviations from the mean of the training inputs
@@ -134,7 +135,8 @@ class Preprocessing(NamedTuple):
         numbers = read_targets(np.eye(2, self.outputs), y, names, "regression").y_test
         if numbers.shape[1] != self.outputs:
             raise InputError(
-                f"{name} has {numbers.shape[1]} numbers for each example, but the devices predict {self.outputs}"
+                f"{name} has {format_count(numbers.shape[1], 'number')} for each example, but the devices predict "
+                f"{self.outputs}"
             )
         check_finite(name, "y", numbers)
         return self.target_scaling.apply(numbers)
@@ -159,7 +161,7 @@ class Preprocessing(NamedTuple):
         explained = (*table.unnamed, *table.classes)
         if new := [name for name in table.names if name.casefold() not in trained and name not in explained]:
             notes.insert(
-                0, f"{_format_columns(new)} had no part in training, and {'are' if new[1:] else 'is'} not used"
+                0, f"{_format_columns(new)} did not occur in training, and {'are' if new[1:] else 'is'} not used"
             )
         missing = np.isnan(x)
         check_finite(table.path, "x", x := fill_missing(x, missing, columns))

@@ -10,6 +10,7 @@ from ddjax.data.readers.memory import TABLE_USES
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.tabular.table import make_table
 from ddjax.errors import InputError
+from ddjax.phrases import install_hint
 from ddjax.registry import Argument
 
 
@@ -32,7 +33,7 @@ def _open_hub(options: ReadOptions, name: str) -> Splits:
     try:
         import datasets
     except ImportError:
-        raise InputError(f"{path} needs the package datasets; install it with pip install 'ddjax[hub]'") from None
+        raise InputError(f"{path} needs the package datasets; {install_hint('hub')}") from None
     try:
         splits: Any = datasets.load_dataset(repository, configuration or None)
     except Exception as error:  # from the network, the hub, the disk and many formats of files

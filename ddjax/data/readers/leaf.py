@@ -18,6 +18,7 @@ from ddjax.data.readers.formats import detect_format, format_by_name
 from ddjax.data.readers.json_files import read_json_content
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError
+from ddjax.phrases import format_count
 
 
 def read_leaf(request: ReadOptions, path: str) -> Dataset:
@@ -59,7 +60,7 @@ def _read_users(file: Path, options: ReadOptions) -> Iterator[Examples]:
             return content
         x, y = np.array(content["x"]), np.array(content["y"]) if "y" in content else None
         if y is not None and len(x) != len(y):
-            raise ValueError(f"a user has {len(x)} inputs, but {len(y)} targets")
+            raise ValueError(f"a user has {format_count(len(x), 'input')}, but {format_count(len(y), 'target')}")
         return compact_inputs(x) if x.dtype.kind in "iuf" and not options.new else x, y
 
     text = read_json_content(file)

@@ -13,6 +13,7 @@ from ddjax.data.limits import check_memory
 from ddjax.data.readers.formats import is_libsvm
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError
+from ddjax.phrases import format_count
 from ddjax.text_files import COMPRESSED_SUFFIXES, as_utf8, read_content
 from ddjax.types import working_dtype
 
@@ -75,7 +76,7 @@ def _open_libsvm(options: ReadOptions, path: str) -> Splits:
         for split, name, x, y in zip(("train", "test"), names, xs, ys, strict=False)
     }
     new = len(np.setdiff1d(xs[-1].indices, xs[0].indices))
-    return Splits(path, readers, (f"{new:,} columns have values only in {names[-1]}",) if new else ())
+    return Splits(path, readers, (f"only {names[-1]} has values in {format_count(new, 'column')}",) if new else ())
 
 
 def _find_test_file(file: Path) -> Path | None:

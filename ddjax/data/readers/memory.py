@@ -18,6 +18,7 @@ from ddjax.data.preprocessing.arrays import as_array
 from ddjax.data.registry import DATASETS, DatasetEntry
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
 from ddjax.errors import InputError
+from ddjax.phrases import format_count
 
 TABLE_USES = ("target_column", "task", "ignore_columns", "input_key", "sample_rate")  # settings of typed tables
 _KINDS = {"arrays", "dataframe", "pytorch", "huggingface"}
@@ -92,7 +93,8 @@ def open_arrays(arrays: Any) -> Splits:
     if isinstance(arrays, tuple | list) and not is_per_device(arrays):
         if len(arrays) not in (2, 4):
             raise InputError(
-                f"expected the arrays (x, y) or (x_train, y_train, x_test, y_test), got {len(arrays)} arrays"
+                "expected the arrays (x, y) or (x_train, y_train, x_test, y_test), got "
+                f"{format_count(len(arrays), 'array')}"
             )
         arrays = tuple(array.numpy(force=True) if _is_instance(array, "torch", "Tensor") else array for array in arrays)
     return open_objects(arrays)

@@ -17,6 +17,7 @@ from ddjax.data.preprocessing.audio import audio_attributes, equalize_lengths
 from ddjax.data.preprocessing.tokens import text_attributes
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.phrases import install_hint
 from ddjax.registry import Argument
 
 _HELD_OUT = ("test", "validation", "val", "dev")
@@ -131,9 +132,7 @@ def _load_builder(request: ReadOptions, name: str) -> Any:
         plain, _, version = name.partition(":")
         folder = request.data_dir or str(tfds.core.constants.DATA_DIR)
         prepare = f"tfds build {plain} --file_format=array_record --data_dir={folder}"
-        remedy = (
-            f"prepare it with `{prepare}`, which needs the network and TensorFlow (pip install 'ddjax[tfds-prepare]')"
-        )
+        remedy = f"prepare it with `{prepare}`, which needs the network and TensorFlow ({install_hint('tfds-prepare')})"
         _check_feature_classes(Path(folder).expanduser() / plain)
         try:
             builder = tfds.builder(name, data_dir=request.data_dir or None)

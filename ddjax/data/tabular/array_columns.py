@@ -14,6 +14,7 @@ from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table, is_number, storage_type
 from ddjax.errors import InputError
+from ddjax.phrases import install_hint
 
 
 class _EmbeddedFile(io.BytesIO):
@@ -154,7 +155,7 @@ def _decode_audio(table: Table, name: str, files: np.ndarray) -> tuple[np.ndarra
         import soundfile
     except ImportError:
         raise InputError(
-            f"{table.path}: the files in the column {name!r} are not images; for audio, pip install 'ddjax[hub]'"
+            f"{table.path}: the files in the column {name!r} are not images; for audio, {install_hint('hub')}"
         ) from None
     clips, rates = list[np.ndarray](), set[int]()
     for file in files:

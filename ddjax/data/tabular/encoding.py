@@ -15,6 +15,7 @@ from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table
 from ddjax.data.texts import no_text, quote_text, read_numbers
 from ddjax.errors import InputError
+from ddjax.phrases import format_count
 
 _LARGEST = 1e100  # far below 1e154, beyond which squares are infinite
 _IDENTIFIER = re.compile(r"(.*[\W_])?(?i:id)|.*[a-z](Id|ID)")  # names such as patient_id and PassengerId
@@ -103,7 +104,8 @@ def encode_columns(
             codes = np.where(missing, -1, [places.get(spell(text), -1) for text in texts])
             if len(unknown := np.flatnonzero((codes < 0) & ~missing)):
                 notes.append(
-                    f"column {column.name!r}: {len(unknown)} {rows} have texts that no training row has (the first is "
+                    f"column {column.name!r}: {len(unknown)} of the {rows} "
+                    f"{'has a text' if len(unknown) == 1 else 'have texts'} that no training row has (the first is "
                     f"{_quote_cell(table, column.name, unknown[0])}); all inputs of the column are 0 there"
                 )
             inputs.append(codes == np.arange(len(column.categories))[:, None])
@@ -179,7 +181,7 @@ def read_target(table: Table, name: str, column: ParsedColumn) -> np.ndarray:
         first = int(column.missing.argmax())
         sign = f" ({text!r})" if (text := table.texts(name)[first]) else ""
         raise InputError(
-            f"{table.path}: {name!r} is missing{sign} in {column.missing.sum()} rows, beginning with "
+            f"{table.path}: {name!r} is missing{sign} in {format_count(column.missing.sum(), 'row')}, beginning with "
             f"{table.at(first)}; remove these rows"
         )
     _check_values(table, name, column)

@@ -11,6 +11,7 @@ import numpy as np
 from ddjax.data.labels import join_names
 from ddjax.data.texts import clean_text
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.phrases import format_count
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -139,7 +140,8 @@ class Table(NamedTuple):
             return self
         masks = np.split(~empty, np.cumsum([len(part.lines) for part in self.parts])[:-1])
         parts = tuple(part._replace(lines=part.lines[mask]) for part, mask in zip(self.parts, masks, strict=True))
-        note = f"{empty.sum():,} rows without any value are left out (the first is {self.at(int(empty.argmax()))})"
+        count = format_count(int(empty.sum()), "row")
+        note = f"left out {count} without any value (the first is {self.at(int(empty.argmax()))})"
         return self._replace(data=self.data.filter(~empty), parts=parts, notes=(*self.notes, note))
 
     def check_columns(self, names: Iterable[str]) -> None:

@@ -16,6 +16,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.models import MODELS, parse_models
 from ddjax.models.modules import NetworkEntry
 from ddjax.networks import TOPOLOGIES
+from ddjax.phrases import install_hint
 
 _lists = partial(setting, section="Workloads to measure or plan (comma-separated lists)")
 _measurement = partial(setting, section="Measurement")
@@ -49,7 +50,7 @@ class BenchmarkSettings:
     baseline: str = _measurement(
         "",
         "Programs to compare with: torch (a loop over devices), torch_batched (stacked by hand; only linear and mlp), "
-        "torch_compile (the same, compiled) or naive_jax. The PyTorch baselines need pip install 'ddjax[torch]'.",
+        f"torch_compile (the same, compiled) or naive_jax. To install PyTorch, {install_hint('torch')}.",
     )
     repeats: int = _measurement(7, "Number of repeats of each row.")
     seconds: float = _measurement(0.3, "Approximate duration of one repeat, in seconds.")
@@ -97,7 +98,7 @@ def expand_cases(settings: BenchmarkSettings) -> list[Case]:
         raise InputError(f"unknown baseline {unknown[0]!r}; accepted: {', '.join(BASELINES)}")
     if "torch" in settings.baseline and not importlib.util.find_spec("torch"):
         raise InputError(
-            f"--baseline={settings.baseline} needs PyTorch, which is not installed: pip install 'ddjax[torch]'"
+            f"--baseline={settings.baseline} needs PyTorch, which is not installed; {install_hint('torch')}"
         )
     works, specs, graphs, convolutions, precisions = (
         getattr(settings, name).split(",") for name in ("work", "models", "topology", *_LISTS)

@@ -12,6 +12,7 @@ import jax
 from jax.experimental import topologies
 
 from ddjax.errors import InputError
+from ddjax.phrases import install_hint
 from ddjax.registry import Argument, Entry, Registry, number_in_range
 
 # Number of chips → shape of the slice.
@@ -87,14 +88,14 @@ def parse_target(spec: str) -> Target:
         needs.
     """
     accelerator = TARGETS.parse(spec).build()
-    install = f"pip install 'ddjax[{accelerator.extra}]'"
+    install = install_hint(accelerator.extra)
     if not importlib.util.find_spec(accelerator.package.replace("-", "_")):
-        raise InputError(f"--target={spec} needs {accelerator.package}, which is not installed: {install}")
+        raise InputError(f"--target={spec} needs {accelerator.package}, which is not installed; {install}")
     for package in ("jaxlib", accelerator.package):
         needed, installed = _required_version(package, accelerator.extra), version(package)
         if not installed.startswith(needed):
             raise InputError(
-                f"--target={spec}: JAX {version('jax')} needs {package} {needed}, but {installed} is installed: "
+                f"--target={spec}: JAX {version('jax')} needs {package} {needed}, but {installed} is installed; "
                 f"{install}"
             )
     return accelerator

@@ -27,12 +27,13 @@ from ddjax.backend.processes import broadcast_from_first_process, max_over_proce
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction.capacity import check_and_describe_memory
 from ddjax.experiments.construction.inputs import device_groups
-from ddjax.experiments.formatting.units import format_count, format_duration, format_number
+from ddjax.experiments.formatting.units import format_duration, format_number
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.learning import Population
 from ddjax.models import MODELS
 from ddjax.models.build import resolve_convolution
 from ddjax.networks import Cycle, Dense, Faulty, Links
+from ddjax.phrases import format_count
 from ddjax.simulation import Simulation
 from ddjax.version import __version__
 

@@ -19,6 +19,7 @@ from ddjax.backend.accelerators import cuda_compute_capability
 from ddjax.backend.host import available_cores, cache_folder
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.settings import Settings
+from ddjax.phrases import format_count
 
 # M_TRIM_THRESHOLD, M_TOP_PAD and M_MMAP_THRESHOLD of mallopt(3), and their values in bytes.
 _MALLOC = {-1: 2**31 - 1, -2: 2**26, -3: 2**30}
@@ -136,8 +137,8 @@ def _devices_here(warn: Callable[[str], None]) -> list[int] | None:
     idle = int(os.environ.get("SLURM_GPUS_ON_NODE") or 0) - processes
     if processes and idle > 0 and os.environ.get("SLURM_LOCALID") == "0":  # said once per node
         warn(
-            f"{idle} GPUs of this node stay idle, because each of its {processes} processes uses one GPU; "
-            "srun --ntasks-per-node=1 uses all GPUs"
+            f"{format_count(idle, 'GPU')} of this node will stay idle, because each of its {processes} processes uses "
+            "one GPU; srun --ntasks-per-node=1 uses all GPUs"
         )
     return None
 

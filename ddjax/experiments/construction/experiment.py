@@ -1,5 +1,6 @@
 """Build the experiment that settings describe."""
 
+import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -9,7 +10,7 @@ import jax
 
 from ddjax import data
 from ddjax.backend import host, sharding, strategies
-from ddjax.errors import InputError
+from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import capacity, execution, factory, inputs, pretrained, weights
 from ddjax.experiments.construction.autotuning import Strategies, Tuning, TuningOptions, autotune
 from ddjax.experiments.construction.byzantine import draw_byzantine_devices
@@ -90,7 +91,8 @@ class Experiment(NamedTuple):
             interrupted=interrupted,
         )
         while True:
-            with execution.precision_scope(settings):  # only here, so that the caller keeps its own precision
+            # The precision is set only here, so that the caller keeps its own.
+            with execution.precision_scope(settings), _advise_on_divergence(settings):
                 if (step := next(steps, None)) is None:
                     return
             snapshot, last = step
@@ -98,9 +100,19 @@ class Experiment(NamedTuple):
 
     def measure(self, state: Any, last: Evaluation) -> Evaluation:
         """Add the measurements that the settings ask for, such as `audit`, to the evaluation of the last state."""
-        with execution.precision_scope(self.settings):
+        with execution.precision_scope(self.settings), _advise_on_divergence(self.settings):
             measured = {choice.spec: choice.build(self, state, last) for choice in enabled_measurements(self.settings)}
         return last._replace(measured=measured)
+
+
+@contextlib.contextmanager
+def _advise_on_divergence(settings: Settings) -> Iterator[None]:
+    """Let a `DivergedError` within a block name the step sizes and loss weights that the run uses."""
+    try:
+        yield
+    except DivergedError as error:
+        error.advise(resolution.destabilizing_settings(settings))
+        raise
 
 
 def build(

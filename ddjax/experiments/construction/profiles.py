@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from ddjax.data.readers.csv_files import read_table
 from ddjax.data.tabular.columns import parse_columns
 from ddjax.errors import InputError
+from ddjax.phrases import format_count
 from ddjax.registry import Entry, Registry, mark_as_builtin
 
 _NUMBER = re.compile(r"\d[\d.,'’ ]*([eE][-+]?\d+)?")  # without a sign and without a unit
@@ -125,8 +126,8 @@ def read_profile(path: str, devices: int) -> Profile:
         raise InputError(f"{path} {problem} {wrong[0]!r}; a profile has: {', '.join(Profile._fields)}")
     if table.rows not in (1, devices):
         raise InputError(
-            f"{path} has {table.rows} rows, but there are {devices} devices; write one row for each device, or "
-            "one for all"
+            f"{path} has {format_count(table.rows, 'row')}, but there are {devices} devices; write one row for each "
+            "device, or one for all"
         )
     spelled = {name.casefold(): name for name in table.names if name.casefold() in Profile._fields}
     parsed = parse_columns(table, [*spelled.values()])

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 import jax
 
 from ddjax.backend import sharding
-from ddjax.experiments.formatting.units import format_count
 from ddjax.models import MODELS, micro_batch_for
 from ddjax.models.build import resolve_convolution
 from ddjax.models.kernels.compilation import load_kernels
 from ddjax.networks import Cycle, Dense, Links
+from ddjax.phrases import format_count
 from ddjax.simulation import Simulation
 from ddjax.types import PyTree
 

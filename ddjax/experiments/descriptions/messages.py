@@ -8,11 +8,12 @@ import numpy as np
 
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import for_parameters
-from ddjax.experiments.formatting.units import format_bytes, format_count
+from ddjax.experiments.formatting.units import format_bytes
 from ddjax.experiments.options.fields import setting_fields
 from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.mixing.registry import FAULTS
+from ddjax.phrases import format_count
 from ddjax.simulation import Simulation
 from ddjax.simulation.accounting import LOST
 from ddjax.types import Traffic, working_dtype
@@ -104,7 +105,10 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
     if mixed:
         quantity, text = entry.mixes, mixing.contents[kind].format(value=contents["value"])
     elif settings.parameters_every:
-        quantity, text = "parameters", f"{kind}, every {settings.parameters_every:,} rounds"
+        quantity, text = (
+            "parameters",
+            f"{kind}, every {format_count(settings.parameters_every, 'round').removeprefix('1 ')}",
+        )
         settings = for_parameters(settings)
         mixing = MIXERS.parse(settings.mixing).entry
     else:

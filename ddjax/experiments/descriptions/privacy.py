@@ -7,6 +7,7 @@ import numpy as np
 from ddjax.backend import sharding
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.learning.accountant import other_epsilons
+from ddjax.phrases import format_count
 
 
 def spent_epsilons(experiment: Experiment) -> list[float]:
@@ -72,7 +73,7 @@ def privacy_lines(experiment: Experiment) -> list[str]:
     noise = f"{least:g} to {most:g}" if least < most else f"{least:g}"
     return [
         f"privacy    ε ≤ {guarantee['epsilon']:g} at δ = {guarantee['delta']:g} for each example of each device, over "
-        f"{guarantee['steps']:,} steps of DP-SGD; noise multiplier {noise}, "
+        f"{format_count(guarantee['steps'], 'step')} of DP-SGD; noise multiplier {noise}, "
         f"clipping norm {guarantee['clipping_norm']:g}",
         f"           a person with {', '.join(group_epsilons)} examples on a device: ε ≤ "
         f"{', '.join(f'{epsilon:g}' for epsilon in group_epsilons.values())}; one example replaced by another: ε ≤ "

@@ -1,4 +1,4 @@
-"""Formatting of counts, sizes and durations for display."""
+"""Formatting of numbers, sizes and durations for display."""
 
 from collections.abc import Collection
 
@@ -8,11 +8,6 @@ _UNITS = {"TB": 1e12, "GB": 1e9, "MB": 1e6, "kB": 1e3, "bytes": 1.0}
 def format_number(number: float) -> str:
     """Format a number with three significant figures."""
     return f"{float(f'{number:.3g}'):,.12g}"
-
-
-def format_count(count: int, noun: str) -> str:
-    """Format a count with its noun, as in `1 run` and `2 runs`."""
-    return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
 def format_bytes(count: float, unit: str = "") -> str:

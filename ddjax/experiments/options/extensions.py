@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import ADDED_SETTINGS
 from ddjax.models.modules import add_networks
+from ddjax.phrases import install_hint
 from ddjax.registry import Entry, Registry, atomic_registration
 
 _included: dict[Path, ModuleType] = {}
@@ -214,7 +215,7 @@ def _locate_error(error: BaseException, path: Path) -> str:
     text = " ".join((error.msg if isinstance(error, SyntaxError) else str(error)).split())
     kind = "" if isinstance(error, InputError) else f"{type(error).__name__}: "
     if isinstance(error, ModuleNotFoundError) and error.name == "torch":
-        text += "; pip install 'ddjax[torch]' installs it"
+        text += f"; to install it, {install_hint('torch')}"
     if not lines:
         return f"{kind}{text}"
     file, line = lines[-1]

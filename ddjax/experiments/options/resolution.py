@@ -31,6 +31,12 @@ _DEPENDENT = {
     "parameter_mixing": ("parameters_every",),
     "parameter_compressor": ("parameters_every",),
 }
+# Step sizes and loss weights, besides the learning rate, with which a run diverges if they are too large.
+_DESTABILIZING = (
+    *("distillation_weight", "consensus_step_size", "choco_step_size", "sharing_rate", "knowledge_step_size"),
+    *("server_learning_rate", "server_step_size", "proximal_weight", "extra_loss_weight"),
+)
+IGNORED_NO_REFERENCE = "--reference_dataset=none is ignored, because the algorithm or a setting needs a reference set"
 _NAMING: tuple[Registry, ...] = (ALGORITHMS, DATASETS, *_CHOOSING.values())
 
 
@@ -164,6 +170,14 @@ def unused_settings(settings: Settings, names: Collection[str]) -> list[str]:
     return [name for name in setting_fields(Settings) if name in names and name not in used]
 
 
+def destabilizing_settings(settings: Settings) -> list[str]:
+    """List the settings of a run whose smaller values may keep it from diverging."""
+    entry, _, used = resolve_settings(settings)
+    names = [name for name in _DESTABILIZING if name in used]
+    # The learning rate is not in `used` if it is part of the user's optimizer.
+    return ["learning_rate", *names] if "learning_rate" in entry.names else names
+
+
 def describe_setting_users(name: str) -> str:
     """List the algorithms and other choices that use a setting, for a message."""
     if name in _DEPENDENT:
@@ -211,7 +225,7 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
     for name, effect in effects.items():
         if name in resolved.used and getattr(settings, name) > settings.rounds:
             yield (
-                f"{name} {getattr(settings, name)} lies beyond the last of the {settings.rounds} rounds, so {effect}; "
+                f"{name} {getattr(settings, name)} lies beyond the last round, {settings.rounds}, so {effect}; "
                 "lower it or raise --rounds"
             )
 

@@ -15,6 +15,7 @@ from ddjax.learning import AUGMENTATIONS, DIVERGENCES, MIN_TEMPERATURE, OPTIMIZE
 from ddjax.mixing import ATTACKS, COMPRESSORS, MIXERS
 from ddjax.models import ACTIVATIONS, ADAPTERS, MODELS
 from ddjax.networks import MIXING_WEIGHTS, TOPOLOGIES
+from ddjax.phrases import install_hint
 from ddjax.schedules import SCHEDULES
 from ddjax.simulation import SELECTIONS
 
@@ -604,7 +605,7 @@ class Settings:
     epsilon: float = _privacy(
         0.0,
         "ε: differential privacy guarantee of each device for the whole run, enforced by DP-SGD (gradient clipping "
-        "and noise); 0 turns DP-SGD off. Needs pip install 'ddjax[privacy]'.",
+        f"and noise); 0 turns DP-SGD off. It needs dp-accounting: {install_hint('privacy')}.",
         minimum=0,
         maximum=100,
         shared=True,
@@ -661,8 +662,8 @@ class Settings:
     resume: bool = _output(False, "Whether to continue from the last checkpoint in --output_dir.", sweep=Sweep.NEVER)
     tensorboard: bool = _output(
         False,
-        "Whether to also write scalars, settings, scores of devices and figures for TensorBoard; needs "
-        "pip install 'ddjax[tensorboard]'.",
+        "Whether to also log metrics, settings and figures for TensorBoard. To install TensorBoard, "
+        f"{install_hint('tensorboard')}.",
         sweep=Sweep.WHOLE,
     )
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from ddjax.errors import InputError
 from ddjax.experiments.figures.line_figure import draw_panel
-from ddjax.experiments.formatting.units import format_count
 from ddjax.experiments.reports.alone import compare_with_local
 from ddjax.experiments.reports.curves import Curves, add_bytes_to_target, find_curves, pick_target, summarize_seeds
 from ddjax.experiments.reports.measures import report_measures
@@ -16,6 +15,7 @@ from ddjax.experiments.reports.panels import build_panels
 from ddjax.experiments.reports.read import Sweep, read_example_counts, read_sweeps
 from ddjax.experiments.reports.tables import build_tables
 from ddjax.experiments.storage.files import write_atomically
+from ddjax.phrases import format_count
 
 
 def _previous_report_files(output: Path) -> set[str]:

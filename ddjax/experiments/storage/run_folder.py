@@ -26,6 +26,7 @@ from ddjax.experiments.storage.files import (
 )
 from ddjax.experiments.storage.resuming import check_data, check_resume, saved_config
 from ddjax.experiments.trained.storage import Trained, remove_models, save_models
+from ddjax.phrases import format_count
 from ddjax.simulation import Checkpoints
 
 
@@ -95,8 +96,9 @@ class RunFolder:
             return False
         if (rounds := saved_config(self.path)["flags"]["rounds"]) != self._settings.rounds:
             raise InputError(
-                f"cannot resume with --rounds={self._settings.rounds}: the run ended after {rounds} rounds without a "
-                "checkpoint; begin a new run in another --output_dir, with --checkpoint_every if it may go on later"
+                f"cannot resume with --rounds={self._settings.rounds}: the run ended after "
+                f"{format_count(rounds, 'round')} without a checkpoint; begin a new run in another --output_dir, with "
+                "--checkpoint_every if it may go on later"
             )
         if "unfinished_measurements" in (self.path / "summary.json").read_text():
             raise InputError(

@@ -10,12 +10,13 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.experiments.storage.files import truncate_file
+from ddjax.phrases import install_hint
 
 
 def check_tensorboard(folder: str) -> None:
     """Raise `InputError` if TensorBoard is not installed, or cannot open `folder` because its name is not UTF-8."""
     if not importlib.util.find_spec("tensorboard"):
-        raise InputError("--tensorboard needs TensorBoard, which is not installed: pip install 'ddjax[tensorboard]'")
+        raise InputError(f"--tensorboard needs TensorBoard, which is not installed; {install_hint('tensorboard')}")
     if folder != _utf8(folder):
         raise InputError(f"TensorBoard cannot open folder {folder!r}: its name is not UTF-8; give it another name")
 

@@ -14,6 +14,7 @@ from ddjax.experiments.sweeps.cells import Report, Stopped
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.pool import PATIENCE, Pool
 from ddjax.experiments.sweeps.reporter import SILENT
+from ddjax.phrases import install_hint
 
 _FILES = ("dataset", "reference_dataset", "extra_test", "topology", "clock", "include")  # settings that name files
 _ANSWER = 10  # seconds within which a scheduler must answer
@@ -63,7 +64,7 @@ def connect_cluster(
         import dask  # an optional extra, like the next module
         import distributed
     except ImportError:
-        raise InputError("--scheduler needs Dask, which is not installed: pip install 'ddjax[dask]'") from None
+        raise InputError(f"--scheduler needs Dask, which is not installed; {install_hint('dask')}") from None
     for name in ("distributed", "distributed.client"):
         logging.getLogger(name).setLevel(logging.CRITICAL)  # errors are reported here, in one line each
     local = address == "local"

@@ -13,9 +13,9 @@ from ddjax.deprecated.calls import FEDMD
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.autotuning import LONG_RUN
-from ddjax.experiments.formatting.units import format_count
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.fields import GivenSettings
+from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files
 from ddjax.experiments.storage.scalars import check_tensorboard
@@ -26,6 +26,7 @@ from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
 from ddjax.experiments.sweeps.store import Store
 from ddjax.experiments.sweeps.tables import csv_text
+from ddjax.phrases import format_count
 
 
 def resolve_sweep_folder(sweep_dir: str, cells: Sequence[SweepRun], selection: str = "") -> Path:
@@ -72,7 +73,7 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
         heading_key = settings.dataset, settings.epsilon > 0, *lines[:2]
         if heading_key not in headings:  # printed once, not for each number of devices
             headings.add(heading_key)
-            heading = f"{settings.dataset}, with {settings.devices:,} devices"
+            heading = f"{settings.dataset}, with {format_count(settings.devices, 'device')}"
             reporter.say("\n".join([heading, *(f"  {line}" for line in lines)]))
     return programs
 
@@ -131,7 +132,11 @@ def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
     if any(run.settings.algorithm == "fedmd" for run in runs):
         reporter.say(f"note: {FEDMD}")
     names = [name for name in LISTED if name in command_line.present]
-    if unused := [name for name in names if all(run.values[name] is None for run in runs)]:
+    unused = [name for name in names if all(run.values[name] is None for run in runs)]
+    if "reference_dataset" in unused:
+        unused.remove("reference_dataset")
+        reporter.say(f"note: {IGNORED_NO_REFERENCE}")
+    if unused:
         reporter.say(f"not used: {', '.join(f'--{LISTED[name].flag}' for name in unused)}")
     column = plan.selection_column(settings, runs)
     if column:

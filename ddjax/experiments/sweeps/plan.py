@@ -20,6 +20,7 @@ from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.resolution import describe_setting_users, pin_added_settings, resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import TASKS
+from ddjax.phrases import install_hint
 
 _sweep = partial(setting, section="The sweep")
 
@@ -42,7 +43,7 @@ class SweepSettings:
     scheduler: str = _sweep(
         "",
         "HOST:PORT of a Dask scheduler whose workers execute the runs (start each worker with `dask worker HOST:PORT "
-        "--memory-limit=0`), or local. Needs pip install 'ddjax[dask]'.",
+        f"--memory-limit=0`), or local. To install Dask, {install_hint('dask')}.",
     )
     select: str = _sweep(
         "",

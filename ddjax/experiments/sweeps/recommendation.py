@@ -21,13 +21,14 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import inputs
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.formatting.scores import format_score
-from ddjax.experiments.formatting.units import format_count, format_duration, format_number
+from ddjax.experiments.formatting.units import format_duration, format_number
 from ddjax.experiments.options.fields import Role, setting
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.costs import build_on_one, describe_simulated_costs, dry_run_costs
 from ddjax.experiments.sweeps import estimates, plan, selection
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED, LISTED, SweepRun, SweepSettings
 from ddjax.learning import CLASSIFICATION, TASKS, infer_task
+from ddjax.phrases import format_count
 
 _limit = functools.partial(setting, section="Limits", minimum=0, positive=True)
 # Settings on which the costs of a round do not depend.
@@ -108,7 +109,7 @@ def fit_rounds_to_limits(
         days = {row["round"]: limits.days_needed(row, settings.devices) for row in rows}
         rounds[settings] = max((round for round in days if days[round] <= limits.days), default=0)
         cheapest[min(days.values())] = f"{run.label}, reaches round {min(days)}"
-        say(f"  {run.label}: {rounds[settings]:,} rounds within the limits")
+        say(f"  {run.label}: {format_count(rounds[settings], 'round')} within the limits")
         if rounds[settings]:
             limited = dataclasses.replace(longest, rounds=rounds[settings], eval_every=rounds[settings])
             operations = estimates.estimate_flops(experiment._replace(settings=limited))

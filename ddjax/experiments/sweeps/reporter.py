@@ -8,6 +8,7 @@ from pathlib import Path
 import pandas as pd
 
 from ddjax.experiments.sweeps.plan import SweepRun
+from ddjax.phrases import format_count
 
 
 class SweepDisplay:
@@ -50,7 +51,7 @@ class Reporter:
     def conclude(self, path: Path, finished: int, total: int, failures: pd.DataFrame) -> None:
         """Report that `finished` of `total` runs are in a folder, with the rows of `failures.csv` for this process."""
         for status, reasons in failures.groupby("status")["reason"]:
-            self.warn(f"{len(reasons)} of {total} runs {status}; the first because {reasons.iloc[0]}")
+            self.warn(f"{len(reasons)} of {format_count(total, 'run')} {status}; the first because {reasons.iloc[0]}")
 
 
 SILENT = Reporter()

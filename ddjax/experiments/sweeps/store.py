@@ -15,13 +15,13 @@ from typing import Any
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.formatting.units import format_count
 from ddjax.experiments.storage import files
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.sweeps import legacy
 from ddjax.experiments.sweeps.cells import Outcome, failed_outcome
 from ddjax.experiments.sweeps.plan import SweepRun, hashed_run_name
 from ddjax.experiments.sweeps.tables import csv_text, read_tables
+from ddjax.phrases import format_count
 
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
 

@@ -20,7 +20,6 @@ from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.inputs import read_options
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.descriptions.messages import reference_bytes
-from ddjax.experiments.formatting.units import format_count
 from ddjax.experiments.objects import ObjectNames
 from ddjax.experiments.options.extensions import NamedObject, include_digests
 from ddjax.experiments.options.settings import Settings
@@ -31,6 +30,7 @@ from ddjax.experiments.storage.resuming import saved_config
 from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.storage import Contents, collect_models, select_models
 from ddjax.models import MODELS
+from ddjax.phrases import format_count
 from ddjax.simulation.runner import evaluate_snapshot
 
 if TYPE_CHECKING:
@@ -176,7 +176,9 @@ class TrainedRun:
 
         examples = self._read(data)
         if device in ("mean", "average") and (absent := self.models.absent):
-            self._say(f"{absent:,} devices did not keep their models; the {device} is that of the others")
+            self._say(
+                f"the run did not keep the models of {format_count(absent, 'device')}; the {device} is over the others"
+            )
         devices = [*self.models] if device == "each" else [self.models.label(device)]
         decisions = self.models.decisions(device, examples.x)
         count = decisions.shape[1]

@@ -14,6 +14,7 @@ from torch import nn
 from torch.nn.utils import parametrize
 
 from ddjax.errors import InputError
+from ddjax.phrases import install_hint
 
 _ALPHA = 8  # the default of `peft`; an adapter adds `α / rank · B A`
 _PROJECTIONS = ("in_proj_weight", "q_proj_weight", "k_proj_weight", "v_proj_weight")  # of nn.MultiheadAttention
@@ -50,7 +51,7 @@ def with_lora(
         from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as USUAL
         from transformers.pytorch_utils import Conv1D
     except ImportError as error:
-        raise InputError("adapters need the package peft; install it with pip install 'ddjax[hub,torch]'") from error
+        raise InputError(f"adapters need the package peft; {install_hint('hub,torch')}") from error
     kinds: Any = nn.Linear | nn.Conv2d | Conv1D
     if not legacy:
         kinds |= nn.Conv1d | nn.Conv3d | nn.MultiheadAttention
