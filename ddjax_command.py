@@ -6,16 +6,20 @@ import runpy
 import sys
 from pathlib import Path
 
+_ABOUT = (
+    "ddjax simulates federated and decentralized learning in JAX: distributed distillation, D-SGD, FedAvg and\n"
+    "many other algorithms, on simulated devices (clients or nodes), with an exact count of the bytes they send."
+)
 _COMMANDS = {
-    "train": "train a network of devices, and write the measurements",
-    "predict": "predict with the trained models of a run",
-    "features": "compute features with a pretrained network, as a data set",
-    "sweep": "run every combination of values in comma-separated flags",
-    "advise": "find the system that suits limits on bytes and time",
-    "report": "write a report on one or several sweeps",
-    "plots": "draw several runs in one figure, or the network of one run",
-    "new": "write a folder for a new method, to publish beside a paper",
-    "convergence": "measure convergence, and compare it with theory",
+    "train": "simulate one training run, and write its metrics, figures and models",
+    "predict": "apply the trained models of a run to new examples",
+    "features": "turn a dataset into the features of a pretrained model",
+    "sweep": "run a grid of configurations and seeds, and tune hyperparameters",
+    "advise": "recommend an algorithm, given limits on traffic and time",
+    "report": "write an HTML report with the figures and tables of sweeps",
+    "plots": "plot learning curves, or the graph or data partition of a run",
+    "new": "create a project for your own algorithm, with tests and baselines",
+    "convergence": "measure convergence rates, and compare them with theory",
     "benchmark": "measure time and memory, or predict them for other accelerators",
 }
 
@@ -41,7 +45,7 @@ def main() -> int:
     if name in ("", "-h", "--help"):
         width = max(map(len, _COMMANDS))
         lines = [f"  {start} {command:{width}}  {purpose}" for command, purpose in _COMMANDS.items()]
-        text = "\n".join([*lines, "", f"{start} train --help shows the main settings of a command."])
+        text = "\n".join([_ABOUT, "", *lines, "", f"Add --help to a command to see its settings: {start} train --help"])
         print(text, file=sys.stdout if name else sys.stderr)
         return 0 if name else 2
     if name.startswith("-"):

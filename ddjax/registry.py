@@ -1,10 +1,10 @@
-"""Registries of named parts.
+"""Registries of named components, such as algorithms, mixers and topologies.
 
-Each part is registered once, with its usage, the bounds of its arguments and its settings.
+Each component is registered once, with its usage, the bounds of its arguments and its settings.
 
 A specification is a name followed by arguments, each after a colon, such as `watts_strogatz:4:0.1`. To add your own
-part, add an `Entry` to the registry of its kind (`ddjax.mixing.MIXERS`, `ddjax.networks.TOPOLOGIES`, …) in a file that
-`--include=FILE.py` imports.
+component, add an `Entry` to the registry of its kind (`ddjax.mixing.MIXERS`, `ddjax.networks.TOPOLOGIES`, …) in a file
+that `--include=FILE.py` imports.
 """
 
 import contextlib
@@ -69,15 +69,15 @@ class Argument(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Entry:
-    """Named part.
+    """Named component, such as an algorithm or a topology.
 
     Attributes:
       name: name with which a specification begins.
-      build: function that makes the part; its inputs besides the arguments depend on the kind of part.
+      build: function that makes the component; its inputs besides the arguments depend on the kind of component.
       arguments: the arguments in a specification, in order. If `parse` of the last argument is `str`, this argument
         takes the rest of the specification, colons included.
-      uses: settings that have an effect if the part is chosen. A setting that some entries name has an effect only if
-        one of these entries is chosen.
+      uses: settings that have an effect if the component is chosen. A setting that any entries list has an effect only
+        if one of these entries is chosen.
     """
 
     name: str
@@ -108,7 +108,7 @@ class Entry:
 
 @dataclasses.dataclass(frozen=True)
 class ConfiguredEntry(Entry):
-    """Named part that is built from settings.
+    """Named component that is built from settings.
 
     Attributes:
       settings: map from each parameter of `build` to the name of the setting that supplies its value.
@@ -159,13 +159,13 @@ def atomic_registration() -> Iterator[None]:
 
 
 def mark_as_builtin() -> None:
-    """Declare all entries so far to be ddjax's own, which a user's may replace, in registries that had none before."""
+    """Mark the current entries as built-in, in each registry that has none yet; users may override them."""
     for registry in _registries:
         registry.own = registry.own or dict(registry._entries)
 
 
 def describe_overridden() -> str:
-    """List the parts of ddjax that a user's parts with the same names replace, as in `mixing 'median'`."""
+    """List the built-in components that a user's components override, as in `mixing 'median'`."""
     return ", ".join(
         f"{registry.kind} {name!r}"
         for registry in _registries
@@ -202,8 +202,8 @@ class Registry(Generic[E]):
     def add(self, entry: E) -> None:
         """Register an entry; a user's entry replaces the entry of ddjax with the same name.
 
-        So a program keeps its parts if a later version of ddjax has parts with their names. An entry whose `build`
-        a notebook defines replaces an earlier one of this kind, so that a cell can run again.
+        A user's program thus keeps working if a later version of ddjax adds a component with the same name. An entry
+        that is defined in a notebook also replaces an earlier entry from the notebook, so that a cell can run again.
 
         Raises:
           InputError: the name is taken or has characters that no specification can contain, or the registry is closed.
@@ -258,7 +258,7 @@ class Registry(Generic[E]):
         return len(self._entries)
 
     def additions(self) -> list[E]:
-        """Return the entries of users (see `mark_as_builtin`)."""
+        """Return the entries that users have registered (see `mark_as_builtin`)."""
         return [entry for name, entry in self._entries.items() if self.own and self.own.get(name) is not entry]
 
     def entries(self) -> tuple[E, ...]:

@@ -16,7 +16,7 @@ class Schedule(NamedTuple):
     Attributes:
       step_sizes: `(initial, rounds) → optax.Schedule`, the step size in round `t` (counted from 0) of a run.
       stretches: whether the schedule depends on the length of the run.
-      power: `a` if the step size finally falls like `t^−a`, 0 if it is constant, `None` if it reaches zero.
+      power: `a` if the step size asymptotically decays like `t^−a`, 0 if it is constant, `None` if it reaches zero.
       tau: `(rounds) → float`, the time constant `τ` for a run of this many rounds; `1 + t/τ` reaches 2 after `τ`
         rounds.
     """

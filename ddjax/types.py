@@ -89,7 +89,7 @@ class Device(NamedTuple):
 
 
 class Activations(NamedTuple):
-    """What a model computes on a private minibatch in a training step, for a further term in the loss.
+    """What a model computes on a private minibatch in a training step, for an additional loss term.
 
     Attributes:
       inputs: `[B, …]` inputs, after augmentation.
@@ -113,10 +113,10 @@ class StepInfo(NamedTuple):
 
     Attributes:
       loss: `[]` private loss.
-      distillation_loss: `[]` mean divergence from the targets (without its weight `ρ`); without targets, the mean of
-        a further term in the loss.
+      distillation_loss: `[]` mean divergence from the targets (without its weight `ρ`); without targets, the mean of an
+        additional loss term.
       soft_decisions: `[b, K]` soft decisions (soft labels) on the reference minibatch; `None` without targets.
-      activations: the `Activations` without their inputs; `None` without a further term in the loss.
+      activations: the `Activations` without their inputs; `None` without an additional loss term.
     """
 
     loss: jax.Array
@@ -255,7 +255,7 @@ class Mixer(NamedTuple):
       needs: what the mixer requires, as in `NEEDS`.
       traits: further properties of the mixer, as in `TRAITS`.
       among: `(members) → Mixer`, the mixer for the subset of devices with the indices `members`; `None` if the mixer
-        treats all devices alike.
+        treats all devices in the same way.
     """
 
     init: Callable[[PyTree, int], MixerState]

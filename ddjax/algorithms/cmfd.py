@@ -1,4 +1,4 @@
-"""CMFD: devices on a graph learn in turn from their own examples and from their neighbours' soft decisions."""
+"""CMFD: devices on a graph learn alternately from their own examples and from their neighbours' soft decisions."""
 
 import dataclasses
 
@@ -30,9 +30,9 @@ def cmfd(population: Population, *, reference_batch_size: int, sharing_rate: flo
     """Consensus-based multi-hop federated distillation (CMFD; Taya et al., IEEE TSIPN 2022, algorithm 2).
 
     In a round, devices take their local steps, and send their softmax outputs on `b` reference examples to their
-    neighbours. Each device then makes one pass over these examples toward the plain mean of its neighbours' outputs,
-    without its own. As in the authors' code, this pass minimizes the squared error, averaged over the classes, by plain
-    SGD with the step size `ε`. The authors send the whole reference set, after each local epoch.
+    neighbours. Each device then makes one pass over these examples to fit the unweighted mean of its neighbours'
+    outputs, which excludes its own. As in the authors' code, this pass minimizes the squared error, averaged over the
+    classes, by plain SGD with the step size `ε`. The authors send the whole reference set, after each local epoch.
 
     Args:
       population: the devices; their architectures may differ.

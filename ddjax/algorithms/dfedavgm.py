@@ -17,11 +17,11 @@ def dfedavgm(population: Population, mixer: Mixer, *, momentum: float = 0.9) -> 
     """Decentralized federated averaging with momentum (DFedAvgM; Sun, Li, Wang, IEEE TPAMI 2023, algorithm 1).
 
     This is `dsgd` whose local steps use heavy-ball momentum, which starts at 0 in each round. With a single local step,
-    it therefore equals `dsgd`. Compression is that of the mixer, and not the paper's quantized variant. We
+    it therefore equals `dsgd`. The mixer may compress messages; the paper's quantized variant is not implemented. We
     know of no code by the authors.
 
     Args:
-      population: devices of one architecture, whose optimizer gets the momentum in place of the gradient.
+      population: devices of one architecture, whose optimizer receives the momentum buffer as its gradient.
       mixer: operation that mixes the parameters.
       momentum: `β` in [0, 1].
 

@@ -30,8 +30,8 @@ class State(NamedTuple):
 def dsgd(population: Population, mixer: Mixer) -> Algorithm:
     """Decentralized SGD (Lian et al., NeurIPS 2017, algorithm 1): local steps, then `θ_n ← Σ_m W[n, m] θ_m`.
 
-    This is the order adapt-then-combine: devices mix the parameters after this round's local steps. Lian et al. use
-    combine-then-adapt, `θ_n ← Σ_m W[n, m] θ_m − η g_n`, with the gradient at the unmixed `θ_n`. They note that both
+    This order is known as adapt-then-combine: devices mix the parameters after this round's local steps. Lian et al.
+    use combine-then-adapt, `θ_n ← Σ_m W[n, m] θ_m − η g_n`, with the gradient at the unmixed `θ_n`. They note that both
     orders work. All devices start from common parameters, and optimizer state is not sent. A message contains the
     parameters. The mixer and the local phase determine which published algorithm this is:
 

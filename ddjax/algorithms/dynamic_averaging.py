@@ -83,8 +83,8 @@ def dynamic_averaging(
     another, and a second violation joins the balancing that the first one started. Here, all violations of a round
     arrive together.
 
-    DLplatform compares the squared distance with `Δ`, too. Its commits before 2020-03-12 compare the distance itself;
-    to reproduce their results, use the square of their `Δ`.
+    DLplatform compares the squared distance with `Δ`, too. Its early versions compare the distance itself; to reproduce
+    their results, use the square of their `Δ`.
 
     The messages to the coordinator, `violation` and `answer`, contain parameters. A `poll` of a device has one byte. An
     `average` contains parameters and one byte, which says whether these parameters are the new `r`.

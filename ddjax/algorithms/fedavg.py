@@ -46,7 +46,7 @@ class Clients(NamedTuple):
 
     Attributes:
       received: the parameters that they received, stacked.
-      memory: what they kept from earlier rounds, stacked.
+      memory: the state that they kept from earlier rounds, such as control variates, stacked.
       examples: `[m]` their numbers of examples.
       mean_examples: `[]` the mean number of examples of all devices.
       weights: `[m]` their weights in the server's average.
@@ -66,11 +66,11 @@ class Variant(NamedTuple):
       init: `(key, params, problem) → (server, memory)`: what the server keeps, and what all devices keep, `[N, …]`.
       broadcast: `(params, server) →` the parameters that the server sends.
       local: `(Clients) →` keywords of `Population.train_group`: a correction of the gradient (`correct` and
-        `corrections`), or a further term in the loss (`term` and `arrays`).
+        `corrections`), or an additional loss term (`term` and `arrays`).
       finish: `(Clients, trained parameters, steps [m]) → (parameters to send, memory)`.
       remember: `(server, parameters that it sent, average that it received, number of answers) → server`.
       equal_weights: whether the average gives all devices the same weight.
-      extra_numbers: number of further numbers in each message.
+      extra_numbers: number of scalars that each message contains besides the parameters.
     """
 
     init: Callable[[jax.Array, PyTree, Problem], tuple[PyTree, PyTree]] = lambda key, params, problem: ((), ())
@@ -182,7 +182,7 @@ def build_fedavg(
     compressor: Compressor | None = None,
     server_optimizer: optax.GradientTransformation | None = None,
 ) -> Algorithm:
-    """Make a variant of `fedavg`, which has its partial participation, compression, robust aggregation and attacks.
+    """Make a variant of `fedavg` that inherits its partial participation, compression, aggregation rules and attacks.
 
     Args:
       population: devices of one architecture.
@@ -307,7 +307,7 @@ def average_clients(
     reached: jax.Array | None,
     equal_weights: bool = False,
 ) -> PyTree:
-    """Average what `client_ids` `[m]` sent, by default weighted by their examples; `former` if nothing arrived."""
+    """Average what `client_ids` `[m]` sent, by default weighted by their examples; return `former` if none arrived."""
     counts = client_weights(client_ids, problem, reached, equal_weights)
     average = jax.tree.map(partial(weighted_sum, counts / counts.sum()), params)
     return average if reached is None else jax.tree.map(partial(jnp.where, counts.any()), average, former)

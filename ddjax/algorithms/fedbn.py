@@ -17,8 +17,8 @@ def fedbn(population: Population, *, fraction: float = 1.0, compressor: Compress
 
     A device keeps the scales, biases and running statistics of its normalization layers. It receives and sends
     everything else, and the server averages it as in `fedavg`. As in the authors' code, each round begins with a fresh
-    optimizer. There, all devices take part in every round, and have equal weights. A device predicts with the average
-    and its own normalization layers.
+    optimizer. In that code, all devices take part in every round, and have equal weights. A device predicts with the
+    average and its own normalization layers.
 
     Normalization layers are those whose class, or one of its base classes, has a name that ends like `BatchNorm2d`,
     `GroupNorm` or `RMSNorm`, and layers with running statistics whose parameters are all vectors. The paper has only
@@ -55,7 +55,7 @@ def fedbn(population: Population, *, fraction: float = 1.0, compressor: Compress
 
 
 def _mark_normalization(learner: Learner) -> PyTree:
-    """Mark the leaves of normalization layers; for a learner that does not name them, of all layers of vectors."""
+    """Mark the leaves of normalization layers; if the learner names none, take layers with only vector parameters."""
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
     leaves, trained = by_name(params), by_name(learner.trained(params))
     layer_of = {name: name.rpartition(".")[0] for name in leaves}

@@ -28,10 +28,11 @@ def feddf(
 ) -> Algorithm:
     """FedDF (Lin, Kong, Stich, Jaggi, NeurIPS 2020, algorithms 1 and 3).
 
-    The server keeps one model for each architecture. Devices train it as in `fedavg`, and send their parameters. The
-    server averages the parameters of each architecture. It then trains each average on `b` reference examples toward
-    the softmax of the mean logits of all devices that answered, with Adam and a cosine schedule that start anew in each
-    round. Devices do not need the reference set. Every device predicts with the server's model of its architecture.
+    The server keeps one model for each architecture. Devices train the model of their architecture as in `fedavg`, and
+    send their parameters. The server averages the parameters of each architecture. It then distills the ensemble into
+    each averaged model: the targets on `b` reference examples are the softmax of the mean logits of all participating
+    devices. This step uses Adam with a cosine schedule, both of which restart in each round. Devices do not need the
+    reference set. Every device predicts with the server's model of its architecture.
 
     The authors take up to 10,000 such steps per round, and stop early by the accuracy on labelled validation data.
     Here, the server has no labels, and makes a fixed number of passes.

@@ -19,10 +19,10 @@ def feddyn(population: Population, *, fraction: float = 1.0, proximal_weight: fl
     """FedDyn (Acar et al., ICLR 2021, algorithm 1), as in the authors' code.
 
     Device `n` keeps `h_n`, the sum of all its past updates. It receives `x`, takes its local steps along
-    `g_n + α_n (θ − x + h_n)`, and sends `θ`. Here, `α_n` is `α` divided by the device's number of examples relative to
-    the mean. The server's model is the unweighted mean of the results, and the next `x` is this model plus the mean of
-    `h_n` over all devices. At a fixed point, `x` minimizes the loss on the pooled data. The gradient without its term
-    `α_n θ` is clipped to the norm 10. Every device predicts with the server's model.
+    `g_n + α_n (θ − x + h_n)`, and sends `θ`. Here, `α_n = α m̄ / m_n`, where `m_n` is the device's number of examples
+    and `m̄` is the mean of these numbers. The server's model is the unweighted mean of the results, and the next `x` is
+    this model plus the mean of `h_n` over all devices. At a fixed point, `x` minimizes the loss on the pooled data. The
+    gradient without its term `α_n θ` is clipped to the norm 10. Every device predicts with the server's model.
 
     Args:
       population: devices of one architecture.

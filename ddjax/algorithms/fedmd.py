@@ -33,7 +33,7 @@ def fedmd(
     mean absolute error `|f_n − f̄|`. Then they *revisit* their own data: they take their local steps. In regression,
     devices send their predictions instead of logits.
 
-    Before the first exchange, devices can learn first from the labelled reference set and then from their own data.
+    Before the first exchange, devices can pretrain on the labelled reference set and then warm up on their own data.
     They take steps on minibatches drawn with replacement, at the learning rate of the first round. These steps and
     their losses count toward the first round. No messages are sent during these steps. No other part of ddjax sees the
     labels of the reference set.

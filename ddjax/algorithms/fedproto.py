@@ -22,13 +22,13 @@ _NEVER = -1e9  # the output for a class without a prototype
 def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algorithm:
     """FedProto (Tan et al., AAAI 2022, algorithm 1).
 
-    The loss of an example has the further term `λ · mean((f − P_y)²)`, where `f` are its features and `P_y` is the
+    The loss of an example has the additional term `λ · mean((f − P_y)²)`, where `f` are its features and `P_y` is the
     server's prototype of its class. A device sends the mean features of each class that it saw in its local steps, and
     the server averages them with equal weights, as in the authors' code. A class that no device sends keeps its
-    prototype. A device predicts the class of the nearest prototype; its own last layer serves only in training.
+    prototype. A device predicts the class of the nearest prototype; its own last layer is used only in training.
 
-    Features are the inputs of the last layer, pooled to the smallest width. The authors' code collects them in the last
-    local epoch; ddjax and HtFLlib collect them in all.
+    Features are the inputs of the last layer, average-pooled to the feature width of the narrowest model. The authors'
+    code collects them in the last local epoch; ddjax and HtFLlib collect them in all local epochs.
 
     Args:
       population: the devices; their architectures may differ.
@@ -60,10 +60,10 @@ def fedtgp(
     """FedTGP (Zhang, Liu, Hua, Cao, AAAI 2024, algorithm 1): `fedproto` with trainable global prototypes.
 
     After its local steps, a device computes its prototypes from all its examples. The server's prototypes are the
-    outputs of a perceptron with one hidden layer on trainable embeddings of the classes. The server trains them by SGD
-    so that each prototype that it received is nearer to the global prototype of its class than to all others, by a
-    margin. As in the authors' code, the margin is the largest distance from the mean prototype of a class to the
-    nearest other one. The authors run 100 epochs at the server, with the devices' learning rate.
+    outputs of an MLP with one hidden layer, applied to trainable class embeddings. The server trains them by SGD so
+    that each prototype that it received is nearer to the global prototype of its class than to all others, by a margin.
+    As in the authors' code, the margin is the largest distance from the mean prototype of a class to the nearest other
+    one. The authors run 100 epochs at the server, with the devices' learning rate.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.

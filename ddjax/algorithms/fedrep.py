@@ -38,8 +38,8 @@ def fedrep(
 
     In the authors' code of FedRep, the head of the CNN is also its last layer. Head and body share an
     optimizer with momentum 0.5 and weight decay, and the very last round trains only heads, on all devices. The paper
-    weights devices equally. So does the code for CIFAR and MNIST, but for other datasets it weights devices by their
-    numbers of examples.
+    weights devices equally. The code does the same on CIFAR and MNIST, but on other datasets it weights devices by
+    their numbers of examples.
 
     Args:
       population: devices of one architecture with at least two layers.

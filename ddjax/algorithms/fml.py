@@ -17,9 +17,10 @@ from ddjax.types import Activations, Algorithm, Problem, PyTree, Traffic
 def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compressor | None = None) -> Algorithm:
     """Federated mutual learning (FML; Shen et al. 2020, algorithm 1).
 
-    Beside its own model, each device trains a copy of the server's "meme" model, its proxy. On each minibatch, either
-    model minimizes `(1 − w) · CE + w · KL(other ‖ itself)`, where `CE` is the private loss; the paper's `α` and `β` are
-    both `1 − w`. The server averages the proxies with equal weights. A device predicts with its own model.
+    Besides its own model, each device trains a proxy: a copy of the server's model, which the paper calls the "meme"
+    model. On each minibatch, each of the two models minimizes `(1 − w) · CE + w · KL(other ‖ itself)`, where `CE` is
+    the private loss; the paper's `α` and `β` are both `1 − w`. The server averages the proxies with equal weights. A
+    device predicts with its own model.
 
     The targets come from the other model in evaluation mode, without a gradient. HtFLlib divides the divergence by the
     number of classes, and lets gradients flow through the targets.

@@ -30,7 +30,7 @@ class State(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """Circumstances of one round.
+    """Inputs of one round.
 
     Attributes:
       keys: random streams of the round.
@@ -64,7 +64,7 @@ def build_heterogeneous(
     step: Callable[[Turn, Devices, PyTree], tuple[Devices, PyTree, Phase, Traffic]],
     message_bytes: Callable[[Problem], Traffic],
 ) -> Algorithm:
-    """Make an algorithm in which a server serves devices of any architectures.
+    """Make an algorithm with a server, for devices whose architectures may differ.
 
     Args:
       population: the devices, which start from different random parameters.

@@ -16,10 +16,12 @@ def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -
     """LG-FedAvg (Liang et al. 2020, algorithm 1): local representations, and a global last layer.
 
     A device receives the last layer, trains its whole model, and sends the last layer, which the server averages as in
-    `fedavg`. A device predicts with the average. Features are pooled to the smallest width.
+    `fedavg`. A device predicts with the averaged last layer. Features are average-pooled to the feature width of the
+    narrowest model.
 
-    This is the form for different architectures that HtFLlib runs. The authors share the last two or three layers of
-    one architecture, and first train the whole model by `fedavg`; `--weights` starts from such a run.
+    This is the model-heterogeneous variant that HtFLlib implements. The authors share the last two or three layers of
+    one architecture, and first train the whole model by `fedavg`; to do the same, start from the model of a `fedavg`
+    run with `--weights`.
 
     Args:
       population: the devices; their architectures may differ.

@@ -23,13 +23,14 @@ def moon(
 ) -> Algorithm:
     """MOON (Li, He, Song, CVPR 2021, algorithm 1): `fedavg` with a model-contrastive loss.
 
-    The loss of an example has the further term `−μ log(e^(s/τ) / (e^(s/τ) + e^(s'/τ)))`. Here, `s` is the cosine
-    similarity between the features of the device's model and of the server's model, and `s'` that between the device's
-    model and its result in its previous round. As in the authors' code, the previous model is at first a separate
-    random one. A step costs two more forward passes, and each device stores a model.
+    The loss of an example has the additional term `−μ log(e^(s/τ) / (e^(s/τ) + e^(s'/τ)))`. Here, `s` is the cosine
+    similarity between the features of the device's model and of the server's model, and `s'` is the similarity between
+    the features of the device's current model and of its model from the last round in which it took part. As in the
+    authors' code, that previous model is initially a separate, randomly initialized model. A step costs two more
+    forward passes, and each device stores a model.
 
     The features are the inputs of the last layer. The paper's models have a projection head of two dense layers before
-    it; ddjax adds no layers, so make them part of the model.
+    it; ddjax adds no layers, so include such a head in your model to match the paper.
 
     Args:
       population: devices of one architecture.

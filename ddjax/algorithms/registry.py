@@ -61,7 +61,7 @@ class AlgorithmEntry(ConfiguredEntry):
       mixes: quantity that the mixer receives, `parameters` or `soft_decisions`; empty if there is no mixer.
       weights: `(mixer, settings) → str`, the stochasticity that the mixing matrix needs, as a key of
         `networks.checks.STOCHASTIC`.
-      fixed: settings that are fixed under this name, with their values; for example, `choco` fixes `mixing`.
+      fixed: settings that this algorithm fixes, with their values; for example, `choco` fixes `mixing`.
       contents: kind of message → its content in words, for the description of a run. The kind `value` is what the mixer
         receives; its content is `mixes`, if no other text is given. In a text, `{batch}` stands for the number of
         reference examples per round, `{reference}` for the size of the reference set, `{outputs}` for the number of
@@ -73,13 +73,13 @@ class AlgorithmEntry(ConfiguredEntry):
         `parameters_every` is not 0; empty if there is none. Mixers have defaults of their own for each quantity.
       sends: quantity that passes through `Population.heard`, where Byzantine devices can corrupt it: `parameters`,
         `logits` or `soft_decisions`; empty if there is none.
-      offers: what the trained devices offer to a new device that joins after the last round: `parameters`,
-        `soft_decisions` or `nothing`; empty if the device cannot build a model from it. By default, the quantity that
-        is mixed or sent.
+      offers: what a new device that joins after the last round receives from the trained devices: `parameters`,
+        `soft_decisions` or `nothing`; empty if the algorithm does not support new devices. By default, the quantity
+        that is mixed or sent.
       traits: further properties of the algorithm, as in `TRAITS`.
       refuses: setting → the reason why the algorithm rejects it, as a clause that follows `because`.
-      defaults: setting → the value that it has under this name if it is 0 or empty, or a function of the settings that
-        returns this value.
+      defaults: setting → the default that this algorithm uses if the setting is 0 or empty, or a function of the
+        settings that returns this value.
       family: heading under which the help lists the algorithm; by default, the quantity that it sends.
     """
 
@@ -115,7 +115,7 @@ class AlgorithmEntry(ConfiguredEntry):
         return self.offers == "parameters" and not self.traits & {"personal", "pooled"}
 
     def named(self, name: str, **fixed: Any) -> "AlgorithmEntry":
-        """Combine this algorithm with fixed settings under another name."""
+        """Return a variant of this algorithm that has another name and fixes some settings."""
         return dataclasses.replace(self, name=name, fixed=fixed)
 
 

@@ -57,14 +57,14 @@ def train(
 
     - `dataset`: arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`, a DataFrame (with `target_column`), a dataset
       of PyTorch or Hugging Face, a list with one dataset per device, or `{"train": …, "test": …}`.
-    - `models`: a PyTorch or Flax NNX class, a function that constructs a model, or a PyTorch module. A list of models
-      shares the devices evenly, and `{model: count}` gives each model its number of devices.
+    - `models`: a PyTorch or Flax NNX class, a function that constructs a model, or a PyTorch module. With a list of
+      models, the devices are divided evenly among them, and `{model: count}` gives each model its number of devices.
     - `optimizer` and `server_optimizer`: an Optax optimizer such as `optax.adam(0.01)`, or a function of the learning
       rate.
     - `topology`: a NetworkX graph, whose nodes in sorted order are the devices.
 
-    A folder is written only with `output_dir`. After an interrupt (Ctrl-C, or the stop button of a notebook), the
-    function returns the run as far as it came, with a warning.
+    Files are written only if you set `output_dir`. After an interrupt (Ctrl-C, or the stop button of a notebook), the
+    function warns and returns the results so far.
 
     Args:
       *positional: not accepted; every setting is a keyword.
@@ -137,10 +137,10 @@ class _Reporter(Reporter):
 def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.DataFrame:
     """Run every combination of the values in lists, as the command `ddjax sweep` does.
 
-    The keywords are those of `train`, and a list gives several values. A list within the list stands for what a list
-    means in `train`: `models=["mlp", ["mlp", Net]]` compares one architecture with a mixture of two. A folder is
-    written only with `output_dir`, and the same call then continues the sweep. After an interrupt, the function returns
-    the finished runs, with a warning. Runs that fail or diverge cause a warning, too.
+    The keywords are those of `train`, and a list gives several values. A nested list is a single value, with the
+    meaning that a list has in `train`: `models=["mlp", ["mlp", Net]]` compares one architecture with a mixture of two.
+    Files are written only if you set `output_dir`; repeating the call then resumes the sweep. After an interrupt, the
+    function returns the finished runs, with a warning. Runs that fail or diverge cause a warning, too.
 
     Args:
       *positional: not accepted; every setting is a keyword.
@@ -149,7 +149,7 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
 
     Returns:
       The table of `results.csv`: a row for each run and evaluation, with a column for each setting and each metric.
-        With `select`, it has the runs of the picked settings on the test set.
+        With `select`, it has the test results of the selected configurations.
 
     Raises:
       InputError: a setting, the data or the folder is unsuitable.

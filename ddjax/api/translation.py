@@ -176,7 +176,7 @@ def _convert(name: str, value: Any, names: ObjectNames) -> Any:
 
 
 def _join_group(item: Any) -> str:
-    """Write an item of `include_files`, `zip` or `exclude` as its flag has it."""
+    """Write an item of `include`, `zip` or `exclude` in the syntax of its flag."""
     if isinstance(item, Mapping):
         return ",".join(f"{name}={value}" for name, value in item.items())
     return ",".join(item) if isinstance(item, list | tuple) else str(item)

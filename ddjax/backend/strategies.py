@@ -92,9 +92,8 @@ def choose_micro_batch(platform: str, convolutional: bool) -> int:
 
 
 # Bytes of parameters of the devices in a chunk on a CPU, as measured with caches of 512 kB per core. A smaller chunk
-# stays in cache, and a larger one launches fewer operations. Activations on reference examples take most of the cache:
-# in chunks of 4 and 16, a round of distillation takes 75 and 82 µs per linear device on 28×28 inputs. Without them, a
-# local step of `mlp` on 8×8 inputs takes 33 and 28 µs in chunks of 4 and 32.
+# stays in cache, and a larger one launches fewer operations. Devices that distill get smaller chunks, because their
+# activations on reference examples take most of the cache.
 _CHUNK_BYTES, _DISTILLING_BYTES = 2**19, 2**17
 # Bytes of parameters from which a GPU trains one convolutional model at a time (a guess): `resnet14` has more, and
 # `cnn` has fewer. Several devices at a time make grouped convolutions, for which cuDNN is less optimized, but which
@@ -147,8 +146,8 @@ def loop_in_cuda_graph(enabled: bool) -> Iterator[None]:
 def loop_compiler_options(platform: str, operations: int) -> dict[str, str]:
     """Return compiler options for the loop over rounds, given the number of primitive operations in one round.
 
-    On a CPU, a long program is compiled at LLVM's level 1. For MiniLM, with 3,200 operations, this takes 12 instead of
-    20 s, and steps take as long, because most of their time goes into matrix multiplications.
+    On a CPU, a long program is compiled at LLVM's level 1. It then compiles faster and runs no slower, because most of
+    its time goes into matrix multiplications.
 
     On a GPU, XLA's defaults apply, so the host waits for the loop condition in each round. `loop_in_cuda_graph` spares
     this wait, but loops in graphs have crashed processes (openxla/xla 35760 and 46952).

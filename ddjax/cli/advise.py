@@ -94,7 +94,7 @@ def run_advise(command_line: CommandLine) -> int:
     execution.configure_jax(Settings(host_devices=line.values["host_devices"]))
     runs, metric = adapt_to_task(plan_from_command_line(line, line.take(SweepSettings)), command_line.present)
     if flags := format_assumed_flags(runs, metric, limits, command_line.present):
-        print(f"not given, so assumed: {flags}", flush=True)
+        print(f"assumed by default: {flags}", flush=True)
     runs, seconds = fit_rounds_to_limits(runs, limits, say=functools.partial(print, flush=True))
     settings = line.take(SweepSettings, select=f"{metric}_mean@validation", select_megabytes="inf")
     column = plan.selection_column(settings, runs)

@@ -74,7 +74,7 @@ def _run_and_report(settings: StudySettings, cells: Sequence[SweepRun], folder: 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
     text = (
-        f"Measure convergence and compare it with theory:\n\n  {command_invocation('convergence')} "
+        f"Measure convergence rates, and compare them with theory:\n\n  {command_invocation('convergence')} "
         "--topology=ring,exponential"
     )
     return run_with_flags(run_study, study_fields, text, argv)

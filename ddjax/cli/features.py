@@ -43,11 +43,13 @@ _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
 class FeatureSettings:
     """Settings of `ddjax features`, besides those with which a run reads its data."""
 
-    output: str = setting("features.npz", "New file for the features, which --dataset reads.", section="Features")
+    output: str = setting(
+        "features.npz", "New .npz file for the features; pass it to --dataset to train on them.", section="Features"
+    )
     owner_key: str = setting(
         "",
-        "Column, feature or array with the owner of each example, as in --partition=natural:KEY. Default: owner, if a "
-        ".npz has this array.",
+        "Column, feature or array that names the owner (such as the user) of each example, as in "
+        "--partition=natural:KEY. Default: owner, if a .npz has this array.",
         section="Features",
     )
     include: tuple = setting(
@@ -161,7 +163,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     summary = (
         "Compute features with a pretrained model, as a dataset on which devices train small models:\n\n"
         f"  {command_invocation('features')} facebook/dinov2-small cifar10.npz --output=features.npz\n\n"
-        "MODEL is a name of the Hugging Face Hub, a folder with such a model, or a PyTorch model of --include."
+        "MODEL is a model on the Hugging Face Hub, a folder with such a model, or a PyTorch model from --include."
     )
     flags = setting_fields(FeatureSettings) | _READING
     return run_with_flags(_run_features, flags, summary, argv, arguments="MODEL DATA", hint="nothing was written")

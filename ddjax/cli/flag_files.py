@@ -55,7 +55,7 @@ def names_in_files(arguments: Sequence[str]) -> frozenset[str]:
 def inherited_flags(arguments: Sequence[str]) -> frozenset[str]:
     """Return the names of the flags that only files give, if the arguments replace other flags of these files.
 
-    Whoever replaces the algorithm of a published experiment does not want the settings of the old one.
+    A user who overrides the algorithm of a flag file does not want the settings that only its original algorithm uses.
     """
     line_names = _count_flags(arguments)
     replaced = (_count_flags(expand_flag_files(arguments)) - line_names).keys() & line_names.keys()

@@ -67,7 +67,7 @@ def _expand_switches(arguments: Sequence[str], fields: Mapping[str, Field]) -> l
 
 
 def _overridden_arguments(definitions: flags.FlagValues, arguments: Sequence[str]) -> list[str]:
-    """List the arguments whose values a flag file replaces, because it stands after them."""
+    """List the arguments whose values a flag file replaces, because it comes after them."""
     last = dict(argument.lstrip("-").partition("=")[::2] for argument in arguments if "=" in argument)
     return [
         f"--{name}={text}"
@@ -112,7 +112,7 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
     }
     present = frozenset(name for name in fields if definitions[name].present)
     if replaced := _overridden_arguments(definitions, argv[1:]):
-        print(f"note: --flagfile stands after {' '.join(replaced)}, and replaces it", file=sys.stderr)
+        print(f"note: --flagfile comes after {' '.join(replaced)}, and overrides it", file=sys.stderr)
     return CommandLine(values, present, arguments, inherited_flags(argv[1:]))
 
 

@@ -27,7 +27,7 @@ def full_help(summary: str, fields: Mapping[str, Field]) -> str:
 
 
 def main_help(summary: str, fields: Mapping[str, Field]) -> str:
-    """Return the text of `--help`: the main settings, those that a user added or has parts for, and the sections.
+    """Return the text of `--help`: the main settings, those that the user has extended, and the section titles.
 
     Args:
       summary: what the command does, and an example.
@@ -56,7 +56,7 @@ def main_help(summary: str, fields: Mapping[str, Field]) -> str:
 
 
 def _brief_choices(field: Field) -> str:
-    """List all algorithms, and of other parts the first few, unless the user has added some."""
+    """List all algorithms, but only the first few of other components, unless the user has added some."""
     if field.registry is None or field.name == "algorithm" or field.registry.additions() or len(field.registry) <= 8:
         return field.choices
     first = [entry.name for entry in field.registry.entries() if entry.usage == entry.name][:6]

@@ -39,7 +39,9 @@ class PlotSettings:
         "Hardware profiles, as in `ddjax train`, for which to simulate the time and energy of the stored runs.",
         section="Figure",
     )
-    partition: bool = setting(False, "Draw the classes that each device of one run holds.", section="Figure")
+    partition: bool = setting(
+        False, "Draw the data partition of one run: the class distribution on each device.", section="Figure"
+    )
 
 
 def _run_plots(command_line: CommandLine) -> None:
@@ -68,7 +70,7 @@ def _run_plots(command_line: CommandLine) -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
     summary = (
-        "Draw several runs in one figure, or the communication graph of one run:\n\n"
+        "Plot the learning curves of runs, or the graph, data partition or confusion matrix of one run:\n\n"
         f"  {command_invocation('plots')} figure.png runs/one runs/two"
     )
     return run_with_flags(_run_plots, setting_fields(PlotSettings), summary, argv, arguments="FIGURE.png RUN_DIR...")

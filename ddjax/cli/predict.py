@@ -24,18 +24,20 @@ class PredictSettings:
 
     device: str = setting(
         "mean",
-        "Whose model predicts: mean (the mean prediction of all devices), each, average (the model that has the mean "
-        "parameters of all devices), or the name or number of a device.",
+        "Model that predicts: the name or number of a device, each (every device separately), mean (the mean "
+        "prediction of all devices), or average (one model with the mean parameters of all devices).",
         section="Prediction",
     )
     include: tuple = setting(
         (),
-        "Python file that defines a model of the run, or of its features; repeat the flag for several files.",
+        "Python file that defines a model of the run, or the model that computed its features; repeat the flag for "
+        "several files.",
         section="Prediction",
     )
     models: str = setting(
         "",
-        "The run's --models with the new places of pretrained models that have moved. Default: the recorded places.",
+        "If pretrained models have moved since the run, repeat its --models with their new paths. Default: the paths "
+        "that the run recorded.",
         section="Prediction",
     )
     output: str = setting("", "New CSV file for the predictions; by default, they go to stdout.", section="Prediction")
@@ -71,7 +73,7 @@ def _run_predict(command_line: CommandLine) -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
     summary = (
-        "Predict with the trained models of a run, for a file like its data, also without targets:\n\n"
+        "Apply the trained models of a run to new examples, in the format of its dataset; targets are optional:\n\n"
         f"  {command_invocation('predict')} runs/one new.csv --output=predictions.csv"
     )
     return run_with_flags(_run_predict, setting_fields(PredictSettings), summary, argv, arguments="RUN_DIR DATA")

@@ -32,12 +32,18 @@ _report = partial(setting, section="Report")
 class ReportSettings:
     """Settings of a report."""
 
-    output: str = _report("", "Folder for the report, new or with an earlier report; default SWEEP_DIR/report.")
+    output: str = _report(
+        "", "Folder for the report, which must be new or hold an earlier report; default SWEEP_DIR/report."
+    )
     target_accuracy: str = _report(
-        "", "Target mean accuracies, as in 0.6,0.7, up to which bytes are counted; by default, those of the sweep."
+        "",
+        "Mean accuracies, as in 0.6,0.7; the report shows the traffic needed to reach each. Default: the targets of "
+        "the sweep.",
     )
     x: str = _report(
-        "", "Numeric flag on the x axis; by default, devices if it has several values, else the first such flag."
+        "",
+        "Numeric flag on the x axis; by default, devices if it has several values, otherwise the first numeric flag "
+        "that has several.",
     )
 
 
@@ -58,7 +64,7 @@ def run_report(command_line: CommandLine) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
-    summary = f"Write a report on one or several sweeps:\n\n  {command_invocation('report')} runs/sizes"
+    summary = f"Write an HTML report on one or several sweeps:\n\n  {command_invocation('report')} runs/sizes"
     return run_with_flags(run_report, setting_fields(ReportSettings), summary, argv, arguments="SWEEP_DIR...")
 
 

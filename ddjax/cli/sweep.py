@@ -46,7 +46,7 @@ class _Console(Reporter):
         return Display(total, done, works, stage)
 
     def conclude(self, path: Path, finished: int, total: int, failures: pd.DataFrame) -> None:
-        draws = f"{command_invocation('report')} {shlex.quote(str(path))} draws them"
+        draws = f"{command_invocation('report')} {shlex.quote(str(path))} plots the results"
         self.say(f"{finished} of {format_count(total, 'cell')} in {path}; {draws}")
         if len(failures):
             reasons = ", ".join(f"{number} {status}" for status, number in failures["status"].value_counts().items())
@@ -65,7 +65,7 @@ def sweep(command_line: CommandLine) -> int:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
     summary = (
-        "Run every combination of comma-separated values:\n\n"
+        "Run a grid of configurations; flags take comma-separated lists, and every combination is run:\n\n"
         f"  {command_invocation('sweep')} --algorithm=local,dsgd,distillation --devices=8,16 --seeds=3"
     )
     hint = "finished runs are kept, and the same command continues the sweep"

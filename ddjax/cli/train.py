@@ -1,4 +1,4 @@
-"""Training run of a network of devices.
+"""One training run of a federated or decentralized algorithm on simulated devices.
 
 The run writes into --output_dir: config.json, metrics.csv (a row per evaluation), devices.csv (a row per evaluation and
 device), summary.json, links.csv (traffic of every directed link), learning_curves.png, network.png, partition.csv,
@@ -83,8 +83,8 @@ def train(command_line: CommandLine, clock: Clock) -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
     summary = (
-        f"Train a network of simulated devices:\n\n  {command_invocation('train')} --algorithm=dsgd --devices=16 "
-        "--rounds=1000"
+        f"Simulate one federated or decentralized training run:\n\n  {command_invocation('train')} --algorithm=dsgd "
+        "--devices=16 --rounds=1000"
     )
     clock = Clock(PHASES, process_age() if argv is None else 0.0)
     return run_with_flags(partial(train, clock=clock), partial(setting_fields, Settings), summary, argv)

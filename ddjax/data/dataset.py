@@ -18,7 +18,7 @@ class Column(NamedTuple):
       filled: median over the training rows, which replaces missing numbers; `None` if the column holds no numbers.
       categories: texts of a `category` column, in sorted order.
       why: reason why the column is ignored (`asked` if the user requested it); empty if the column is used.
-      decimal: decimal sign of the numbers; empty if they do not show it.
+      decimal: decimal separator of the numbers; empty if it cannot be inferred from them.
       form: how dates and numbers with units are written (see `columns.ParsedColumn`).
     """
 
@@ -57,9 +57,9 @@ class Dataset(NamedTuple):
       x_test: test inputs `[T, …]`.
       y_test: test targets, in the same form as `y_train`.
       outputs: number `K` of classes, or of numbers to predict.
-      owner: owner of each training example `[M]`, as the partition `natural` needs it: an index into `owners` or, if
-        `owners` is empty, the number of the device for which the example was generated. `None` if the owners are
-        unknown.
+      owner: owner of each training example `[M]`, such as its writer or speaker, for the partition `natural`: an index
+        into `owners` or, if `owners` is empty, the number of the device for which the example was generated. `None` if
+        the owners are unknown.
       tokens: whether integer inputs are token ids, which stay integers.
       scaled: whether floating-point numbers already have their intended scale, so that ddjax leaves them unchanged.
       classes: names of the labels 0 to K − 1; empty if the labels have no names.
@@ -68,7 +68,7 @@ class Dataset(NamedTuple):
       owners: names of the owners, such as speakers, in sorted order.
       missing: for `x_train` and `x_test`, whether each number of a table is missing, so that a median replaces it;
         `None` if none is missing.
-      source: what else determines how texts, audio or the columns of LIBSVM became inputs, in types that JSON accepts.
+      source: JSON-serializable details of how texts, audio or LIBSVM columns were converted to inputs.
       raw: texts or audio from which the inputs were made; `None` if they were neither.
     """
 

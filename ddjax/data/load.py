@@ -33,7 +33,7 @@ _READERS = {
 
 
 def find_dataset(spec: Any) -> DatasetEntry:
-    """Find the entry that reads the dataset with a given name or path, or a table or arrays of a program.
+    """Find the entry that reads the dataset with a given name or path, or an in-memory table or arrays.
 
     Args:
       spec: specification, as in `load_dataset`.

@@ -97,20 +97,21 @@ class Metadata(TypedDict):
       task: `classification` or `regression`.
       classes: names of the classes; `None` for regression.
       outputs: number of classes, or of numbers to predict.
-      inputs: form of the inputs.
+      inputs: shape, dtype and encoding of the inputs.
       columns: fields of the `Column` of each column of a table, except the target.
       standardized: fields of the `Scaling` of the `inputs` and of the `targets`.
       examples: numbers of examples.
       reference: the reference set.
       duplicates: number of test examples with the same input and target as a private or reference example.
       notes: messages to the user about anything that may be unexpected.
-      owners: owners of each device, with a partition by named owners.
+      owners: owners of each device's examples, if the partition is by owner and the owners have names.
       digest: digest of the data and the graph. An experiment adds this entry and those that follow.
       files: path → digest of each file that the run reads.
       legacy_models: whether the run began before ddjax recorded pretrained models.
       pretrained: name → origin of each pretrained model.
       frozen: name → digest of the frozen parameters of each model that has some.
-      weights: name of each model → its parameters that `--weights` lacks, and those that it does not use.
+      weights: name of each model → the parameters that the file of `--weights` lacks, and the weights that the model
+        does not use.
     """
 
     task: str

@@ -1,4 +1,4 @@
-"""Problems: datasets divided among the devices of a network."""
+"""Problems: datasets divided among the devices of a communication graph."""
 
 from collections.abc import Sequence
 from copy import deepcopy
@@ -77,20 +77,20 @@ def make_problem(
     extra_test: Any = None,
     reading: ReadOptions = _DEFAULT_READING,
 ) -> Problem:
-    """Divide a dataset among the devices of a network.
+    """Divide a dataset among the devices of a communication graph.
 
     Args:
       dataset: dataset to divide, or a `spec` of `load_dataset`, such as arrays `(x, y)`.
-      network: network, as in `prepare_problem`.
-      partition: specification in `PARTITIONS`; empty for `dirichlet` with classes, and for `iid` with numbers to
-        predict. The "Dirichlet" partition of PFLlib, NIID-Bench and Flower is `class_shares`. With `indices:FILE`, the
-        validation examples and the reference set come first from the examples that the file does not list.
+      network: communication graph, as in `prepare_problem`.
+      partition: specification in `PARTITIONS`; if empty, `dirichlet` for classification and `iid` for regression. The
+        "Dirichlet" partition of PFLlib, NIID-Bench and Flower is `class_shares`. With `indices:FILE`, the validation
+        examples and the reference set come first from the examples that the file does not list.
       dirichlet_alpha: concentration of the partitions `dirichlet`, `class_shares` and `quantity`.
       examples_per_device: mean number of private examples per device or, with `natural` and `indices`, the largest
         number; 0 to divide all training examples that are not used for the reference set or for validation.
       reference_size: number `R` of reference examples; 0 for the smallest of three numbers: a quarter of the training
-        data, 2,000, and the number of training examples of `reference_dataset` or of those that a file of indices
-        leaves.
+        data, 2,000, and the number of training examples of `reference_dataset` or of those that an index file does not
+        list.
       eval_examples: number of test examples, drawn at random; 0 for all.
       standardize: way to scale inputs: `columns`, `whole` or `none`; empty to decide from the data.
       seed: seed of all random draws.
@@ -112,13 +112,14 @@ def make_problem(
       shards: number of accelerators (or host devices of a CPU) over which the devices will be spread. If it is above 1
         and there is no `feature_shift`, private inputs are prepared only when they are needed (see `rows.LazyRows`).
       private_test: share of each device's examples that is held out as its local test set.
-      new_devices: number of new devices, as a share of the devices. They hold examples by the same partition, from
-        which nothing is learned, not even a scale or the median that replaces missing numbers.
-      audit: whether each example enters the local test set independently, as a membership-inference attack needs it.
+      new_devices: number of additional devices that do not train, as a fraction of the training devices. They get
+        examples by the same partition. Nothing is fitted to these examples, not even the scaling or the imputation of
+        missing values.
+      audit: whether each example enters the local test set independently, as a membership-inference attack requires.
       whole_owners: whether an owner with examples on a new device has none on the participating devices. Runs of
         commit de43cb1 are resumed without this rule.
-      extra_test: further test examples, which are read, scaled and labelled like the first: arrays `(x, y)`, a pandas
-        `DataFrame` or a path (see `extra_test.read_extra_test`); `None` for none. They are left out with
+      extra_test: a second test set, which is read, scaled and labelled like the first: arrays `(x, y)`, a pandas
+        `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. They are left out with
         `evaluate_on="validation"`.
       reading: settings with which the dataset was read, for a path in `extra_test`.
 
@@ -166,7 +167,7 @@ def make_problem(
 
 
 def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
-    """Divide a dataset among the devices of a network, and describe the result.
+    """Divide a dataset among the devices of a communication graph, and describe the result.
 
     By default, the reference set is drawn uniformly from the training data, and its labels are discarded. Private,
     reference, validation and test examples are disjoint. Inputs and numbers to predict are scaled if necessary (see

@@ -30,9 +30,9 @@ class ReadOptions(NamedTuple):
       data_dir: folder in which TensorFlow Datasets keeps prepared datasets.
       sample_rate: sample rate of audio, in Hz.
       unlabeled: whether only the training inputs are needed, for a reference set.
-      streamed: whether large training inputs may be a `Streamed`, which memory does not hold.
-      paths: whether images may stay files, so that they may differ in size.
-      new: whether the examples are new ones for a trained model, so that no second file is read beside them.
+      streamed: whether large training inputs may be streamed from disk (see `rows.Streamed`) instead of loaded.
+      paths: whether to return the paths of images instead of their pixels, so that the images may differ in size.
+      new: whether the examples are new ones for a trained model, so that no accompanying test file is read.
     """
 
     seed: int = 0
@@ -103,7 +103,7 @@ class PartitionEntry(Entry):
     Attributes:
       by_label: whether the partition uses labels; if so, it does not accept numbers to predict.
       by_owner: whether each device holds the examples of an owner. `build` then has the signature of
-        `partition.natural`.
+        `partitions.natural`.
     """
 
     by_label: bool = False

@@ -1,4 +1,4 @@
-"""Fields of classes in released versions that other fields contain today."""
+"""Fields that classes had in released versions, and that other fields have since replaced."""
 
 import functools
 import inspect
@@ -14,10 +14,10 @@ class Former(NamedTuple):
     """Fields that a class had in commit de43cb1.
 
     Attributes:
-      where: the fields of today that say what the fields that are gone said.
+      where: the current fields that replace the removed ones.
       order: names of all fields in the order of that commit.
       defaults: name → default, for each field that is gone.
-      fold: `(former, present) → values`, the fields of today that say what `former` says; `present` has their values.
+      fold: `(former, present) → values`, the current fields that correspond to `former`; `present` has their values.
       read: `(name, instance) → value` of a field that is gone.
       first: names of the fields in the order of 0.1, if it is another one and the argument `first[3]` is a text.
     """
@@ -77,7 +77,7 @@ _TRUTHS = {
 
 
 def _into_sets(former: Values, present: Values) -> Values:
-    """Say in `needs` and `traits` what the Boolean fields of a mixer say."""
+    """Convert the former Boolean fields of a mixer to `needs` and `traits`."""
     values = {name: present[name] for name in ("needs", "traits")}
     for name, value in former.items():
         field, member, when = _TRUTHS[name]
@@ -91,7 +91,7 @@ def _truth(name: str, mixer: Any) -> bool:
 
 
 def _into_extras(former: Values, present: Values) -> Values:
-    """Put fields of an algorithm into its `extras`; today, `check` says why an algorithm stands no faults."""
+    """Put fields of an algorithm into its `extras`; its `check` now rejects faults that it does not support."""
     reason, check = former.pop("faultless", ""), present["check"]
 
     def check_all(problem: Any) -> None:
@@ -123,7 +123,7 @@ _ABOUT_ENTRIES: Values = {"pooled": False, "labels": False, "untimed": "", "pers
 
 
 def _into_traits(former: Values, present: Values) -> Values:
-    """Say in `traits`, `refuses` and `offers` what fields of the entry of an algorithm say."""
+    """Convert the former fields of an algorithm's entry to `traits`, `refuses` and `offers`."""
     names = {name for name in ("pooled", "labels", "personal") if former.get(name, name in present["traits"])}
     refuses = dict(present["refuses"]) if isinstance(present["refuses"], Mapping) else {}
     values = {"traits": names, "refuses": refuses | ({"clock": former["untimed"]} if former.get("untimed") else {})}

@@ -56,7 +56,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     if settings.algorithm == "fedmd":
         yield (f"  note       {FEDMD}")
     proxy = experiment.resolved.settings.proxy
-    yield (f"  devices    {devices}" + (f", including a proxy each: {proxy}" if proxy else ""))
+    yield (f"  devices    {devices}" + (f", each including the proxy model {proxy}" if proxy else ""))
     if settings.adapters:
         yield (f"  adapters   {settings.adapters}: all devices share the pretrained parameters, which no device trains")
     for line in _describe_weights(experiment):
@@ -96,7 +96,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
 
 
 def _describe_algorithm(experiment: Experiment) -> str:
-    """List the values of the algorithm's own settings, with the defaults that its name brings."""
+    """List the values of the algorithm's own settings, including the defaults that its name implies."""
     entry, settings, used = experiment.resolved
     fields, elsewhere = setting_fields(settings), {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy"}
     return ", ".join(
@@ -123,7 +123,7 @@ def _describe_training(experiment: Experiment) -> str:
     if decay := settings.weight_decay or default_weight_decay(settings.optimizer):
         text += f", weight decay {decay:g}"
     if settings.augment:
-        text += f", private images changed by {settings.augment} (black is {black_pixel(experiment.facts):.3g})"
+        text += f", augmentation {settings.augment} (a black pixel is {black_pixel(experiment.facts):.3g})"
     return text
 
 
@@ -206,12 +206,12 @@ def _describe_owners(owners: Owners) -> str:
     if new:
         text += f"; on new devices: {join_names(new)}"
     if owners["shared"]:
-        text += f"; {owners['shared']} of these also on other devices, as an earlier version divided them"
+        text += f"; {owners['shared']} of these also on devices that train, because an earlier version began this run"
     return text
 
 
 def _describe_held_out(examples: ExampleCounts) -> str:
-    """Describe the examples with which no device learns: test examples and validation examples."""
+    """Describe the examples on which no device trains: test examples and validation examples."""
     private = f"{examples['private_test']:,} local test, " if "private_test" in examples else ""
     if examples["evaluated_on"] == "validation":
         return f"{private}{examples['test']:,} validation; the test set is not used"
@@ -247,7 +247,7 @@ def _describe_inputs(metadata: Metadata) -> list[str]:
     elif scaling["how"] == "pixels":
         scale = "pixels from 0 (black) to 1 (white)"
     elif scaling["how"] == "whole":
-        scale = f"standardized as a whole: mean {scaling['offset']:.4g}, deviation {scaling['scale']:.4g}"
+        scale = f"standardized as a whole: mean {scaling['offset']:.4g}, standard deviation {scaling['scale']:.4g}"
     else:
         ranged = scaling["kinds"].count("range")
         scale = "standardized by column" + (f" ({ranged} by their range)" if ranged else "")
@@ -296,7 +296,7 @@ def _describe_reference_batch(experiment: Experiment) -> str:
     total, drawn = len(experiment.problem.reference), _reference_batch(experiment)
     draws = settings.rounds * drawn / total
     times = f"{draws:,.0f}" if draws >= 10 else f"{draws:.2g}"
-    return f"; {drawn:,} of the {total:,} reference examples per round, each about {times} times in all"
+    return f"; {drawn:,} of the {total:,} reference examples per round, each drawn about {times} times in the run"
 
 
 def _reference_batch(experiment: Experiment) -> int:
@@ -336,7 +336,7 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     ensemble = "soft decision" if last.metric == "accuracy" else "prediction"
     sent = {"per device": summary["bytes_sent_per_device"], "in all": summary["bytes_sent_total"]}
     if summary["bytes_sent_server"]:
-        sent["of it by the server"] = summary["bytes_sent_server"]
+        sent["of which by the server"] = summary["bytes_sent_server"]
     targets = summary["target_accuracy"]
     unit = common_unit([*sent.values(), *(met["bytes_sent_per_device"] for met in targets.values() if met)])
     rows = [
@@ -349,7 +349,11 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
         rows.append(("nine of ten", format_score(last.metric, tail), note))
     if last.average_score is not None:
         rows.append(
-            ("average model", format_score(last.metric, last.average_score), "whose parameters are the devices' mean")
+            (
+                "average model",
+                format_score(last.metric, last.average_score),
+                "model with the mean parameters of all devices",
+            )
         )
     for spec, entry, _ in enabled_measurements(settings):
         rows += entry.lines(experiment, last.metric, last.measured[spec])

@@ -24,8 +24,8 @@ class RunState:
       rows: a row of `metrics.csv` for each evaluation so far, including those before a resume.
       progress: rounds done, and seconds spent on them.
       folder: output folder of the run; `None` if it has none.
-      snapshot: state of the algorithm and its counts of messages. The next round consumes these arrays, so copy what
-        you keep. `None` in `on_start`, unless the run is resumed.
+      snapshot: state of the algorithm and its counts of messages. The next round reuses the buffers of these arrays, so
+        copy any that you want to keep. `None` in `on_start`, unless the run is resumed.
       evaluation: latest evaluation, with the score of each device. `None` in `on_start`, unless the run is resumed.
       summary: content of `summary.json`; empty until training has ended.
       finished: whether training and all measurements after it have ended.
@@ -42,13 +42,13 @@ class RunState:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """Column → number, for the latest row of `metrics.csv` without its empty cells."""
+        """Latest row of `metrics.csv` as a dictionary of numbers, without the columns that are empty."""
         row = self.rows[-1]
         return {name: np.asarray(value).item() for name, value in row.items() if not isinstance(value, str)}
 
 
 class Callback:
-    """Observer of a run; a subclass overrides the methods that it needs. Each method gets the `RunState`.
+    """Hooks into a run; a subclass overrides the methods that it needs. Each method gets the `RunState`.
 
     An exception in a method ends the run and reaches the caller, as Optuna's `TrialPruned` must.
     """

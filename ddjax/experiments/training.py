@@ -1,4 +1,4 @@
-"""One run from its settings to its results, for `ddjax.train` and for the command `ddjax train` alike."""
+"""One run from its settings to its results, shared by `ddjax.train` and the command `ddjax train`."""
 
 import dataclasses
 import gc

@@ -34,9 +34,9 @@ def calibrate_dp_noise(
     `B` is the batch size and `n` the device's number of examples. It clips the gradients of their private losses to the
     norm `C`, adds Gaussian noise with standard deviation `σ C` to the sum, and divides by the expected number of drawn
     examples (DP-SGD; Abadi et al., CCS 2016). Google's library `dp-accounting` finds `σ` for each device. Two datasets
-    are adjacent if one of them has an empty example, whose gradient is 0, in place of an example of the other. Both
-    have the same number of examples, which is public, because sampling, noise and steps depend on it. `other_epsilons`
-    computes `ε` for other notions of adjacency.
+    are adjacent if they differ in one example, which one of them replaces by a null example with gradient 0 (zero-out
+    adjacency). Both have the same number of examples, which is public, because sampling, noise and steps depend on it.
+    `other_epsilons` computes `ε` for other notions of adjacency.
 
     By post-processing, everything that is computed from these steps, from public examples, and from what other devices
     send has the same guarantee. The gradient of the divergence from targets therefore needs no noise.

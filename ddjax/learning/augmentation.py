@@ -55,7 +55,9 @@ def with_augmentation(learner: Learner, spec: str, black: Any = 0.0) -> Learner:
     """
     functions = [AUGMENTATIONS.parse(part).build() for part in spec.split("+")]
     if learner.protected:
-        raise InputError("epsilon does not cover examples that change from step to step; leave out augment")
+        raise InputError(
+            "the privacy guarantee epsilon does not cover examples that change from step to step; leave out augment"
+        )
 
     def augment_image(key: jax.Array, image: jax.Array) -> jax.Array:
         for number, function in enumerate(functions):

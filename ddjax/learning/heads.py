@@ -111,7 +111,7 @@ class Heads:
         return jax.tree.map(lambda *parts: jnp.concatenate(parts), *heads)
 
     def write(self, devices: Devices, heads: Head) -> Devices:
-        """Give the devices their own of the stacked `heads`, or all the same head."""
+        """Write one of the stacked `heads` into each device, or a single head into all devices."""
         written = []
         for access, stacked, (_, members) in zip(self._access, devices, self.population.members(), strict=True):
             common = heads.bias.ndim == 1

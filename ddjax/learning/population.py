@@ -27,7 +27,7 @@ Correct = Callable[[jax.Array, PyTree, PyTree, PyTree], PyTree]
 
 
 class LossTerm(NamedTuple):
-    """Further term in the private loss of ONE device; neither function may close over a traced array.
+    """Additional term in the private loss of ONE device; neither function may close over a traced array.
 
     Attributes:
       loss: `(Activations, arrays) → [B]`, the term for each example of a minibatch. `arrays` are the device's part of
@@ -187,7 +187,7 @@ class Population:
           correct: function that changes the gradient before each update, and that must not close over a traced array.
           corrections: values that `correct` takes for each device: a stacked pytree for each group.
           mask: `[N, b]` bool, the reference examples that each device knows; all examples if `None`.
-          term: further term in the private loss.
+          term: additional term in the private loss.
           arrays: values that `term` takes for each device, a pytree with leaves `[N, …]`.
         """
         parts = []
@@ -367,7 +367,7 @@ class Population:
                 "supervised_learner"
             )
         if {group.learner.protected for group in self.groups} != {problem.protection is not None}:
-            raise InputError("protected learners and a problem from `learning.calibrate_dp_noise` need each other")
+            raise InputError("DP-SGD needs both protected learners and a problem from `learning.calibrate_dp_noise`")
         check_targets(problem, self.outputs_count(problem))
 
 

@@ -21,8 +21,8 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
     """Wrap a learner so that each device also trains a proxy model, which represents it to the other devices.
 
     Model and proxy take every step on the same examples and with the same targets. The other devices receive the soft
-    decisions of the proxy and, with `parameters_every`, its parameters. Their knowledge reaches the model through the
-    targets. Only the model is evaluated.
+    decisions of the proxy and, with `parameters_every`, its parameters. The model learns from other devices through the
+    distillation targets. Only the model is evaluated.
 
     The idea of a proxy comes from ProxyFL (Kalra et al., Nature Communications 2023), which has no reference set: model
     and proxy learn from each other on the private examples, and in every round each device passes its proxy on to
@@ -52,7 +52,7 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
 
     def gradient(key: jax.Array, params: Pair, batch: tuple, *public: Any, term: Any = None) -> tuple[Pair, StepInfo]:
         def beside(partner: Learner, params: PyTree) -> dict[str, Any]:
-            """Make the further term of one model's loss, which also sees the outputs of its partner."""
+            """Make the additional term of one model's loss, which also sees the outputs of its partner."""
             return (
                 {"term": lambda seen: term(seen._replace(partner=partner.outputs(params, seen.inputs)))} if term else {}
             )

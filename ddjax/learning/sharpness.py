@@ -30,7 +30,10 @@ def with_sharpness_awareness(learner: Learner, radius: float) -> Learner:
     """
     check_number("sam_radius", radius)
     if learner.protected:
-        raise InputError("epsilon does not cover the second gradient of sharpness-aware steps; leave out sam_radius")
+        raise InputError(
+            "the privacy guarantee epsilon does not cover the second gradient of sharpness-aware steps; leave out "
+            "sam_radius"
+        )
 
     def differentiate_twice(
         differentiate: Callable[[PyTree], tuple[PyTree, Any]], params: PyTree

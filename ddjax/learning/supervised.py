@@ -86,7 +86,8 @@ def supervised_learner(
         raise InputError(f"temperature={temperature:g} is only for classification, but the task is regression")
     if protected and prior_adjustment:
         raise InputError(
-            "epsilon does not cover prior_adjustment, which uses a device's class frequencies without noise"
+            "the privacy guarantee epsilon does not cover prior_adjustment, which uses a device's class frequencies "
+            "without noise"
         )
     check_number("distillation_weight", distillation_weight)
     check_number("temperature", temperature, MIN_TEMPERATURE)
@@ -109,7 +110,7 @@ def supervised_learner(
         return restart(pure.init(key))
 
     def private_loss(batch: tuple, key: jax.Array | None = None, term: Callable | None = None) -> Callable:
-        """Make the private loss on a minibatch, with a further term, in the form that `accumulate_gradients` takes."""
+        """Make the private loss on a minibatch, with an extra term, in the form that `accumulate_gradients` takes."""
         shift: Any = 0.0
         if prior_adjustment:
             if len(batch) < 4:

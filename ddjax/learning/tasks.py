@@ -21,7 +21,7 @@ class Task(NamedTuple):
     Attributes:
       metric: name of the measure on the test set: `accuracy` or `mse`.
       best: `max` or `min`: which of the devices' metrics is the best.
-      worst: the other of the two.
+      worst: `min` or `max`: which of the devices' metrics is the worst.
       partition: name of the default partition of examples over devices.
       loss: `(f [B, K], y [B, …]) → [B]`, the private loss.
       decision: `(f [B, K], T) → [B, K]`, the soft decisions `s` that devices send, at temperature `T`.

@@ -16,8 +16,8 @@ from ddjax.types import Device, Learner, Problem
 def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem) -> Learner:
     """Let devices start from given weights instead of random ones.
 
-    If the weights are for another number of outputs, or lack the last layer, then only this layer starts at random.
-    Weights of parameters that the model lacks are not used.
+    If the weights are for a different number of outputs, or lack the last layer, the last layer is initialized
+    randomly. Weights of parameters that the model lacks are not used.
 
     Args:
       learner: the learner.

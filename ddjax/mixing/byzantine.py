@@ -25,7 +25,7 @@ class HonestStatistics(NamedTuple):
       std: their coordinate-wise standard deviation.
       round: `[]` number of earlier messages.
       senders: number of devices that send a message, honest or not.
-      liars: `[]` number of Byzantine devices among them.
+      liars: `[]` number of Byzantine devices among the senders.
     """
 
     mean: jax.Array

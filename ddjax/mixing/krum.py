@@ -14,10 +14,10 @@ from ddjax.types import Mixer
 def krum(byzantine: int = 1, count: int = 1) -> Mixer:
     """Keep the values that lie closest to the others (Blanchard et al., NeurIPS 2017).
 
-    Of `n` values, a device's own and those that it receives, each gets as its score the sum of the squared distances to
-    its `n − f − 2` nearest values. The result is the mean of the `m` values with the lowest scores: Krum for `m = 1`,
-    and otherwise Multi-Krum. The paper's guarantee needs `n > 2 f + 2`; with fewer values, a score still counts the
-    nearest one.
+    A device has `n` values: its own and those that it receives. The score of a value is the sum of its squared
+    distances to the `n − f − 2` nearest other values. The result is the mean of the `m` values with the lowest scores:
+    Krum for `m = 1`, and otherwise Multi-Krum. The paper's guarantee needs `n > 2 f + 2`; with fewer values, a score
+    still includes the distance to the nearest value.
 
     Args:
       byzantine: `f`, the number of Byzantine senders to tolerate.

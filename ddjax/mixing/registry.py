@@ -30,7 +30,7 @@ class MixerEntry(ConfiguredEntry):
       usual: default values of settings for each mixed quantity: `parameters` or `soft_decisions` → setting → value.
       rule: `(*arguments) → rule`, the aggregation rule for `inboxes.mixer_from_rule`, if it treats all senders equally,
         so that a server can use it in place of the mean; otherwise `None`.
-      fewest: `(*arguments) →` the number of devices that a server needs in a round for this rule.
+      fewest: `(*arguments) →` the smallest number of devices per round with which a server can apply this rule.
     """
 
     uses: tuple[str, ...] = ON_GRAPH

@@ -17,8 +17,8 @@ def trimmed_mean(trimmed: int) -> Mixer:
     """Take the coordinate-wise trimmed mean (Yin et al., ICML 2018), which tolerates `trimmed` Byzantine neighbours.
 
     In each coordinate, a device leaves out the `trimmed` largest and the `trimmed` smallest of its own value and the
-    values that it receives, and averages the others equally. Where nothing would remain, it leaves out fewer, as in the
-    code of He, Karimireddy, Jaggi (2022); the result is then the median.
+    values that it receives, and averages the others equally. If no value would remain, the device trims fewer values,
+    as in the code of He, Karimireddy, Jaggi (2022); the result is then the median.
 
     Args:
       trimmed: number of values to leave out at each end.

@@ -43,13 +43,13 @@ class Faulty(Network):
     """Wrapper that adds faults to a topology. `Simulation` applies them to every algorithm.
 
     In a round, a link between two devices, or between a device and a server, fails with the probability
-    `message_loss`. Then the messages in both directions are sent, but do not arrive. Devices that are absent send and
-    receive nothing, do not train, and keep their state.
+    `message_loss`. Then the messages in both directions are sent, but do not arrive. Devices that are offline or not
+    sampled send and receive nothing, do not train, and keep their state.
 
     A receiver adds the weight of each message that it misses to its own weight, so rows of `W` still sum to 1. As links
     fail in both directions, a symmetric matrix stays doubly stochastic, and mixing preserves the mean. On a directed
-    graph, it does not. `by_sender` is for column-stochastic matrices, as in push-sum: a sender that gets no
-    acknowledgement takes the weight back, so columns still sum to 1, and no mass is lost.
+    graph, mixing then changes the mean. `by_sender` is for column-stochastic matrices, as in push-sum: a sender that
+    gets no acknowledgement takes the weight back, so columns still sum to 1, and no mass is lost.
 
     Attributes:
       inner: the topology without faults.

@@ -238,8 +238,7 @@ def is_sparse(matrix: scipy.sparse.csr_array) -> bool:
     """Decide whether a mixing matrix is stored by its links.
 
     It is stored by its links if there are at least 64 devices, and each receives from at most an eighth of the others
-    on average. Then, as measured on a CPU, a sum over the links is faster than a dense matrix multiplication: among 64
-    devices with 8, 16 and 32 neighbours, 2.1, 1.3 and 0.7 times as fast.
+    on average. Then, as measured on a CPU, a sum over the links is faster than a dense matrix multiplication.
     """
     devices = matrix.shape[0]
     return devices >= 64 and matrix.nnz <= devices**2 / 8

@@ -1,4 +1,4 @@
-"""Simulation of faults: absent devices keep their state, and lost messages are counted separately."""
+"""Simulation of faults: devices that miss a round keep their state, and lost messages are counted separately."""
 
 import dataclasses
 from typing import Any, NamedTuple

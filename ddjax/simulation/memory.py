@@ -11,8 +11,9 @@ def estimate_run_memory(simulation: Simulation) -> tuple[int, int]:
     """Estimate the minimum and the peak memory of a run, in bytes: of the host on a CPU, otherwise of each accelerator.
 
     The minimum consists of the problem and the state, which are replicated or sharded over the accelerators. The
-    peak adds the arrays that a round creates; see `footprint.peak_bytes`. On a CPU, processes took 0.5 to 1.1 times the
-    estimated peak, in addition to 0.2 GB at startup; a TPU's compiler planned 0.6 to 2.3 times the peak.
+    peak adds the arrays that a round creates; see `footprint.peak_bytes`. The estimate is rough: a CPU process needs
+    0.5 to 1.1 times the estimated peak, plus 0.2 GB at startup, and a TPU's compiler plans for 0.6 to 2.3 times the
+    peak.
     """
     shards, platform = simulation.mesh.size, sharding.mesh_platform(simulation.mesh)
     local_shards = len(simulation.mesh.local_devices) if platform == "cpu" else 1  # shards that share one memory

@@ -113,7 +113,7 @@ def iterate(
     Raises:
       InputError: if `rounds` is negative or `eval_every` is below 1.
       DivergedError: if a loss or a soft decision is not finite, or a private loss is far above its value at the start;
-        see `Watch`.
+        see `divergence.DivergenceMonitor`.
 
     Examples:
       >>> simulation = ddjax.Simulation(algorithm, problem)

@@ -76,7 +76,7 @@ def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: f
     """Wrap an algorithm whose server draws devices by `fedavg.draw_clients`, so that a rule selects them.
 
     Args:
-      algorithm: the algorithm; its state gets the further field `reports`.
+      algorithm: the algorithm; its state gets the additional field `reports`.
       rule: the rule.
       fraction: the fraction of the devices that the algorithm takes in a round, below 1.
 
@@ -121,7 +121,10 @@ def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: f
     def check(problem: Problem) -> None:
         algorithm.check(problem)
         if rule.reads_loss and problem.protection is not None:
-            raise InputError("epsilon does not cover the losses that devices report; choose another client_selection")
+            raise InputError(
+                "the privacy guarantee epsilon does not cover the losses that devices report; choose another "
+                "client_selection"
+            )
 
     extras = {**algorithm.extras, "shared": (*algorithm.extras.get("shared", ()), "reports")}
     return algorithm._replace(init=init, round=round, message_bytes=message_bytes, check=check, extras=extras)

@@ -27,8 +27,8 @@ class Timing:
     - It finishes computing at `c_n = t_n + steps · step_n + phase_n`.
     - It finishes sending at `s_n = c_n + S_n · send_n`, because its links share its upload.
     - It finishes receiving at `r_n = max(max_m (s_m + l_mn), min_m (c_m + l_mn) + R_n · receive_n)`, over its
-      senders `m`: the last message has arrived, and since the first byte, the download has had time for all bytes. The
-      latency `l_mn` is the mean of the two devices' latencies.
+      senders `m`: the last message must have arrived, and the download, which starts with the first message, must be
+      complete. The latency `l_mn` is the mean of the two devices' latencies.
     - It begins the next round at `max(s_n, r_n)`.
 
     Messages of a kind that begins with `RELAYED` travel along a tree: a device sends them only after it has received
@@ -39,8 +39,8 @@ class Timing:
     computes, and whether the server answers in the same round, or sends its message before the local steps, as in
     `fedavg`. A message that is lost takes as long as one that arrives.
 
-    After a round in which a device takes no step, because it is absent, all devices continue from the latest time. An
-    absent device needs no energy.
+    After a round in which a device takes no step, because it does not participate, all devices continue from the latest
+    time. A device that does not participate uses no energy.
 
     The model ignores the server's processing time (including the sequential polling of devices in `dynamic_averaging`),
     pauses of a download between two messages, and packet headers. It also ignores the energy of waiting devices and of
@@ -49,15 +49,15 @@ class Timing:
     Attributes:
       names: names of the profiles.
       step: `[N, P]` seconds of an optimizer step.
-      phase: `[N, P]` seconds that a device computes in a round besides its steps, to make its messages.
+      phase: `[N, P]` seconds per round that a device needs to compute its messages, besides its steps.
       send: `[N, P]` seconds to send a byte.
       receive: `[N, P]` seconds to receive a byte.
       latency: `[N, P]` round-trip time in seconds between a device and the network core.
       compute_watts: `[N, P]` power while a device computes.
       radio_watts: `[N, P]` power while a device sends or receives.
       links: receivers and senders `[E]` of the links, sorted by receiver; `None` if messages are counted in `[N, N]`.
-      digest: `[N, P]` seconds that a device computes in a round to learn from messages, besides its steps; `None` for
-        none.
+      digest: `[N, P]` seconds per round that a device needs to learn from the messages that it receives, besides its
+        steps; `None` for none.
       order: stages of a round: computing in `steps`, `phase` and `digest`, and messages from device to device (`peer`),
         `up` to a server and `down` from it.
     """

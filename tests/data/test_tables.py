@@ -286,7 +286,7 @@ def test_a_program_passes_tables_and_arrays():
         load_dataset(([[1, 2], [3]], [0, 1]))
     four = ddjax.load_dataset((x[:40], y[:40], x[40:], y[40:]))
     np.testing.assert_array_equal(four.y_test, FRAME["label"][40:] == "yes")
-    for wrong, message in ((3, "got a int"), ((x,), "got 1 arrays"), ((x, 3), "number of examples, got 60 and 1")):
+    for wrong, message in ((3, "got a int"), ((x,), "got 1 array$"), ((x, 3), "number of examples, got 60 and 1")):
         with pytest.raises(InputError, match=message):
             ddjax.make_problem(wrong, network)
     with pytest.raises(InputError, match="target_column must name"):

@@ -27,7 +27,7 @@ def test_the_best_within_the_limits_is_found_and_can_be_run(tmp_path, capsys, mo
     limits = ["--megabytes_per_day=0.01", "--days=1.5"]
     assert advise(*limits, "--learning_rate=0.001,0.1", "--seeds=2", f"--sweep_dir={out}") == 0
     first, *_, answer, used, last = capsys.readouterr().out.splitlines()
-    assert first == "not given, so assumed: --dataset=digits --topology=ring --clock=phones --partition=dirichlet"
+    assert first == "assumed by default: --dataset=digits --topology=ring --clock=phones --partition=dirichlet"
     assert used == "The last algorithm used 0.0145 of the 0.015 MB allowed."
     picked, tested = pd.read_csv(out / "selection.csv").iloc[0], pd.read_csv(out / "tested.csv").iloc[0]
     assert (picked.trials, picked.learning_rate) == (2, 0.1)

@@ -159,7 +159,7 @@ def test_another_system_runs_with_the_settings_of_a_published_experiment(capfd, 
 
 def test_a_file_replaces_what_stands_before_it(capfd):
     for arguments, note in (
-        (["--rounds=7", "--flagfile=ring16"], "note: --flagfile stands after --rounds=7, and replaces it\n"),
+        (["--rounds=7", "--flagfile=ring16"], "note: --flagfile comes after --rounds=7, and overrides it\n"),
         (["--flagfile=ring16", "--rounds=7", "--learning_rate=0.050"], ""),
     ):
         parse_command_line(setting_fields(Settings), ["", *arguments])

@@ -86,7 +86,7 @@ def test_the_folder_of_a_sweep_without_a_name_is_found(tmp_path, monkeypatch, ca
     monkeypatch.chdir(tmp_path)
     assert call(*SYSTEMS, f"--algorithm={ALGORITHMS['442a648']}", "--seeds=2") == 0
     said = capsys.readouterr().out
-    assert "fedmd is what is called server_distillation today" in said
+    assert "fedmd stands for today's server_distillation" in said
     assert "8 runs; 8 done already" in said
     assert [path.name for path in (tmp_path / "runs").iterdir()] == ["sweep-01234567"]
 

@@ -174,10 +174,10 @@ def test_what_the_budget_does_not_cover_is_refused():
         calibrate_dp_noise(problem, ddjax.Population(population.groups, BATCH, local_epochs=1), rounds=1, epsilon=1.0)
     with pytest.raises(InputError, match=r"delta 0.1 is too large, .* below 0.022"):
         calibrate_dp_noise(problem, population, rounds=1, epsilon=1.0, delta=0.1)
-    with pytest.raises(InputError, match="need each other"):
+    with pytest.raises(InputError, match="DP-SGD needs both"):
         ddjax.local(population).check(problem)
     protected = calibrate_dp_noise(problem, population, rounds=1, epsilon=1.0, delta=DELTA)
-    with pytest.raises(InputError, match="need each other"):
+    with pytest.raises(InputError, match="DP-SGD needs both"):
         ddjax.local(make_learners()).check(protected)
     mixer = ddjax.weighted_average()
     for make in (

@@ -79,7 +79,7 @@ def test_the_command_trains_as_papers_do(tmp_path, capsys):
     flags += ["--learning_rate=0.1", "--learning_rate_schedule=steps:0.1:3+5"]
     assert call(*flags, "--algorithm=dsgd", f"--output_dir={tmp_path / 'run'}") == 0
     line = next(line for line in capsys.readouterr().out.splitlines() if line.startswith("  training"))
-    assert "momentum, learning rate 0.1 (steps:0.1:3+5), weight decay 0.0005, private images changed by crop" in line
+    assert "momentum, learning rate 0.1 (steps:0.1:3+5), weight decay 0.0005, augmentation crop" in line
     refusals = {
         "--algorithm=corlsr": "--weight_decay is not used by corlsr",
         "--algorithm=def_kt": "def_kt has its own loss, which cannot use augment",

@@ -113,9 +113,9 @@ def pathological(
 ) -> Parts:
     """Give each device exactly `classes_per_device` random classes; the devices of a class get equal parts of it.
 
-    This is `#C = k` of NIID-Bench (Li et al., ICDE 2022), and the "pathological" partition of PFLlib and Flower. All
-    classes are on the same number of devices, up to one, unless a class has too few examples for that. If `k` times
-    the number of devices is below the number of classes, some classes are left out.
+    This is `#C = k` of NIID-Bench (Li et al., ICDE 2022), and the "pathological" partition of PFLlib and Flower. The
+    numbers of devices per class differ by at most one, unless a class has too few examples for that. If `k` times the
+    number of devices is below the number of classes, some classes are left out.
 
     Raises:
       InputError: there are too few classes or examples.
@@ -243,8 +243,8 @@ def describe_partition(spec: str, alpha: float) -> str:
 
 _SUMMARIES: dict[Callable[..., Parts], str] = {
     iid: "devices get examples uniformly at random",
-    dirichlet: 'each device draws a class mix ("Dirichlet" in PFLlib, NIID-Bench and Flower is class_shares)',
-    class_shares: 'each class is divided by random shares ("Dirichlet" in PFLlib, NIID-Bench and Flower)',
+    dirichlet: 'label skew; for the "Dirichlet" split of PFLlib, NIID-Bench and Flower, use class_shares',
+    class_shares: 'label and quantity skew, the "Dirichlet" split of PFLlib, NIID-Bench and Flower',
     shards: "each device gets two shards of the examples, which are sorted by class",
     pathological: "classes per device: {}",
     quantity_skew: "devices differ only in their number of examples",

@@ -64,8 +64,8 @@ def _chunk_texts(texts: Sequence[str]) -> tuple[list[str], np.ndarray]:
 def truncate_evaluation_texts(problem: Problem, seed: int) -> Problem:
     """Cut the texts on which devices are evaluated, and those of the reference set, after a random number of tokens.
 
-    Every token that follows another is drawn with the same probability. The number of examples stays, also that of each
-    device's own examples.
+    Every token except the first of a text is equally likely to become a target. The number of examples does not change,
+    in total or on any device.
     """
     rng = np.random.default_rng([seed, 3])  # independent of the draws of the problem
 

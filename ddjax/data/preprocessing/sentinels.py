@@ -41,7 +41,7 @@ def sentinel_notes(place: str, values: Any, remedy: str) -> list[str]:
       place: what holds the values, for the note, such as `column 'size'`.
       values: finite numbers `[M]`; or `[M, P]`, where each column counts alone; or `[M, …]`, where all count together.
         They may be `rows.Streamed`, and are read once.
-      remedy: what the user should do with such a number, as an order.
+      remedy: what the user should do with such a number, in the imperative.
 
     Examples:
       >>> from ddjax.data.preprocessing.sentinels import sentinel_notes

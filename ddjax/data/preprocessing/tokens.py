@@ -23,7 +23,7 @@ def tokenize(train: Sequence[str], test: Sequence[str]) -> tuple[np.ndarray, np.
 
     A text is converted to lower case and split into words and punctuation marks, which count as words. The id of a word
     is the CRC-32 of the word, modulo 4,095, plus 1 (hashing as in Weinberger et al., ICML 2009). Different words may
-    share an id by chance. Words that no training text contains also have ids. The length `L` is that of the longest
+    collide on one id. Words that no training text contains also have ids. The length `L` is that of the longest
     training text, but at most 64 words; shorter texts are padded with the id 0, and longer texts are cut.
 
     Args:
@@ -87,7 +87,7 @@ def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
     """Take the last token of each text as its target; leave out texts of a single token.
 
     Args:
-      dataset: dataset of texts, whose targets do not count.
+      dataset: dataset of texts, whose targets are ignored.
       names: names of all tokens; the class of a token is its id, minus 1.
 
     Raises:

@@ -1,4 +1,4 @@
-"""The preprocessing that was fitted to the training examples, applied to other examples: one input for each."""
+"""The preprocessing that was fitted to the training examples, applied to other examples without dropping any."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -49,7 +49,7 @@ class Encoded(NamedTuple):
 
 
 class Preprocessing(NamedTuple):
-    """Everything that the training examples determined about how examples become inputs and targets.
+    """Preprocessing that was fitted to the training examples, and that turns examples into inputs and targets.
 
     Attributes:
       inputs: form of the inputs.

@@ -1,1 +1,1 @@
-"""Readers: each turns the files of one format, or the objects of a program, into tables or arrays by split."""
+"""Readers: each turns the files of one format, or in-memory objects, into tables or arrays by split."""

@@ -1,4 +1,4 @@
-"""From a path to its files, and the split and the device of each. Every other file is named as skipped."""
+"""Discovery of a dataset's files, with the split and the device of each; all other files are reported as skipped."""
 
 import json
 import re
@@ -45,7 +45,8 @@ def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[li
     """Find the files of a dataset, with the split and the device of each.
 
     A word such as `train` or `test` in the name of a folder or a file gives the split; without one, the split is
-    `train`. The files of a split, or else their folders, are those of devices, unless they are named as shards.
+    `train`. Each file of a split, or else each of its folders, belongs to one device, unless the files are named like
+    shards.
 
     Args:
       path: path of a file or a folder.
@@ -139,7 +140,7 @@ def _check_one_format(path: str, everything: Sequence[Parts], members: Sequence[
 
 
 def _has_pair(files: Iterable[Parts]) -> bool:
-    """Return whether two files are named alike, apart from `train` and `test`."""
+    """Return whether two files have the same name, apart from `train` and `test`."""
     names = {"/".join(parts).lower() for parts in files}
     return any("train" in name and name.replace("train", "test") in names for name in names)
 

@@ -118,5 +118,5 @@ def _make_column(values: list[Any]) -> "pa.Array":
 
 
 def _as_unicode(text: str) -> str:
-    """Replace the half of an emoji that remains if a program cuts a text."""
+    """Replace unpaired surrogates, which remain if a text was truncated in the middle of an emoji."""
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")

@@ -1,4 +1,4 @@
-"""Datasets that a program holds: arrays, DataFrames, datasets of PyTorch or Hugging Face, or a list of them."""
+"""In-memory datasets: arrays, DataFrames, datasets of PyTorch or Hugging Face, or a list of them."""
 
 import contextlib
 import hashlib
@@ -37,7 +37,7 @@ _HINTS = {
 
 
 class WrappedDataset(NamedTuple):
-    """Dataset of a program, in a form that settings can name.
+    """In-memory dataset, wrapped so that settings can refer to it by name.
 
     Attributes:
       entry: entry that reads the data.
@@ -124,13 +124,13 @@ def find_object_format(data: Any) -> str:
 
 
 class _Objects(NamedTuple):
-    """Data of a program as `Examples`, or as tables of Arrow.
+    """In-memory data as `Examples`, or as Arrow tables.
 
     Attributes:
       kind: one of `_KINDS`.
       train: training data; one item for each device if `per_device`.
       tests: the further splits by name; the first one is the test set.
-      per_device: whether the program passed a list with the data of each device.
+      per_device: whether the user passed a list with the data of each device.
     """
 
     kind: str
@@ -171,7 +171,7 @@ class _Objects(NamedTuple):
 
 
 def _collect(data: Any, unlabeled: bool = False) -> _Objects:
-    """Convert the data of a program; with `unlabeled`, the items of a PyTorch dataset need no targets."""
+    """Convert in-memory data; with `unlabeled`, the items of a PyTorch dataset need no targets."""
     tests = {}
     if isinstance(data, Mapping):
         of_hub = all(_kind(part) == "huggingface" for part in data.values())  # may have splits such as unsupervised

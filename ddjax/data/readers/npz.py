@@ -51,7 +51,7 @@ def read_npz(
       sample_rate: sample rate of audio, in Hz; 0 to use the array `sample_rate` of the archive, if there is one.
       owner_key: name of the array of owners; empty for `owner`.
       seed: seed of the random split of `(x, y)`.
-      streamed: whether large training inputs are read again for every access, so that memory need not hold them.
+      streamed: whether large training inputs are read again for every access, so that they need not fit into memory.
 
     Raises:
       InputError: the file is missing or cannot be read, an array is missing, or a shape, dtype or value is wrong.

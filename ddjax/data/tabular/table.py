@@ -1,4 +1,4 @@
-"""A table of Arrow that knows the file, the line and the device of each row."""
+"""An Arrow table that records the file, the line and the device of each row."""
 
 import json
 import re
@@ -20,7 +20,7 @@ _UNNAMED = re.compile(r"__index_level_\d+__|Unnamed: .*|")  # names that pandas 
 
 
 class Part(NamedTuple):
-    """Consecutive rows of a table that come from one file, or from one object of a program.
+    """Consecutive rows of a table that come from one file, or from one in-memory object.
 
     Attributes:
       path: path of the file, for messages.
@@ -157,7 +157,7 @@ class Table(NamedTuple):
 
 
 def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
-    """Make the table of one file, or of one object of a program.
+    """Make the table of one file, or of one in-memory object.
 
     Args:
       path: source of the rows, for messages.

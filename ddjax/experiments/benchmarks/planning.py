@@ -1,4 +1,4 @@
-"""Plans one row of a benchmark: compiles its program from shapes, for possibly absent accelerators, and analyses it."""
+"""Plans one row of a benchmark: compiles its program from shapes, without needing the accelerators, and analyses it."""
 
 import dataclasses
 import os
@@ -51,7 +51,7 @@ def problem_shapes(case: Case, network: Network) -> Problem:
 
 
 def build_simulation(case: Case, mesh: jax.sharding.Mesh) -> Simulation:
-    """Build the simulation of a row on a mesh of accelerators that may be absent.
+    """Build the simulation of a row on a mesh of accelerators that need not be present.
 
     Raises:
       InputError: the algorithm does not support the graph.

@@ -36,7 +36,7 @@ class BenchmarkSettings:
     models: str = _lists("linear,mlp", "Models, or groups with counts, as in linear:8+mlp:8.", registry=MODELS)
     devices: str = _lists("64", "Numbers of devices.")
     batch_size: str = _lists("16", "Private examples per step.")
-    topology: str = _lists("ring", "Fixed graphs, as in ddjax train.")
+    topology: str = _lists("ring", "Communication graphs, as in ddjax train; they must not be time-varying.")
     convolution: str = _lists("", setting_fields(Settings)["convolution"].help)
     precision: str = _lists(
         "float32", "Precision of matrix multiplications: float32, tf32 or bfloat16; the consensus stays in float32."
@@ -52,12 +52,14 @@ class BenchmarkSettings:
         "Programs to compare with: torch (a loop over devices), torch_batched (stacked by hand; only linear and mlp), "
         f"torch_compile (the same, compiled) or naive_jax. To install PyTorch, {install_hint('torch')}.",
     )
-    repeats: int = _measurement(7, "Number of repeats of each row.")
+    repeats: int = _measurement(7, "Number of times that each workload is timed.")
     seconds: float = _measurement(0.3, "Approximate duration of one repeat, in seconds.")
     output: str = _measurement("", "JSON file to write, which must not exist yet; default runs/benchmark-<time>.json.")
 
     target: str = _planned(
-        "", "Accelerators for which to compile, separated by commas; nothing is run.", registry=TARGETS
+        "",
+        "Accelerators for which to predict time and memory by compiling only, separated by commas.",
+        registry=TARGETS,
     )
     save: str = _planned("", "JSON file in which to store the rows for a later --compare; an older file is replaced.")
     compare: str = _planned("", "JSON file of earlier rows to compare with; the exit code is 1 if any row got worse.")

@@ -2,7 +2,7 @@
 
 A candidate is a value for some of the settings in `STRATEGIES`, so flags can repeat any result. The search changes one
 setting at a time. Each candidate competes with the fastest so far: the two run the first rounds in turn, from copies of
-the same initial state, so that a changing load on the machine affects both alike.
+the same initial state, so that a changing load on the machine affects both equally.
 """
 
 import contextlib

@@ -36,13 +36,13 @@ class Experiment(NamedTuple):
     Attributes:
       settings: settings as given.
       algorithm: algorithm to run.
-      problem: data and network, with all arrays on the accelerators.
+      problem: data and graph, with all arrays on the accelerators.
       simulation: compiled simulation of the algorithm on the problem.
       population: simulated devices.
-      topology: network of the devices.
+      topology: communication graph of the devices.
       consensus_step_size: step size `ζ` of the consensus, as given or picked; `None` if the algorithm has none.
       learning_rate: learning rate `η`, as given or picked.
-      facts: description of the data (see `data.Prepared`), a `digest` of the data and the graph, and digests of the
+      facts: metadata of the data (see `data.Prepared`), a `digest` of the data and the graph, and digests of the
         `files` that hold the data and the graph.
       resolved: the settings that the run uses, and the entry of its algorithm.
       tuning: execution strategies that `autotune` picked, which are also in `resolved`; `None` without `autotune`.
@@ -221,7 +221,7 @@ def _build_experiment(
     ) -> Experiment:
         """Make the simulation; `placed` is the problem on the accelerators, if it is there already."""
         speeds = None
-        if profiles:  # the operations of a convolution do not depend on the form in which this machine computes it
+        if profiles:  # the operations of a convolution do not depend on its execution strategy
             plain = resolved._replace(settings=dataclasses.replace(effective, convolution="native"))
             speeds = build_timing(resolved, problem, population(hyperparameters, plain), profiles)
         # With augmentation, the value of black is a constant of the program.

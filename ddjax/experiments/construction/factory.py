@@ -1,4 +1,4 @@
-"""Construction of the parts of an experiment from resolved settings: network, devices, mixers and algorithm."""
+"""Construction of the components of an experiment from resolved settings: graph, devices, mixers and algorithm."""
 
 import dataclasses
 import functools
@@ -116,7 +116,7 @@ def build_mixer(mixes: str, settings: Settings, values: Hyperparameters) -> Mixe
 
 
 def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topology:
-    """Build the network with a mixing matrix that suits the algorithm and its mixer."""
+    """Build the graph with a mixing matrix that suits the algorithm and its mixer."""
     # An algorithm without neighbours ignores these settings, so they must not raise errors.
     entry, settings, used = resolved
     spec = settings.topology if "topology" in used else "ring"
@@ -177,8 +177,8 @@ def learning_rate(
     settings = resolved.settings
     if settings.epsilon:
         raise InputError(
-            "epsilon does not cover the default learning rate of regression, which depends on the private inputs; give "
-            "--learning_rate"
+            "the privacy guarantee epsilon does not cover the default learning rate of regression, which depends on "
+            "the private inputs; give --learning_rate"
         )
     devices = build_population(resolved, problem, outputs, groups, {**values, "learning_rate": _STEP})
     largest = min(
@@ -208,7 +208,7 @@ def build_population(
     """Build all devices for the shapes of a problem; augmentation pads images with `black` (see `black_pixel`)."""
     entry, settings, _ = resolved
     task = infer_task(problem.y)
-    # One device that holds all data sees as many examples per round as the whole network.
+    # One device that holds all data sees as many examples per round as all devices together.
     batch_size = settings.batch_size * (settings.devices if "pooled" in entry.traits else 1)
     phase = batch_size, settings.local_steps, settings.local_epochs
     steps = Population((), *phase).steps_per_round(problem.private_indices.shape[1])

@@ -15,7 +15,7 @@ _legacy = contextvars.ContextVar("legacy", default=False)
 
 
 def record_models(settings: Settings) -> dict[str, Any]:
-    """Return the facts `legacy_models` (see `is_legacy`) and, if the run has such models, `pretrained`."""
+    """Return the metadata `legacy_models` (see `is_legacy`) and, if the run has such models, `pretrained`."""
     origins = {name: load_pretrained(name).origin for name in _names(settings.values()) if is_pretrained(name)}
     records = {
         name: {"place": place, "revision": revision, "digests": dict(digests), "prefix": prefix}

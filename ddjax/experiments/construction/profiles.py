@@ -108,7 +108,9 @@ def load_profiles(clock: str, devices: int) -> dict[str, Profile]:
     for part in clock.split("+") if clock else ():
         name = Path(part).name.split(".")[0] if part in files else part
         if name in profiles or name in _WALL_TIMES:
-            raise InputError(f"--clock={clock}: the name {name!r} is taken, so its columns would be unclear; rename it")
+            raise InputError(
+                f"--clock={clock}: the name {name!r} is taken, so its result columns would be ambiguous; rename it"
+            )
         profiles[name] = read_profile(part, devices) if part in files else PROFILES.parse(part).build()
     return profiles
 

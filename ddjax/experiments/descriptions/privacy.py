@@ -55,7 +55,7 @@ def list_unprotected(experiment: Experiment) -> list[str]:
         "the mean, median and standard deviation of each column": by_column,
         "the names of categories and classes": bool(metadata["columns"]),
         "the mean and standard deviation of the inputs, which the noise reference set matches": noise,
-        "hyperparameter selection, as each trial has its own budget": experiment.settings.evaluate_on == "validation",
+        "hyperparameter selection, as each trial spends its own ε": experiment.settings.evaluate_on == "validation",
         f"what {entry.name} reads from private examples outside its local steps": not (
             entry.build.__module__.startswith("ddjax.")
         ),

@@ -1,1 +1,1 @@
-"""Settings of experiments: their fields, which of them a run uses, and parts that users register."""
+"""Settings of experiments: their fields, which of them a run uses, and components that users register."""

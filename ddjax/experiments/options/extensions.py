@@ -61,7 +61,7 @@ def include_files(paths: Iterable[str]) -> None:
 
 
 def _is_copy(path: Path) -> bool:
-    """Return whether a file was included from another folder, as the files of a run are that keeps copies."""
+    """Return whether a file was already included from another folder, as happens with the copies in a run's folder."""
     digest = _source_digest(path)
     return any(path.name == file.name and digest == vars(module)["__digest__"] for file, module in _included.items())
 

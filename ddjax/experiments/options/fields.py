@@ -34,13 +34,13 @@ class Sweep(enum.Enum):
 
 # What settings may alter, so that a measurement has to know whether it still holds.
 ALTERED = {
-    "data": "Examples are shifted, or belong to no device.",
-    "messages": "Some devices send something else than they hold.",
+    "data": "Inputs have a feature shift, or some examples belong to new devices.",
+    "messages": "Byzantine devices send other values than their own.",
     "models": "Each device has a second model.",
-    "steps": "Steps hide from which examples a device learns.",
+    "steps": "Devices train with DP-SGD.",
 }
 
-# Setting → the field's established name for it, by which users give it. Stored settings and columns have the former.
+# Stored name of a setting → its name in the literature, which users type. Files and columns keep the stored name.
 ESTABLISHED_NAMES = {"liars": "byzantine", "prior_adjustment": "logit_adjustment"}
 
 

@@ -1,4 +1,4 @@
-"""Measurements after the last round; each is one file, and what runs an experiment does not know it."""
+"""Measurements after the last round; each registers itself, so the training loop does not depend on any of them."""
 
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
@@ -32,21 +32,24 @@ class Measure(NamedTuple):
 class Measurement(Entry):
     """Measurement after the last round.
 
-    The setting with its name switches it on or, if there is none, `--metrics=NAME`. `build` is
+    It is enabled by the setting of its name, or else by `--metrics=NAME`. `build` is
     `(experiment, state, evaluation, *arguments) → value`.
 
     Attributes:
-      columns: `(metric, value) → {column: figure}`, what `metrics.csv` gets. Before the last round, `value` is `None`,
-        and the figures are empty texts. By default, a column of the same name gets the value.
-      by_device: `(metric, value) → {column: [N] figures}`, what `devices.csv` gets; NaN for a device without a figure,
-        and `None` before the last round.
+      columns: `(metric, value) → {column: number}`, the columns that it adds to `metrics.csv`. Before the last round,
+        `value` is `None`, and empty strings take the place of the numbers. By default, a column of the same name gets
+        the value.
+      by_device: `(metric, value) → {column: [N] numbers}`, the columns that it adds to `devices.csv`; NaN for a device
+        without a number, and `None` before the last round.
       opening: `(experiment) → lines` that describe it at the start of a run.
-      lines: `(experiment, metric, value) → (name, figure, explanation)` of each line that it adds at the end of a run;
+      lines: `(experiment, metric, value) → (name, number, explanation)` of each line that it adds at the end of a run;
         by default, a line for each column.
       reported: `(metric, its name on an axis) → {name of the figure: Measure}`, what a report shows of it.
-      beside: what settings may alter while it still holds, of `fields.ALTERED`; it refuses all other such settings.
-      refuse: `(resolution.Resolved) → reasons` why these settings cannot have it.
-      check: `(experiment)`, called before the first round; raises `InputError` if the experiment cannot have it.
+      beside: keys of `fields.ALTERED`, the kinds of changes to a run under which the measurement stays valid; settings
+        that make any other such change are refused.
+      refuse: `(ResolvedSettings) → reasons` why the measurement does not work with these settings.
+      check: `(experiment)`, called before the first round; raises `InputError` if the measurement does not work with
+        the experiment.
       table: `(experiment, value) → rows` of the file `NAME.csv` that it adds to a run; `None` for no file.
     """
 
@@ -82,7 +85,7 @@ def enabled_measurements(settings: Any) -> Iterator[Choice[Measurement]]:
             yield Choice(entry.name, entry, ())
     specs = [spec for spec in settings.metrics.split("+") if spec]
     if usual := [spec for spec in specs if spec in ADDITIONAL_METRICS and spec not in MEASUREMENTS]:
-        raise InputError(f"--metrics={usual[0]}: runs have this score without the flag; leave it out")
+        raise InputError(f"--metrics={usual[0]}: runs always report this metric; leave it out")
     for choice in map(MEASUREMENTS.parse, specs):
         if hasattr(settings, choice.entry.name):
             raise InputError(f"--metrics={choice.spec}: a setting of its own, --{choice.entry.name}, switches it on")

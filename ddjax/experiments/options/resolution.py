@@ -192,7 +192,7 @@ def describe_setting_users(name: str) -> str:
 
 
 def used_by(field: Field) -> str:
-    """Say for `--help` which choices use a setting; an empty text if a setting's own help says it, or all training."""
+    """Say for `--help` which choices use a setting; empty if its own help says so, or if all training uses it."""
     choices = describe_setting_users(field.name)
     sections = ("Data", "Mixing and other algorithms", "Distillation", ADDED_SECTION)
     special = field.section.startswith(sections) and field.name not in TRAINING
@@ -231,7 +231,7 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
 
 
 def _choice_ignoring(name: str, resolved: ResolvedSettings) -> str:
-    """Name the choice because of which a setting has no effect: that of a mixer or another part, or the algorithm."""
+    """Name the mixer, other component or algorithm that makes a setting have no effect."""
     entry, settings, used = resolved
     for setting, registry in _CHOOSING.items():
         rule_only = setting == "mixing" and entry.sends  # a server does not mix over links

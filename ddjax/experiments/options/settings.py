@@ -54,9 +54,8 @@ def _accept_added_settings(cls: Any) -> Any:
 class Settings:
     """Settings of one experiment; each is a keyword of `ddjax.train` and a flag of `ddjax train`.
 
-    Where the help says so, an empty text or 0 means a default that follows from other settings. `experiments.build`
-    calls `check`, which refuses values that no experiment can have. The settings of `add_setting` are keywords and
-    attributes, too.
+    Where the help says so, an empty string or 0 means a default that follows from other settings. `experiments.build`
+    calls `check`, which rejects invalid values. The settings of `add_setting` are keywords and attributes, too.
     """
 
     algorithm: str = _run("distillation", "Algorithm to run.", registry=ALGORITHMS)
@@ -73,22 +72,22 @@ class Settings:
 
     dataset: str = _data(
         "digits",
-        "Dataset: a name, or the path of a file or folder. A .npz holds x_train, y_train, x_test and y_test; IDX is "
-        "the format of MNIST's files.",
+        "Name of a dataset, or the path of a file or folder. A .npz file holds the arrays x_train, y_train, x_test "
+        "and y_test. IDX is the file format of MNIST.",
         registry=DATASETS,
     )
     target_column: str = _data("", "Column of a table that holds the targets; the other columns are inputs.")
     ignore_columns: str = _data("", "Columns of a .csv that are not inputs, joined by +, as in id+name.")
     input_key: str = _data(
         "",
-        "Input feature of a tfds dataset, or several features joined by +; or the only column of a table that is an "
-        "input, such as a text column.",
+        "In a table, the one column to use as the input, such as a text column. In a dataset of TensorFlow Datasets "
+        "(tfds), the input feature, or several features joined by +.",
     )
     target_key: str = _data("", "Feature of a tfds dataset that holds the targets.")
     data_dir: str = _data(
         "",
-        "Folder in which mnist, cifar10, … are looked for (torchvision's root) and into which they are downloaded; or "
-        "folder of tfds datasets, by default ~/tensorflow_datasets.",
+        "Folder in which ddjax finds or downloads standard datasets such as mnist and cifar10, like torchvision's "
+        "root. For tfds datasets, it is their data folder, by default ~/tensorflow_datasets.",
     )
     encoding: str = _data("", "Text encoding of a .csv, such as cp1252; default UTF-8.")
     comment: str = _data("", "Comment prefix, such as #; lines of a .csv that begin with this text are skipped.")
@@ -101,30 +100,31 @@ class Settings:
     )
     task: str = _data(
         "",
-        "classification, regression, or next_token (language modelling). By default, texts and integers are classes. "
-        "Floating-point numbers and the numbers of a table are classes if their values are 0 to K - 1, 1 to K, or any "
-        "two whole numbers; otherwise, they are regression targets.",
+        "Learning task: classification, regression, or next_token (language modelling). By default, the targets "
+        "decide. Texts and integer arrays are class labels. Floating-point arrays and numeric table columns are class "
+        "labels if their values are 0 to K - 1, 1 to K, or any two whole numbers; otherwise, they are regression "
+        "targets.",
     )
     standardize: str = _data(
         "",
-        "How inputs are brought to unit scale: columns (each column by itself), whole (one mean and standard "
-        "deviation for all columns), pixels (from 0 for black to 1 for white) or none. By default, tables are scaled "
-        "by column and pixels as a whole, or for pretrained models from 0 to 1; other floating-point inputs are "
-        "scaled only if they are far from unit scale.",
+        "Normalization of the inputs: columns (each column is standardized separately), whole (one mean and standard "
+        "deviation for all columns), pixels (from 0 for black to 1 for white) or none. The default is columns for "
+        "tables, whole for integer pixels, and pixels for pretrained models. Other floating-point inputs are "
+        "normalized only if they are far from unit scale.",
         role=Role.DATA,
     )
     partition: str = _data(
         "",
-        "How training examples are divided among the devices. Non-IID: dirichlet draws a class mix per device; "
-        "class_shares is the Dirichlet split of PFLlib, NIID-Bench and Flower; pathological gives each device K "
-        "classes. Default: dirichlet for classes, iid for regression.",
+        "How training examples are divided among the devices. For non-IID data, dirichlet draws a class distribution "
+        "for each device, class_shares is the Dirichlet split of PFLlib, NIID-Bench and Flower, and pathological "
+        "gives each device K classes. Default: dirichlet for classification, iid for regression.",
         role=Role.DATA,
         registry=PARTITIONS,
     )
     dirichlet_alpha: float = _data(
         0.5,
-        "Dirichlet concentration of labels (dirichlet), sizes (quantity) or both (class_shares, as in PFLlib, "
-        "NIID-Bench and Flower); smaller values give a more skewed (non-IID) split.",
+        "α: concentration of the Dirichlet partitions; smaller values make the data more non-IID. It controls label "
+        "skew (dirichlet), quantity skew (quantity), or both (class_shares, as in PFLlib, NIID-Bench and Flower).",
         role=Role.DATA,
         shared=True,
     )
@@ -137,19 +137,24 @@ class Settings:
         alters="data",
     )
     examples_per_device: int = _data(
-        0, "Mean number of private examples per device; 0 means all.", unit="examples", minimum=0
+        0,
+        "Mean number of private (local) training examples per device; 0 divides all training examples among the "
+        "devices.",
+        unit="examples",
+        minimum=0,
     )
     reference_size: int = _data(
         0,
-        "Number of reference examples; 0 means a quarter of the training data, at most 2000.",
+        "Size of the reference set (the public or proxy dataset); 0 means a quarter of the training data, at most "
+        "2000.",
         unit="examples",
         minimum=0,
     )
     reference_dataset: str = _data(
         "",
-        "Source of the reference set (the public or proxy dataset): noise, or another dataset with inputs of the same "
-        "kind; default: the training data. With none, a run that needs no reference set has none, so its devices get "
-        "all training examples.",
+        "Source of the reference set (the public or proxy dataset): another dataset with inputs of the same kind, "
+        "noise, or none. By default, the reference set is held out from the training data. With none, the devices get "
+        "all training examples, unless the run needs a reference set.",
         shared=True,
     )
     reference_classes: str = _data(
@@ -157,15 +162,15 @@ class Settings:
     )
     reference_alpha: float = _data(
         0.0,
-        "Dirichlet concentration of the class shares in the reference set; smaller values make the shares "
-        "more uneven, and 0 keeps the shares of the data.",
+        "Dirichlet concentration of the class distribution of the reference set; smaller values make it more "
+        "imbalanced, and 0 keeps the distribution of the training data.",
         role=Role.DATA,
         minimum=0,
     )
     reference_known: float = _data(
         1.0,
-        "Share of the reference set that each device knows, drawn separately per device; for other examples, a device "
-        "only passes on what it receives.",
+        "Fraction of the reference set that each device holds, drawn separately for each device. For the examples "
+        "that it lacks, a device only relays the soft decisions of others.",
         role=Role.DATA,
         minimum=0,
         maximum=1,
@@ -174,15 +179,16 @@ class Settings:
     )
     private_test: float = _data(
         0.0,
-        "Share of each device's own examples that is held out as its local test set.",
+        "Fraction of each device's own examples that is held out as its local test set.",
         kw_only=True,
         minimum=0,
         maximum=1,
     )
     new_devices: float = _data(
         0.0,
-        "Number of devices, as a share of the others, that take no part in the run; after the last round, each gets a "
-        "model from its neighbours and is tested on its own examples.",
+        "Number of additional devices that do not train, as a fraction of --devices, to measure generalization to "
+        "unseen clients. After the last round, each gets a model from its neighbours and is tested on its own "
+        "examples.",
         kw_only=True,
         alters="data",
         minimum=0,
@@ -190,13 +196,13 @@ class Settings:
     )
     extra_test: str = _data(
         "",
-        "File or folder of further examples with targets, such as images with a backdoor trigger, on which all "
-        "devices are also tested. They are read like those of --dataset; a .npz has the arrays x and y.",
+        "File or folder with a second test set on which all devices are evaluated, such as images with a backdoor "
+        "trigger. It is read like --dataset; a .npz file holds the arrays x and y.",
         kw_only=True,
     )
     validation_examples: int = _data(
         0,
-        "Number of training examples held out, so that settings can be chosen without the test set.",
+        "Number of training examples held out as a validation set, to tune hyperparameters without the test set.",
         unit="examples",
         minimum=0,
     )
@@ -216,8 +222,8 @@ class Settings:
     devices: int = _network(32, "N: number of devices (clients or nodes).", minimum=0, positive=True)
     models: str = _network(
         "mlp",
-        "Model of every device, or groups as in linear:8+mlp:16+cnn:8. mlp_64_32 has hidden layers of these widths, "
-        "and names with a slash refer to the Hugging Face Hub.",
+        "Model architecture, or several with their numbers of devices, as in linear:8+mlp:16+cnn:8. A name such as "
+        "mlp_64_32 gives the widths of an MLP's hidden layers, and a name with a slash refers to the Hugging Face Hub.",
         registry=MODELS,
     )
     feature_views: int = _network(
@@ -241,20 +247,25 @@ class Settings:
         registry=ADAPTERS,
     )
     activation: str = _network(
-        "gelu", "Activation function; the theory requires a smooth one.", registry=ACTIVATIONS, shared=True
+        "gelu",
+        "Activation function; the convergence theory of distillation assumes a smooth one.",
+        registry=ACTIVATIONS,
+        shared=True,
     )
     topology: str = _network(
         "ring",
-        "Communication graph. The file of edges has one line `i j` per link, or is an adjacency list of NetworkX or a "
-        "METIS file; in directed_edges, links go from i to j. The file of matrix is a .npy or .csv with the mixing "
-        "weights, or has lines `i j weight`. alternating uses graphs in turn, as in alternating:ring+edges:a.txt.",
+        "Communication graph. edges:FILE reads a line `i j` per link, a NetworkX adjacency list or a METIS file; with "
+        "directed_edges:FILE, each link goes from i to j. matrix:FILE reads the mixing matrix from a .npy or .csv "
+        "file, or from lines `i j weight`. alternating cycles through several graphs, as in "
+        "alternating:ring+edges:a.txt.",
         registry=TOPOLOGIES,
         shared=True,
     )
     mixing_weights: str = _network(
         "",
-        "Weights of the mixing matrix W. Default: metropolis_hastings; on directed graphs uniform, or column_uniform "
-        "or row_uniform if the algorithm allows these.",
+        "Rule for the weights of the mixing matrix W. The default is metropolis_hastings on undirected graphs and "
+        "uniform on directed graphs. Where uniform is not doubly stochastic, the default is column_uniform or "
+        "row_uniform, if the algorithm allows it.",
         registry=MIXING_WEIGHTS,
         shared=True,
     )
@@ -267,8 +278,8 @@ class Settings:
     )
     churn: str = _network(
         "",
-        "Dropout of devices, as ON:OFF: the mean numbers of consecutive rounds in which a device is on and off, as in "
-        "60:20; default: always on.",
+        "Dropout of devices, as ON:OFF: with 60:20, a device stays online for 60 rounds on average, and then offline "
+        "for 20. Default: always online.",
         kw_only=True,
     )
     participation: float = _network(
@@ -282,24 +293,26 @@ class Settings:
     )
     training_rates: str = _network(
         "",
-        "A:B, parameters of the Beta distribution from which each device draws the probability with which it trains in "
-        "a round, as in 0.5:0.5; default: always.",
+        "Stragglers, as A:B: each device trains in a round only with some probability, which it draws once from "
+        "Beta(A, B), as in 0.5:0.5. Default: devices train in every round.",
         kw_only=True,
     )
     link_rates: str = _network(
         "",
-        "A:B, as in --training_rates, for the probability with which each link is used in a round; default: always.",
+        "Sporadic links, as A:B: each link is used in a round only with some probability, which is drawn once from "
+        "Beta(A, B). Default: links are used in every round.",
         kw_only=True,
     )
     clock: str = _network(
         "",
-        "Hardware profiles for which time and energy are simulated, joined by +: phones, broadband, lan, or paths of "
-        "tables.",
+        "Hardware profiles for which time and energy are simulated, joined by +: phones, broadband, lan, or the path "
+        "of a CSV file with your own profile.",
         kw_only=True,
     )
     liars: str = _network(
         "",
-        "Byzantine devices: their attack, and their fraction of all devices. Default: none.",
+        "Attack and fraction of the Byzantine devices, as in flip:0.2 for sign flipping by 20 % of the devices. "
+        "Default: none.",
         kw_only=True,
         registry=ATTACKS,
         alters="messages",
@@ -308,25 +321,33 @@ class Settings:
     mixing: str = _mixing(
         "average",
         "Mixer (aggregation rule) for the values that devices send: soft decisions in distillation, otherwise "
-        "parameters. With --parameters_every, it mixes both.",
+        "parameters. With --parameters_every, the same rule mixes soft decisions and parameters.",
         registry=MIXERS,
     )
     parameter_mixing: str = _mixing(
-        "", "Mixer for --parameters_every; default: that of --mixing.", kw_only=True, registry=MIXERS
+        "",
+        "Mixer for the parameters that --parameters_every exchanges; default: the same as --mixing.",
+        kw_only=True,
+        registry=MIXERS,
     )
     compressor: str = _mixing(
         "",
-        "Compressor of messages. K is a number or, below 1, a fraction of entries. Default: none; --mixing=choco has "
-        "top_k:0.01 (parameters), top_k:0.1 (soft decisions).",
+        "Compression of messages, by quantization or sparsification. K is the number of entries to keep or, if it is "
+        "below 1, their fraction. Default: none, except that --mixing=choco uses top_k:0.01 for parameters and "
+        "top_k:0.1 for soft decisions.",
         registry=COMPRESSORS,
     )
     parameter_compressor: str = _mixing(
-        "", "Compressor for --parameters_every; default: that of --compressor.", kw_only=True, registry=COMPRESSORS
+        "",
+        "Compressor for the parameters that --parameters_every exchanges; default: the same as --compressor.",
+        kw_only=True,
+        registry=COMPRESSORS,
     )
     choco_step_size: float = _mixing(
         0.0,
-        "γ: consensus step size, at most 1; with --consensus=gradient, it should be of the order of ζ. 0 "
-        "means 0.04 for parameters and 0.4 for soft decisions, which suit the default compressors.",
+        "γ: step size of CHOCO-Gossip, at most 1; with --consensus=gradient, it should be of the order of "
+        "--consensus_step_size. 0 means 0.04 for parameters and 0.4 for soft decisions, which suit the default "
+        "compressors.",
         role=Role.HYPERPARAMETER,
         minimum=0,
         maximum=1,
@@ -342,11 +363,13 @@ class Settings:
         1.0, "Fraction of the parameters in each message.", minimum=0, maximum=1, positive=True
     )
     schedule_by_age: bool = _mixing(
-        False, "Whether the learning rate schedule depends on the age of the model instead of the round."
+        False,
+        "Whether the learning rate schedule follows the age of a model (how much it has been trained) instead of the "
+        "round.",
     )
     push_period: int = _mixing(
         1,
-        "Rounds between two pushes of a device; the first push of each device is in a random round.",
+        "Rounds between two messages of a device in gossip learning; each device starts in a random round.",
         unit="rounds",
         minimum=0,
         positive=True,
@@ -359,7 +382,7 @@ class Settings:
     )
     client_fraction: float = _mixing(
         1.0,
-        "Earlier name of --participation in these algorithms.",
+        "Fraction of the devices that a server samples in a round; an earlier name of --participation.",
         minimum=0,
         maximum=1,
         positive=True,
@@ -369,24 +392,26 @@ class Settings:
     )
     head_steps: int = _mixing(
         10,
-        "Steps (or epochs) on the last layer of a model for each step (or epoch) on the earlier layers.",
+        "Steps (or epochs) on the head of a model, its last layer, for each step (or epoch) on its body.",
         kw_only=True,
         minimum=0,
         positive=True,
     )
-    server_step_size: float = _weight(1.0, "η_g: server's step size.")
+    server_step_size: float = _weight(
+        1.0, "η_g: global step size, by which the server scales the mean update of the devices."
+    )
     client_selection: str = _mixing(
         "uniform",
-        "How the server selects the devices of a round, with --participation: uniformly, in proportion to their "
-        "numbers of examples, or by the highest reported loss among FACTOR times as many candidates "
-        "(Power-of-Choice).",
+        "How the server selects devices under --participation: uniformly, in proportion to their numbers of examples, "
+        "or by Power-of-Choice, which samples FACTOR times as many candidates as it needs and takes those with the "
+        "highest reported loss.",
         kw_only=True,
         registry=SELECTIONS,
     )
     server_optimizer: str = _mixing(
         "",
-        "Optimizer of the server, by its Optax name, for which the negative mean update of the devices is the gradient "
-        "(FedOpt). Default: none, so the server takes the average.",
+        "Optimizer of the server (FedOpt), by its Optax name; it treats the negative mean update of the devices as a "
+        "gradient. Default: none, so the server takes the average.",
         kw_only=True,
         registry=OPTIMIZERS,
     )
@@ -400,47 +425,66 @@ class Settings:
         1e-3, "τ: constant in the denominator of an adaptive --server_optimizer.", kw_only=True, positive=True
     )
     server_epochs: int = _mixing(
-        1, "Passes of the server over its examples in a round.", kw_only=True, minimum=0, positive=True
+        1, "Epochs for which the server trains in each round.", kw_only=True, minimum=0, positive=True
     )
     extra_loss_weight: float = _weight(
-        1.0, "Weight of the term that the algorithm adds to the private loss.", kw_only=True
+        1.0,
+        "Weight of the algorithm's additional loss term, such as the contrastive loss of MOON or the prototype loss "
+        "of FedProto.",
+        kw_only=True,
     )
     contrastive_temperature: float = _weight(
         0.5, "τ: temperature of the contrastive loss.", kw_only=True, positive=True
     )
     mutual_weight: float = _weight(
         0.5,
-        "Weight of the divergence between a device's model and its proxy; the private loss has the rest of 1.",
+        "w: weight of the KL divergence between a device's model and its proxy model; the private loss has the weight "
+        "1 - w.",
         kw_only=True,
         maximum=1,
     )
     sharing_rate: float = _weight(1.0, "ε: step size toward the neighbours' soft decisions.", kw_only=True)
     divergence_threshold: float = _mixing(
         1.0,
-        "Δ: squared distance from the last common parameters beyond which a device reports a violation.",
+        "Δ: threshold of dynamic averaging. A device reports a violation if its squared distance from the last common "
+        "parameters exceeds Δ.",
         role=Role.HYPERPARAMETER,
         minimum=0,
         maximum=math.inf,
     )
-    balancing: str = _mixing("one", "Devices that the coordinator polls after a violation.", registry=BALANCING)
-    check_every: int = _mixing(10, "Rounds between two checks for violations.", unit="rounds", minimum=0, positive=True)
+    balancing: str = _mixing(
+        "one",
+        "How many devices the coordinator of dynamic averaging polls at a time after a violation.",
+        registry=BALANCING,
+    )
+    check_every: int = _mixing(
+        10, "Rounds between two checks of --divergence_threshold.", unit="rounds", minimum=0, positive=True
+    )
     ridge: float = _weight(0.0, "ν: weight of the ridge (L2) penalty on the coefficients of each device.")
 
-    consensus: str = _distillation("gradient", "Rule of the consensus step.", registry=CONSENSUS)
+    consensus: str = _distillation(
+        "gradient",
+        "Consensus rule, by which devices turn their neighbours' soft decisions (soft labels) into distillation "
+        "targets.",
+        registry=CONSENSUS,
+    )
     consensus_step_size: float = _strength(
-        0.0, "ζ: step size of the consensus; 0 means 0.5, or less if the graph requires it."
+        0.0, "ζ: step size of the consensus; 0 means 0.5, or less if 0.5 could be unstable on the graph."
     )
     consensus_step_size_schedule: str = _distillation(
-        "constant", "How ζ decays over the rounds; TAU, in rounds, defaults to a tenth of the run.", registry=SCHEDULES
+        "constant",
+        "Schedule of the consensus step size ζ. The time constant TAU, in rounds, defaults to a tenth of the run.",
+        registry=SCHEDULES,
     )
     distillation_weight: float = _strength(
         10.0,
-        "ρ: weight of the divergence relative to the private loss.",
+        "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data).",
         shared=True,
     )
     divergence: str = _distillation(
         "squared_euclidean",
-        "Divergence between soft decision and target; regression allows only squared_euclidean.",
+        "Distillation loss: the divergence between a device's soft decisions and their targets; regression allows "
+        "only squared_euclidean.",
         registry=DIVERGENCES,
     )
     temperature: float = _distillation(
@@ -459,24 +503,25 @@ class Settings:
     )
     proxy: str = _distillation(
         "",
-        "Small model that each device also trains, and that represents it in exchanges with its neighbours. Default: "
-        "none, or in fml the first of --models.",
+        "Small proxy model that each device trains beside its own model, and uses for all communication. Default: "
+        "none; fml uses the first of --models.",
         kw_only=True,
         registry=MODELS,
         alters="models",
     )
     ablate: str = _distillation(
         "",
-        "Ingredients to leave out in an ablation, joined by +: duals, whitening, mixup, polyak_step, common_start.",
+        "Components of dual distillation to leave out in an ablation, joined by +: duals, whitening, mixup, "
+        "polyak_step, common_start.",
         kw_only=True,
     )
     distillation_epochs: int = _distillation(
-        1, "Passes over the reference examples of a round.", minimum=0, positive=True
+        1, "Epochs of distillation on the reference examples of each round.", minimum=0, positive=True
     )
     pretraining_steps: int = _distillation(
         0,
-        "Steps on the labelled reference set, before everything else. The reference set must be drawn from "
-        "the training data; only these steps see its labels.",
+        "Supervised pretraining steps on the labelled reference set, before the first round. The reference set must "
+        "be drawn from the training data; only these steps see its labels.",
         unit="steps",
         minimum=0,
     )
@@ -492,28 +537,35 @@ class Settings:
         role=Role.HYPERPARAMETER,
         minimum=MIN_TEMPERATURE,
     )
-    knowledge_step_size: float = _strength(0.1, "Step size of the knowledge coefficients.")
+    knowledge_step_size: float = _strength(
+        0.1, "Step size of KT-pFL's knowledge coefficients, which say how much each device learns from each other."
+    )
     knowledge_penalty: float = _strength(0.5, "Weight of the penalty that keeps the knowledge coefficients near 1 / N.")
     homogenize_after: int = _distillation(
-        500, "Rounds after which devices label the reference set.", unit="rounds", minimum=0, positive=True
+        500,
+        "Rounds of D-SGD after which the devices of IDKD label the reference set.",
+        unit="rounds",
+        minimum=0,
+        positive=True,
     )
     detector: str = _distillation(
         "msp",
-        "How a device picks the reference examples that it labels: by their largest probability (msp, "
-        "msp_roc) or energy (energy_roc). The threshold is --confidence_threshold for msp; otherwise, it is the value "
-        "that best separates the device's own examples from the reference examples.",
+        "Out-of-distribution detector by which a device picks the reference examples that it labels: maximum softmax "
+        "probability (msp, msp_roc) or energy (energy_roc). The threshold is --confidence_threshold for msp; "
+        "otherwise, it is the value that best separates the device's own examples from the reference examples.",
         registry=DETECTORS,
     )
     confidence_threshold: float = _distillation(
         0.98,
-        "A device labels a reference example if its largest probability is above this number.",
+        "A device labels a reference example if its maximum softmax probability exceeds this threshold.",
         role=Role.HYPERPARAMETER,
         minimum=0,
         maximum=1,
     )
     reference_batch_size: int = _distillation(
         64,
-        "b: reference examples drawn and sent per round, at most the whole reference set; 0 means all.",
+        "b: number of reference examples on which devices exchange predictions in each round; 0 means the whole "
+        "reference set.",
         unit="examples",
         minimum=0,
         shared=True,
@@ -522,15 +574,16 @@ class Settings:
     optimizer: str = _training("sgd", "Optimizer, by its Optax name.", registry=OPTIMIZERS, shared=True)
     learning_rate: float = _training(
         0.0,
-        "η: step size of the optimizer; 0 means 0.05, or less for regression if the data require it.",
+        "η: learning rate of local training; 0 means 0.05, or less if that could diverge in regression.",
         role=Role.HYPERPARAMETER,
         minimum=0,
         shared=True,
     )
     learning_rate_schedule: str = _training(
         "constant",
-        "How η decays over the rounds; TAU, in rounds, defaults to a tenth of the run; steps:0.1:800+1200 multiplies "
-        "η by 0.1 after 800 and after 1200 rounds; cosine:100 warms up for 100 rounds before it decays.",
+        "Schedule of the learning rate η over the rounds. For example, steps:0.1:800+1200 multiplies η by 0.1 after "
+        "800 and after 1200 rounds, and cosine:100 warms up for 100 rounds before it decays. The time constant TAU, "
+        "in rounds, defaults to a tenth of the run.",
         registry=SCHEDULES,
         shared=True,
     )
@@ -545,16 +598,15 @@ class Settings:
     sam_radius: float = _training(
         0.0,
         "ρ: radius of sharpness-aware minimization (SAM), which doubles the cost of a step; 0 means 0.1 for fedsam, "
-        "0.01 for dfedsam, and otherwise plain steps.",
+        "0.01 for dfedsam, and no SAM for other algorithms.",
         role=Role.HYPERPARAMETER,
         kw_only=True,
         minimum=0,
     )
     weight_decay: float = _training(
         0.0,
-        "λ: as in PyTorch, λ times the parameters is added to the gradient, or, with adamw and others that have "
-        "decoupled weight decay, subtracted separately from the gradient step. 0 means the optimizer's default, which "
-        "is 0 for most.",
+        "λ: weight decay, as in PyTorch. It is decoupled in optimizers such as adamw; in the others, λ times the "
+        "parameters is added to the gradient. 0 means the optimizer's default, which is usually no decay.",
         role=Role.HYPERPARAMETER,
         kw_only=True,
         minimum=0,
@@ -568,26 +620,30 @@ class Settings:
     )
     prior_adjustment: float = _training(
         0.0,
-        "τ: strength of logit adjustment. The private loss adds τ times the logarithms of a device's class "
-        "frequencies to the logits, so that the device does not learn that a class that it lacks is rare; 1 gives the "
-        "balanced softmax.",
+        "τ: strength of logit adjustment, a remedy for label skew. The private loss adds τ times the logarithms of a "
+        "device's class frequencies to the logits, so that the model does not learn the local class imbalance; 1 "
+        "gives the balanced softmax.",
         minimum=0,
         shared=True,
     )
     batch_size: int = _training(
-        16, "Private examples per step; 0 means all examples of the device.", unit="examples", minimum=0, shared=True
+        16,
+        "Minibatch size of local training; 0 means all examples of the device.",
+        unit="examples",
+        minimum=0,
+        shared=True,
     )
-    local_steps: int = _training(1, "Optimizer steps per round.", minimum=0, positive=True, shared=True)
+    local_steps: int = _training(1, "Local optimizer steps per round.", minimum=0, positive=True, shared=True)
     local_epochs: int = _training(
         0,
-        "Passes over the device's own examples per round, instead of --local_steps; 0 means to use --local_steps.",
+        "Local epochs per round, as an alternative to --local_steps; with 0, --local_steps applies.",
         minimum=0,
         shared=True,
     )
     personal_steps: int = _training(
         0,
-        "Personalization: local fine-tuning steps that each device takes after the last round, from its own or the "
-        "server's model, before it is tested once more on its local test set; needs --private_test.",
+        "Steps of local fine-tuning (personalization) after the last round. Each device starts from its own or the "
+        "server's model, and is then evaluated again on its local test set; this needs --private_test.",
         kw_only=True,
         role=Role.EVALUATION,
         unit="steps",
@@ -653,8 +709,8 @@ class Settings:
     )
     model_megabytes: int = _output(
         100,
-        "Megabytes of trained models that the run may keep, in its subfolder `models`; if the models of all devices "
-        "need more, it keeps every second, third, … of them.",
+        "Limit in MB on the trained models that the run saves in its subfolder `models`. If the models of all devices "
+        "exceed it, the run saves those of evenly spaced devices.",
         kw_only=True,
         minimum=0,
         sweep=Sweep.NEVER,
@@ -669,27 +725,30 @@ class Settings:
 
     device_chunk: int = _execution(
         0,
-        "Devices that one accelerator trains at the same time, vectorized; 0 picks a number for the model and backend.",
+        "Number of simulated devices that one accelerator trains in parallel (with vmap); 0 picks a number for the "
+        "model and backend.",
         unit="devices",
         minimum=0,
     )
     mixing_product: str = _execution(
         "",
-        "Execution strategy for multiplying by W: dense (as a matrix), gather (link by link) or, on a ring and "
-        "similar graphs, shift (hop by hop). Default: the fastest for the graph, message, backend and mesh.",
+        "Execution strategy for multiplying by the mixing matrix W: dense (a matrix multiplication), gather (a sparse "
+        "sum over neighbours), or shift (a sum of circular shifts, for circulant graphs such as a ring). Default: the "
+        "fastest for the graph, the message size and the hardware.",
         role=Role.PROGRAM,
         shared=True,
     )
     convolution: str = _execution(
         "",
         "Execution strategy for convolutions: kernels (compiled for this CPU), products (as matrix multiplications) or "
-        "native (by the backend). Default: native on a GPU or TPU; on a CPU, kernels, or products without a C++ "
-        "compiler.",
+        "native (by the backend). Default: native on a GPU or TPU, and kernels on a CPU, or products if there is no "
+        "C++ compiler.",
         role=Role.PROGRAM,
     )
     micro_batch: int = _execution(
         0,
-        "Examples in one forward and backward pass; 0 picks a number for the model and backend.",
+        "Examples in one forward and backward pass, whose gradients are accumulated over the minibatch; 0 picks a "
+        "number for the model and backend.",
         role=Role.PROGRAM,
         unit="examples",
         minimum=0,
@@ -702,7 +761,10 @@ class Settings:
         role=Role.PROGRAM,
     )
     host_devices: int = _execution(
-        0, "Number of parts into which a CPU is divided; 0 means one per core.", minimum=0, sweep=Sweep.WHOLE
+        0,
+        "Number of JAX host devices into which a CPU is divided to work in parallel; 0 means one per core.",
+        minimum=0,
+        sweep=Sweep.WHOLE,
     )
     coordinator_address: str = _execution(
         "",
@@ -717,8 +779,8 @@ class Settings:
     autotune: bool = _tuning(
         False,
         "Whether to time several execution strategies before training, for up to ten minutes, and to use the fastest. "
-        "It picks those of --convolution, --device_chunk, --micro_batch, --mixing_product and --cuda_graph that are "
-        "not given, and caches them for this program and hardware.",
+        "It tunes --convolution, --device_chunk, --micro_batch, --mixing_product and --cuda_graph, unless you set "
+        "them, and caches the result for this program and hardware.",
     )
     cuda_graph: bool = _tuning(
         False, "Whether a GPU runs the whole loop over rounds as one CUDA graph, which may speed up short rounds."
@@ -737,7 +799,7 @@ class Settings:
             return values[name]
 
     def check(self) -> None:
-        """Refuse values that no experiment can have.
+        """Reject values that are invalid for every algorithm and dataset.
 
         Raises:
           InputError: a value has the wrong type or is out of bounds, or two settings contradict each other.

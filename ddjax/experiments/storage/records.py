@@ -141,7 +141,7 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
 
 
 def measurement_columns(settings: Settings, evaluation: Evaluation, table: str) -> dict[str, Any]:
-    """Return column → figure of all measurements after the last round, for `columns` or `by_device` (`Measurement`)."""
+    """Return column → number of all measurements after the last round, for `columns` or `by_device` (`Measurement`)."""
     return {
         column: figure
         for spec, entry, _ in enabled_measurements(settings)
@@ -159,7 +159,7 @@ def measurement_tables(experiment: Experiment, last: Evaluation) -> dict[str, st
 
 
 def local_test_columns(evaluation: Evaluation) -> dict[str, Any]:
-    """Return column → figure over the devices' scores on their own held-out examples; empty without such examples."""
+    """Return column → number over the devices' scores on their own held-out examples; empty without such examples."""
     score = evaluation.private_score
     return {} if score is None else score_statistics(evaluation.metric, "private", score)
 

@@ -24,9 +24,9 @@ _HELP = {
     "learning_rate": "Learning rate; 0 derives it from the problem's curvature and the graph's spectrum. This needs "
     "linear models, squared loss, one sgd step of constant size on all data per round, uncompressed averaging and a "
     "graph that does not change.",
-    "rounds": "Communication rounds; 0 derives the number after which the distance to the fixed point is 1e-10 "
-    "(float64) or 1e-5 of its first value. This needs what --learning_rate=0 needs, and a constant consensus step "
-    "size.",
+    "rounds": "Communication rounds; 0 runs until theory predicts that the distance to the fixed point has shrunk by "
+    "a factor of 1e5 (1e10 in float64). This has the same requirements as --learning_rate=0, and needs a constant "
+    "consensus step size.",
 }
 
 
@@ -37,11 +37,15 @@ class StudySettings:
     points: int = _study(
         60, "Maximum number of measured rounds, which are evenly spaced on a logarithmic scale.", minimum=2
     )
-    window: str = _study("", "FIRST:LAST, first and last round of the fits; default: the last nine tenths of the run.")
+    window: str = _study(
+        "",
+        "First and last round over which convergence rates are fitted, as FIRST:LAST; default: the last nine tenths "
+        "of the run.",
+    )
     endpoints: int = _study(
         0,
-        "Maximum number of devices per seed whose final models are examined (curvature, perturbation); with "
-        "averaging, the mean model is examined.",
+        "Maximum number of devices per seed whose final models are classified as minima or saddle points; if devices "
+        "average their parameters, the mean model is classified.",
         minimum=0,
     )
     output_dir: str = _study("", "Folder to write into, new or empty; default runs/convergence-<time>.")

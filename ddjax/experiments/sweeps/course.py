@@ -117,8 +117,8 @@ def plan_or_continue(
             return settings, today
         path = matches[0]
     reporter.say(
-        f"{path} holds a sweep that ddjax of commit {legacy.FIRST} began. The command means what it meant then: "
-        "--learning_rate is 0.05 by default, and fedmd is what is called server_distillation today.",
+        f"{path} holds a sweep that ddjax of commit {legacy.FIRST} began. The command keeps its meaning from that "
+        "version: --learning_rate is 0.05 by default, and fedmd stands for today's server_distillation.",
     )
     return dataclasses.replace(settings, sweep_dir=str(path)), runs
 

@@ -29,16 +29,18 @@ _sweep = partial(setting, section="The sweep")
 class SweepSettings:
     """Settings of a sweep as a whole."""
 
-    seeds: int = _sweep(1, "Number of consecutive seeds, from --seed on; or list them in --seed.")
+    seeds: int = _sweep(
+        1, "Number of seeds per configuration, counted up from --seed. Alternatively, list the seeds in --seed."
+    )
     zip: tuple[str, ...] = _sweep(
-        (), "Lists whose values are paired instead of combined, as in devices,rounds; may be repeated."
+        (), "Flags whose lists are paired value by value, like Python's zip, as in devices,rounds; may be repeated."
     )
     exclude: tuple[str, ...] = _sweep((), "Runs to leave out, as in algorithm=dsgd,devices=1024; may be repeated.")
     sweep_dir: str = _sweep("", "Folder of a new sweep, or of one to continue; default runs/sweep-<hash of the runs>.")
     shard: str = _sweep(
         "0/1",
-        "i/n: this process is number i, counted from 0, of n processes that share a folder; it executes every n-th "
-        "run.",
+        "Share of the sweep for this process, as i/n: n processes use the same folder, and process i, counted from 0, "
+        "executes every n-th run.",
     )
     scheduler: str = _sweep(
         "",
@@ -47,20 +49,23 @@ class SweepSettings:
     )
     select: str = _sweep(
         "",
-        "COLUMN@validation, as in accuracy_mean@validation: tunes the hyperparameters of each algorithm to be best "
-        "in this column on validation data, and then uses the test set once. Values of --algorithm and of lists in "
-        "the sections 'Data', 'Devices and network' and 'Privacy' are compared; all other lists are tuned.",
+        "Metric by which to tune hyperparameters, as in accuracy_mean@validation. The sweep selects the best "
+        "configuration of each algorithm on validation data, and evaluates only the selected configurations on the "
+        "test set. It tunes separately for each value of --algorithm and of the flags in the sections 'Data', "
+        "'Devices and network' and 'Privacy'; all other lists are hyperparameters.",
     )
     select_per: str = _sweep(
-        "", "Comma-separated names of further lists whose values are compared, not tuned, such as consensus."
+        "", "Comma-separated names of further flags, such as consensus, for whose values --select tunes separately."
     )
     select_megabytes: str = _sweep(
         "",
-        "Comma-separated communication budgets in MB, for each of which hyperparameters are tuned; default 1, 2, "
-        "5, 10, …. They are always tuned without a budget, too; inf tunes only without one.",
+        "Comma-separated communication budgets in MB, for each of which hyperparameters are tuned; default 1, 2, 5, "
+        "10, …. Hyperparameters are also tuned for unlimited communication; inf asks for only that.",
     )
     trials: int = _sweep(0, "Number of hyperparameter trials for each algorithm, drawn at random; 0 for all.")
-    trial_seeds: int = _sweep(0, "Number of seeds of each trial, counted from the first; 0 for all.")
+    trial_seeds: int = _sweep(
+        0, "Number of seeds with which each hyperparameter trial runs; 0 for all seeds of the sweep."
+    )
 
 
 BUILTIN_LISTED = {name: field for name, field in builtin_fields(Settings).items() if field.sweep is Sweep.LIST}

@@ -41,9 +41,11 @@ class Limits:
     """Limits of a project on traffic, time and optimizer steps."""
 
     megabytes_per_day: float = _limit(
-        2.0, "Maximum traffic that a device may send, or receive, per day, including the reference set.", unit="MB"
+        2.0,
+        "Limit on the MB that a device sends per day, and on the MB that it receives, including the reference set.",
+        unit="MB",
     )
-    days: float = _limit(7.0, "Time within which training must finish.", unit="days")
+    days: float = _limit(7.0, "Days of simulated time within which training must finish.", unit="days")
     steps: int = _limit(
         800, "Maximum number of optimizer steps per device in a run; more steps make the search slower."
     )

@@ -57,13 +57,13 @@ class TrainedModel(NamedTuple):
 class TrainedModels(Mapping[str | int, TrainedModel]):
     """Trained models of a run, by device.
 
-    The name of a device is that of the owner of its examples, if each device has another owner, and otherwise its
-    number. A number always works. `average` has the mean parameters of all devices.
+    Devices are indexed by number. If each device holds the examples of a different owner, the owner's name works too.
+    The key `average` gives the model with the mean parameters of all devices.
 
     Args:
       folder: folder of the run.
       config: content of its `config.json`.
-      read: function that makes inputs of new examples.
+      read: function that converts new examples to model inputs.
       included: whether the user's files with architectures are included.
       places: name of a pretrained model → its new place.
       objects: models that the run got as Python objects.
@@ -100,7 +100,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
 
     @contextlib.contextmanager
     def _recorded(self) -> Iterator[None]:
-        """Let the names of the run's models mean within a block what they meant in the run."""
+        """Within a block, resolve the names of models as the run resolved them."""
         with use_recorded(self._config, self._new_places), registered_objects(self._objects):
             yield
 
@@ -126,7 +126,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return self._functions.setdefault(device, model)
 
     def label(self, device: str | int) -> str | int:
-        """Return what a table calls a device: its owner's name if its number is the name of another device's owner."""
+        """Return a device's label in tables; this is its owner's name if its number could be mistaken for an owner."""
         if isinstance(device, str) or self._numbers.get(str(device), device) == device:
             return device
         return next((name for name, number in self._numbers.items() if number == device), device)
@@ -165,7 +165,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return {name: array[0] for name, array in self.select(device)[0].params.items()}
 
     def state_dict(self, device: str | int) -> dict[str, Any]:
-        """Return name → tensor of PyTorch for the model of a device; see `TrainedRun.state_dict`."""
+        """Return the PyTorch `state_dict` of a device's model; see `TrainedRun.state_dict`."""
         import torch  # an optional extra
 
         from ddjax.models.pytorch.state_dict import complete_state_dict, construct_network

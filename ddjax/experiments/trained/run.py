@@ -40,16 +40,17 @@ if TYPE_CHECKING:
 class TrainedRun:
     """Results and trained models of a run.
 
-    New examples are an array, a tensor, a list of texts, or a dataset or path in any form that `ddjax.train` takes, of
-    which the test split is read if there is one. They are read with the columns, categories, medians and scales of the
-    training data, and need no targets. If `ddjax features` made the training data, its model computes their features.
+    The methods accept new examples as an array, a tensor, a list of texts, or any dataset or path that `ddjax.train`
+    takes. If a dataset has a test split, only this split is read. New examples need no targets, and get the
+    preprocessing that was fitted to the training data. If `ddjax features` made the training data, its model computes
+    their features.
 
     Args:
       folder: output folder of `ddjax train`.
-      include: the user's Python files that define architectures of the run. They are not taken from the folder by
-        themselves, because that would execute code that came with data.
+      include: the user's Python files that define architectures of the run. The copies in the run's folder are never
+        imported automatically, because a folder from someone else could then execute code.
       say: function that is called with each note on new examples; by default, a note is a warning.
-      models: the run's `--models` with the new places of pretrained models that have moved; empty if none has.
+      models: if pretrained models have moved since the run, its `--models` with their new paths; otherwise empty.
       objects: models that the run got as Python objects.
       contents: results of a run that has just ended, in place of those in the folder.
 
@@ -92,8 +93,8 @@ class TrainedRun:
         strange = {*include_digests(include).split(",")} - {*self._config["include"].split(","), *of_features, ""}
         if strange and not (recorded and not self._config["include"]):  # a file may define a model that was an object
             raise InputError(
-                f"{join_names([name.partition(':')[0] for name in sorted(strange)])} has changed since the run, or had "
-                f"no part in it; {str(self.path / 'models')!r} has the files of the run"
+                f"{join_names([name.partition(':')[0] for name in sorted(strange)])} has changed since the run, or "
+                f"was not included in it; {str(self.path / 'models')!r} has the files of the run"
             )
 
     @functools.cached_property
@@ -163,11 +164,12 @@ class TrainedRun:
             of each device; or `average` for the model that has the mean parameters of all devices.
 
         Returns:
-          A row for each example, and with `each` for each device: the `example` (its number from 0 or, for images, its
-            file), the `device`, the `class` and the probability of each class; for next tokens only that of the most
-            probable one; or for regression the `prediction`, in the unit of the training targets. For a table that is
-            no DataFrame, its columns that are neither inputs nor the target follow, such as an identifier, and so does
-            the `file` of each row of a folder.
+          A table with a row per example or, with `each`, per example and device. The column `example` has the index of
+          the example, or the file name of an image, and `device` says which model predicted. In classification, the
+          predicted `class` and the probability of each class follow; next-token prediction gives only the probability
+          of the predicted token. In regression, `prediction` is in the unit of the training targets. If the examples
+          come from a table other than a DataFrame, its unused columns, such as an identifier, are appended. If they
+          come from a folder, `file` names the source of each row.
 
         Raises:
           InputError: the examples cannot be read, or there is no such model.
@@ -203,14 +205,14 @@ class TrainedRun:
         return pd.DataFrame(columns)
 
     def state_dict(self, device: str | int = "average") -> dict[str, Any]:
-        """Return name → tensor of PyTorch, which `load_state_dict` of the model of a device takes.
+        """Return the trained weights of a device as a PyTorch `state_dict`, for `load_state_dict`.
 
-        That model expects the scaled inputs that `tensor` returns, not the raw examples.
+        The PyTorch model expects the scaled inputs that `tensor` returns, not the raw examples.
 
         All keys of the model are there, so strict loading works: adapters are merged into their weights, a tied
-        weight has all its names, and frozen parameters and buffers are those of the constructor. For a model of a
-        Python file, this needs `include`; without it, the result has only what the run trained, each tensor under one
-        name.
+        weight has all its names, and frozen parameters and buffers are those of the constructor. For a model that is
+        defined in a Python file, this needs `include`; without it, the result has only what the run trained, each
+        tensor under one name.
 
         Raises:
           InputError: there is no such model, it has adapters but its file is not included, or its frozen parameters
@@ -221,8 +223,8 @@ class TrainedRun:
     def tensor(self, data: Any, device: str | int | None = None) -> Any:
         """Return new examples as a PyTorch model takes them: scaled, and images `[M, channels, height, width]`.
 
-        A model of a Python file gets the axes with which it was converted, such as `[M, channels, length]` for
-        signals. This needs `include`; without it, inputs with several axes count as images.
+        A model that is defined in a Python file gets the axis order that it had in training, such as
+        `[M, channels, length]` for signals. This needs `include`; without it, inputs with several axes count as images.
 
         Args:
           data: new examples.
@@ -258,8 +260,8 @@ def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> T
     Args:
       folder: output folder of `ddjax train`, or `output_dir` of `ddjax.train`.
       include: the user's Python files that define architectures of the run.
-      models: the class or function that `ddjax.train` got as a model, or a list of them. Or a text: the run's setting
-        `models` with the new places of pretrained models that have moved.
+      models: the class or function that `ddjax.train` got as a model, or a list of them. If pretrained models have
+        moved since the run, pass the run's setting `models` with their new paths instead.
 
     Raises:
       InputError: the folder holds no run, or a file of `include` is not the one with which the models were trained.
