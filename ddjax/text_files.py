@@ -41,7 +41,7 @@ def read_text(path: str, kind: str, encoding: str = "") -> str:
         UTF-8.
 
     Raises:
-      InputError: the file is missing or cannot be read, or has another encoding.
+      InputError: the file is missing or cannot be read, or is not in this encoding.
     """
     content = read_content(path, kind, LARGEST)
     detected = _detect_encoding(content)

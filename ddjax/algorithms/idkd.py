@@ -96,10 +96,10 @@ def idkd(
     - `energy_roc`: like `msp_roc`, but with the score `log Σ_k exp f_n(x)_k`, where `f_n` are the logits.
       This score has no fixed scale, and hence no fixed threshold. The authors' code does not have this detector.
 
-    The authors' code uses `msp` with the threshold 0.98. It has a function that calibrates the threshold, but never
-    calls it. If several devices label an example, it takes the soft decision of the neighbour with the most examples of
-    the labelled class. From epoch 241 of 300 on, it relabels the labelled examples every five epochs. It runs D-SGD
-    with quasi-global momentum.
+    The authors' code uses `msp` with the threshold 0.98. That code has a function to calibrate the threshold, which is
+    never called. If several devices label an example, the authors take the soft decision of the neighbour with the most
+    examples of the labelled class. They renew the labels every five epochs during the last 60 of 300 epochs, and they
+    run D-SGD with quasi-global momentum.
 
     Args:
       population: devices of one architecture.

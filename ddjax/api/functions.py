@@ -71,10 +71,10 @@ def train(
       callbacks: instances of `Callback`, or functions that get the metrics of each evaluation as a dictionary. Either
         kind returns `True` to stop training early.
       verbose: whether to print how ddjax understood the settings and the data, and to show a progress bar.
-      **settings: the settings; `flagfile` reads further ones from a flag file.
+      **settings: the settings; `flagfile` reads more settings from a flag file.
 
     Returns:
-      The results and the trained models, as `load_run` returns them.
+      A `TrainedRun` with the results and the trained models, like that of `load_run`.
 
     Raises:
       InputError: a setting, the data or the folder is unsuitable.
@@ -145,7 +145,7 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
     Args:
       *positional: not accepted; every setting is a keyword.
       verbose: whether to print the plan of the sweep, and to show a progress bar.
-      **settings: the settings; `flagfile` reads further ones from a flag file, and `output_dir` is `sweep_dir`.
+      **settings: the settings; `flagfile` reads more settings from a flag file, and `output_dir` is `sweep_dir`.
 
     Returns:
       The table of `results.csv`: a row for each run and evaluation, with a column for each setting and each metric.

@@ -268,7 +268,8 @@ def collect_notes(
       rows: rows that the problem uses.
       scaling: scaling of the inputs; `None` for token ids.
       evaluated_on: `test` or `validation`.
-      unlabeled: inputs of the reference set `[R, …]` as another dataset stores them; otherwise `None`.
+      unlabeled: inputs of the reference set `[R, …]` before preprocessing, if they come from another dataset; otherwise
+        `None`.
     """
     yield from dataset.notes
     if scaling:

@@ -107,7 +107,7 @@ def other_epsilons(protection: Protection, steps: int, delta: float) -> tuple[fl
     the largest sampling rate.
 
     Args:
-      protection: parameters of DP-SGD, as `calibrate_dp_noise` calibrates them.
+      protection: parameters of DP-SGD, from `calibrate_dp_noise`.
       steps: number of steps of a device in the whole run.
       delta: `δ`.
 

@@ -39,7 +39,7 @@ def build_optimizer(name: str, learning_rate: optax.Schedule, weight_decay: Any 
       weight_decay: factor `λ`; if `None`, the optimizer's own default (see `default_weight_decay`).
 
     Raises:
-      InputError: the name is unknown, or the optimizer's weight decay has another meaning than in PyTorch.
+      InputError: the name is unknown, or the optimizer's weight decay is defined differently from PyTorch's.
     """
     choice = OPTIMIZERS.parse(name)
     if weight_decay is None:

@@ -98,8 +98,8 @@ class Population:
       local_epochs: if not 0, passes per round over the device's own examples, instead of `local_steps`. Each pass
         shuffles the examples anew and divides them into minibatches, of which the last may be smaller. Devices with
         more examples therefore take more steps.
-      heard: function that applies Byzantine attacks and robust aggregation to the messages `x` that a server receives,
-        as `mixing.server.make_server_receiver` builds it; by default, it returns `x`.
+      heard: function that applies Byzantine attacks and robust aggregation to the messages `x` that a server receives
+        (see `mixing.server.make_server_receiver`); by default, the function returns `x`.
 
     Examples:
       >>> population = ddjax.Population([ddjax.Group(learner, 8)], batch_size=16, local_epochs=2)
@@ -331,7 +331,7 @@ class Population:
 
     @cached_property
     def shapes(self) -> tuple[Device, ...]:
-        """Shapes of the stacked devices of each group, as `init` makes them."""
+        """Shapes of the stacked devices of each group in the result of `init`."""
         return jax.eval_shape(self.init, jax.eval_shape(jax.random.key, 0))
 
     def outputs_count(self, problem: Problem) -> int:
@@ -352,8 +352,8 @@ class Population:
         """Reject a problem from which these devices cannot learn.
 
         Raises:
-          InputError: the problem has another number of devices, the targets belong to another task, the models have no
-            output for a label or a regression target, or DP-SGD is set up in the learners but not in the problem, or
+          InputError: the problem has a different number of devices, the targets belong to another task, the models have
+            no output for a label or a regression target, or DP-SGD is set up in the learners but not in the problem, or
             the reverse.
         """
         counts = {"private examples": len(problem.private_indices), "a graph": problem.network.devices}

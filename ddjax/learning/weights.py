@@ -21,7 +21,7 @@ def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem)
 
     Args:
       learner: the learner.
-      weights: name → array, as `models.parameters.load_weights` reads them or `models.by_name` returns them.
+      weights: name → array, from `models.parameters.load_weights` or `models.by_name`.
       problem: problem with the shape of the inputs.
 
     Raises:

@@ -45,10 +45,10 @@ _record_norms.defvjp(lambda outputs, x, squares: (outputs, x), _record_norms_bac
 class Dense(nnx.Module):
     """Dense layer, `x [B, in] → [B, out]`.
 
-    DP-SGD can clip per-example gradients without computing them, which is about ten times as fast, if `Dense` layers
-    hold all parameters of a model, and each is applied exactly once to each example. A module declares this with the
-    class attribute `applies_dense_once = True`: it calls each of its submodules exactly once, on one row per example,
-    and uses their parameters in no other way. All modules of the model must declare it. The declaration is not
+    DP-SGD has a fast path, which clips per-example gradients about ten times as fast. It requires that `Dense` layers
+    hold all parameters of a model, and that each layer is applied exactly once to each example. A module declares this
+    with the class attribute `applies_dense_once = True`: it calls each of its submodules exactly once, on one row per
+    example, and uses their parameters in no other way. All modules of the model must declare it. The declaration is not
     inherited, because a subclass may use the layers differently, and wrong norms would void the privacy guarantee.
 
     Attributes:

@@ -45,15 +45,15 @@ class Cycle(Network):
         return self.matrices.sample_matrices()
 
     def sent_by_device(self, counts: np.ndarray) -> np.ndarray:
-        """Sum the counts of the links from each device, `[N]`."""
+        """Sum per-link message counts by sender, `[N]`."""
         return self.matrices.sent_by_device(counts)
 
     def received_by_device(self, counts: np.ndarray) -> np.ndarray:
-        """Sum the counts of the links to each device, `[N]`."""
+        """Sum per-link message counts by receiver, `[N]`."""
         return self.matrices.received_by_device(counts)
 
     def ends(self, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the receivers and senders of the links whose counts are not 0."""
+        """Return the receivers and senders of the links that carried messages."""
         return self.matrices.ends(counts)
 
 

@@ -23,8 +23,8 @@ def read_edges(path: str, devices: int, directed: bool) -> nx.Graph:
     """Read a graph from a text file with one link `i j` per line, or with the neighbours of each device.
 
     Spaces, tabs, commas or semicolons separate the two numbers. Blank lines and comments after `#` or `%` are skipped,
-    and so is a first line with names of two columns or with the number of devices. Adjacency lists as NetworkX writes
-    them and METIS files are also accepted.
+    and so is a first line with names of two columns or with the number of devices. The file may also be a NetworkX
+    adjacency list or a METIS file.
 
     Devices are numbered from 0. If the number `devices` occurs and 0 does not, they are numbered from 1.
     `graph.graph["note"]` says what the user should know about the numbering and about links that were dropped.
@@ -88,8 +88,8 @@ def _parse_links(path: str, devices: int) -> list[tuple[tuple[int, int], int]]:
 def _parse_adjacency_list(lines: list[tuple[int, str]], devices: int) -> list[tuple[tuple[int, int], int]] | None:
     """Return the links of a file that lists the neighbours of each device; `None` for a file in another format.
 
-    The lines of an adjacency list, as NetworkX writes it, begin with different devices. The first line of a METIS file
-    counts the devices and the links, and line `i` of the others lists the neighbours of device `i`, counted from 1.
+    The lines of a NetworkX adjacency list begin with different devices. The first line of a METIS file counts the
+    devices and the links, and line `i` of the others lists the neighbours of device `i`, counted from 1.
     """
     lines = [(number, line.split("#")[0]) for number, line in lines if not line.lstrip().startswith(("#", "%"))]
     while lines and not lines[-1][1].strip():

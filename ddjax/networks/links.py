@@ -195,11 +195,11 @@ class Links(MixingMatrix):
         ]
 
     def sent_by_device(self, counts: np.ndarray) -> np.ndarray:
-        """Sum the counts of the links from each device, `[N]`."""
+        """Sum per-link message counts by sender, `[N]`."""
         return self._count(self.senders, counts)
 
     def received_by_device(self, counts: np.ndarray) -> np.ndarray:
-        """Sum the counts of the links to each device, `[N]`."""
+        """Sum per-link message counts by receiver, `[N]`."""
         return self._count(self.receivers, counts)
 
     def _count(self, devices: Any, counts: np.ndarray) -> np.ndarray:
@@ -208,7 +208,7 @@ class Links(MixingMatrix):
         return sums
 
     def ends(self, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the receivers and senders of the links whose counts are not 0."""
+        """Return the receivers and senders of the links that carried messages."""
         (used,) = np.nonzero(counts)
         return np.asarray(self.receivers)[used], np.asarray(self.senders)[used]
 

@@ -93,11 +93,11 @@ class Network(abc.ABC):
         """
 
     def sent_by_device(self, counts: np.ndarray) -> np.ndarray:
-        """Sum the counts of the links from each device, `[N]`, on the host."""
+        """Sum per-link message counts by sender, `[N]`, on the host."""
         return counts.sum(0)
 
     def received_by_device(self, counts: np.ndarray) -> np.ndarray:
-        """Sum the counts of the links to each device, `[N]`, on the host."""
+        """Sum per-link message counts by receiver, `[N]`, on the host."""
         return counts.sum(1)
 
     def ends(self, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -31,8 +31,8 @@ class Timing:
       complete. The latency `l_mn` is the mean of the two devices' latencies.
     - It begins the next round at `max(s_n, r_n)`.
 
-    Messages of a kind that begins with `RELAYED` travel along a tree: a device sends them only after it has received
-    its own, and after all other messages.
+    Relayed messages, whose kind has the prefix `RELAYED`, travel along a tree. A device sends them last, and only after
+    the relayed messages that are addressed to it have arrived.
 
     A server waits for the last device, until `u = max_n (c_n + S_n · send_n + latency_n / 2)`. Its answer has arrived
     at `u + latency_n / 2 + R_n · receive_n`. Devices without a message have no latency. `order` says when a device

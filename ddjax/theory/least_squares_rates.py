@@ -11,13 +11,12 @@ def contraction_factor(
 ) -> float:
     """Compute the asymptotic factor by which the distance to the fixed point shrinks per round.
 
-    In a direction that shrinks by the factor `q` per round, the targets are `F(q) s`, where `F(q)` is `ζ (q I − W + ζ
-    I)⁻¹` for `gradient`, `W` for `neighbors`, and `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`. The factor solves `q = 1 −
-    η
-    ν`, where `ν` is the smallest eigenvalue of twice the joint system of `solve_fixed_point`, with `F(q)` in place of `F`.
-    This is exact for undirected graphs; for directed graphs, the symmetric part of `F` is used. The simpler `1 − η μ`,
-    with the smallest curvature `μ`, is far too optimistic for small `ζ`. For `gradient` and `tracking`, the result is
-    never below the factor by which disagreement shrinks on the graph.
+    In a direction that shrinks by the factor `q` per round, the targets are `F(q) s`, where `F(q)` is
+    `ζ (q I − W + ζ I)⁻¹` for `gradient`, `W` for `neighbors`, and `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`. The factor
+    solves `q = 1 − η ν`, where `ν` is the smallest eigenvalue of twice the joint system of `solve_fixed_point`, with
+    `F(q)` in place of `F`. This is exact for undirected graphs; for directed graphs, the symmetric part of `F` is used.
+    The simpler `1 − η μ`, with the smallest curvature `μ`, is far too optimistic for small `ζ`. For `gradient` and
+    `tracking`, the result is never below the factor by which disagreement shrinks on the graph.
 
     Args:
       equations: normal equations of the problem.

@@ -31,7 +31,7 @@ def read_index_file(path: str, examples: int, devices: int) -> list[np.ndarray]:
       devices: number of devices that the file must have.
 
     Raises:
-      InputError: the file cannot be read, has another number of devices, leaves a device without examples, or has an
+      InputError: the file cannot be read, has the wrong number of devices, leaves a device without examples, or has an
         index that no training example has.
     """
     content = _load_file(path)

@@ -279,9 +279,8 @@ def apply_partition(
       labels: targets of the examples: integer labels `[M]`, or floating-point numbers to predict `[M, K]`.
       devices: number of devices `N`.
       rng: source of all randomness.
-      alpha: concentration of `dirichlet`, `class_shares` and `quantity_skew`; the smaller `alpha` is, the more devices
-        differ in the labels (`dirichlet`), in the number of examples (`quantity_skew`) or in both (`class_shares`,
-        which PFLlib, NIID-Bench and Flower call "Dirichlet").
+      alpha: Dirichlet concentration. Smaller values give more label skew (`dirichlet`), more quantity skew
+        (`quantity`), or more of both (`class_shares`, which PFLlib, NIID-Bench and Flower call "Dirichlet").
       examples_per_device: mean number of examples per device; 0 to divide all `M` examples.
 
     Returns:

@@ -33,7 +33,7 @@ def from_documents(
       source: source of the texts, for messages.
       owner: owner of each training text, as in `Dataset`.
       owners: names of the owners.
-      notes: notes that come before all others.
+      notes: messages to the user, which become the first notes of the dataset.
 
     Raises:
       InputError: there are fewer than five examples.

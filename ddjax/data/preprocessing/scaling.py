@@ -128,7 +128,7 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
 
 
 def white_level(images: Any) -> int:
-    """Return the value of a white pixel, as the largest pixel suggests it.
+    """Infer the value of a white pixel from the largest pixel value.
 
     Raises:
       InputError: a pixel is negative, or larger than any usual value.

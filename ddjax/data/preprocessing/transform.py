@@ -123,7 +123,7 @@ class Preprocessing(NamedTuple):
         """Give targets `[M, …]` the labels or the scale of the training targets; `name` says in messages what they are.
 
         Raises:
-          InputError: a class is unknown, or the targets have another shape.
+          InputError: a class is unknown, or the targets have the wrong shape.
         """
         names = "the training set", name
         if self.classes:

@@ -50,7 +50,7 @@ def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[li
 
     Args:
       path: path of a file or a folder.
-      file_format: format of the files, as `formats.detect_format` returns it.
+      file_format: format of the files, from `formats.detect_format`.
       one_split: whether all images count as one split, whatever their folders are called.
 
     Returns:

@@ -44,7 +44,7 @@ def _nesting(content: bytes) -> int:
 
 
 def read_json_file(file: Path, options: ReadOptions) -> Table:
-    """Read an object per line, a list of objects, or an object with the values of each column, as pandas writes them.
+    """Read an object per line, a list of objects, or an object with the values of each column (pandas's layouts).
 
     Raises:
       InputError: the file cannot be read, or does not hold a table.

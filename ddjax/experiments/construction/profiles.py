@@ -25,7 +25,7 @@ class Profile(NamedTuple):
       gflops: training throughput, in 10⁹ floating-point operations per second.
       upload_mbps: upload bandwidth, in 10⁶ bits per second.
       download_mbps: download bandwidth, in 10⁶ bits per second.
-      latency_ms: round-trip time between the device and a server, as a speed test reports it.
+      latency_ms: round-trip time between the device and a server, as reported by a speed test.
       compute_watts: power while the device computes, beyond that of an idle device.
       radio_watts: power while the device sends or receives, beyond that of an idle device.
     """

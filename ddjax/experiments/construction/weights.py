@@ -39,7 +39,7 @@ def compare_inputs(path: str, stored: Mapping[str, Any], schema: Mapping[str, An
     """Return notes on inputs that differ from those from which the weights in `path` learned.
 
     Raises:
-      InputError: an input has another position.
+      InputError: an input is at a different position than in the data of the weights.
     """
     before, after = stored["inputs"], schema["inputs"]
     pairs = [(old, new) for old, new in zip(before, after, strict=False) if old != new]

@@ -51,7 +51,7 @@ def add_setting(
         other types are always static.
 
     Raises:
-      InputError: ddjax or another module uses the name, or the default has another type or is out of bounds.
+      InputError: ddjax or another module uses the name, or the default has an unsupported type or is out of bounds.
 
     Examples:
       >>> from ddjax.experiments import add_setting

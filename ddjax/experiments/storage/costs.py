@@ -26,7 +26,7 @@ _COUNTED = ("bytes_sent_total", "bytes_sent_max", "bytes_received_max", "device_
 
 
 def build_on_one(settings: Settings) -> Experiment:
-    """Build an experiment on one accelerator, as `dry_run_costs` needs it."""
+    """Build an experiment on one accelerator, which `dry_run_costs` requires."""
     return build(settings, sharding.make_device_mesh(jax.local_devices()[:1]))
 
 

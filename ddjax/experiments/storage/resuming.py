@@ -56,8 +56,8 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
       flag_names: names of the settings that were given; `check_resume` checks them later.
 
     Raises:
-      InputError: the folder holds other files than a run, the run has settings that this version does not know, or it
-        needs Python files that `include` does not name.
+      InputError: the folder holds something other than a run, the run has settings that this version does not know, or
+        it needs Python files that `include` does not name.
     """
     if not (settings.resume and settings.output_dir):
         return settings
@@ -175,7 +175,7 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
 
 
 def find_moved_files(settings: Settings, config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the settings that name other files than in the saved run, with the run's values."""
+    """Return the settings that name different files from the saved run, with the run's values."""
     data, saved = config.get("data", {}), config["flags"]
     files = ("dataset", "reference_dataset", "extra_test")
     names = [name for name in files if saved[name] in data.get("files", ())]

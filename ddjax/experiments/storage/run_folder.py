@@ -89,8 +89,8 @@ class RunFolder:
         """Decide whether the run to resume is complete, and has no checkpoint from which its end could be repeated.
 
         Raises:
-          InputError: there is no such checkpoint, but the run is to have another number of rounds, or was killed during
-            the measurements after its last round.
+          InputError: there is no such checkpoint, but a different number of rounds is requested, or the run was killed
+            during the measurements after its last round.
         """
         if not ((self.path / "summary.json").exists() and self.checkpoints.latest() is None):
             return False

@@ -24,13 +24,14 @@ def predict_slopes(
 
     - `tracking` with linear models, full batches and constant steps: in each round, the distance shrinks by the factor
       `least_squares_rates.contraction_factor`, and squared quantities shrink by its square.
-    - The `gradient` rule, if `ζ_t` falls but its sum diverges, and the run is long enough for `mean_n z_n` to reach the
-      mean soft decision `s̄` (for `1/t`, this needs `ζ_0 τ ≥ 10`). With full batches, targets of devices differ by the
-      order of `ζ_t` times the difference of their soft decisions, so the consensus error falls like `ζ_t²` or faster.
-      For linear models that end at different points, the consensus error and the squared gradient norm at `z̄` fall
-      exactly like `ζ_t²`, and the distance to the solution falls like `ζ_t` (`least_squares.target_matrix`). Stochastic
-      gradients move `s̄` by the order of `η_t` per round, and `mean_n z_n` averages these moves over `1/ζ_t` rounds. The
-      consensus error then falls like `η_t² / ζ_t`, if this is more than `ζ_t²`.
+    - The `gradient` rule has predictions under two conditions: `ζ_t` decays but is not summable, and the run is long
+      enough for `mean_n z_n` to reach the mean soft decision `s̄` (for `1/t`, this needs `ζ_0 τ ≥ 10`). With full
+      batches, targets of devices differ by the order of `ζ_t` times the difference of their soft decisions, so the
+      consensus error falls like `ζ_t²` or faster. For linear models that end at different points, the consensus error
+      and the squared gradient norm at `z̄` fall exactly like `ζ_t²`, and the distance to the solution falls like `ζ_t`
+      (`least_squares.target_matrix`). Stochastic gradients move `s̄` by the order of `η_t` per round, and `mean_n z_n`
+      averages these moves over `1/ζ_t` rounds. The consensus error then falls like `η_t² / ζ_t`, if this is more than
+      `ζ_t²`.
     - Averaging of parameters, and `tracking` with stochastic gradients: devices differ by at most the order of `η_t`.
     - Averaging with stochastic gradients on non-convex losses: the squared gradient norm, averaged over rounds with
       weights `η_t`, is at most of the order of `(1 + Σ η_t²) / Σ η_t` (Ghadimi and Lan 2013; for D-SGD, Lian et al.

@@ -139,7 +139,7 @@ def describe_search(cells: Sequence[SweepRun], settings: SweepSettings, seconds:
     Args:
       cells: runs of the search.
       settings: settings of the search.
-      seconds: estimated training time and compilation time of a run, as `fit_rounds_to_limits` returns them.
+      seconds: estimated training time and compilation time of a run, from `fit_rounds_to_limits`.
     """
     trials, num_algorithms = selection.plan_trials(cells, settings), selection.count_algorithms(cells, settings)
     tests = num_algorithms * len(selection.seeds_of(cells))

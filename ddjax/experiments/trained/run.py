@@ -221,7 +221,7 @@ class TrainedRun:
         return self.models.state_dict(device)
 
     def tensor(self, data: Any, device: str | int | None = None) -> Any:
-        """Return new examples as a PyTorch model takes them: scaled, and images `[M, channels, height, width]`.
+        """Convert new examples to the scaled inputs of a PyTorch model; images are `[M, channels, height, width]`.
 
         A model that is defined in a Python file gets the axis order that it had in training, such as
         `[M, channels, length]` for signals. This needs `include`; without it, inputs with several axes count as images.
