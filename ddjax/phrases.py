@@ -3,7 +3,7 @@
 
 def format_count(count: int, noun: str) -> str:
     """Format a count with its noun, as in `1 run` and `2 runs`."""
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def install_hint(extras: str) -> str:

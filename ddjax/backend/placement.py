@@ -111,7 +111,7 @@ def as_flat_examples(x: Any) -> Examples:
     rows = (len(x), math.prod(x.shape[1:])) if x.ndim > 1 else x.shape
     if isinstance(x, jax.ShapeDtypeStruct):
         return Examples(jax.ShapeDtypeStruct(rows, x.dtype), tuple(x.shape[1:]))
-    array = x if isinstance(x, jax.core.Tracer) else np.asarray(x)  # `Chosen` inputs are prepared here
+    array = x if isinstance(x, jax.core.Tracer) else np.asarray(x)  # `LazyRows` inputs are prepared here
     return Examples(array.reshape(rows), tuple(x.shape[1:]))
 
 

@@ -39,7 +39,7 @@ def print_wall_time(seconds: Mapping[str, float], width: int = 14) -> None:
     """Print where the wall time went, in tenths of seconds that add up to the printed total.
 
     Args:
-      seconds: seconds of each phase and their `total` (see `clock.Clock.seconds`).
+      seconds: seconds of each phase and their `total` (see `stopwatch.Clock.seconds`).
       width: width of the first column.
     """
     tenths = {name: round(10 * value) for name, value in seconds.items() if name != "total"}

@@ -37,8 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
     summary = (
         f"Create a project for a new algorithm, to publish with a paper:\n\n  {command_invocation('new')} Skip-SGD\n\n"
-        "The project contains the algorithm as a file for --include, its tests, a comparison with baselines, and "
-        "README.md."
+        "The project has the algorithm as a file for --include, tests, a comparison with baselines, and a README."
     )
     return run_with_flags(_run_new, {}, summary, argv, arguments="NAME")
 

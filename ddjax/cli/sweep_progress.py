@@ -90,7 +90,7 @@ class Display(SweepDisplay):
     Args:
       total: number of runs of the sweep, or of this shard.
       done: number of these runs that were done before.
-      works: name → work of each other run, in any unit.
+      works: name → estimated work of each remaining run, in any unit.
       stage: words that follow "about … left".
       timer: function that returns the time in seconds, from a monotonic clock.
     """

@@ -166,7 +166,7 @@ def scaled_targets(
 
     Args:
       dataset: dataset with the targets.
-      basis: dataset from which the scale follows.
+      basis: dataset to which the scaling is fitted.
       standardize: as in `target_scaling`.
     """
     y_train, y_test = dataset.y_train, dataset.y_test

@@ -44,9 +44,9 @@ def read_npz(
     With the array `vocabulary_size`, integers `[M, L]` are token ids below this number.
 
     Args:
-      path: path of the file, or of a folder with an archive of `x` and `y` for each device, in PFLlib's layout; or the
-        arrays `(x_train, y_train, x_test, y_test)`, or `(x, y)` to draw a fifth of the examples for testing. These
-        arrays may be sparse arrays of SciPy, or lists.
+      path: path of the file, or of a folder in PFLlib's layout, with an archive of `x` and `y` for each device. It may
+        also be the arrays `(x_train, y_train, x_test, y_test)` or `(x, y)`; of `(x, y)`, a fifth is drawn for testing.
+        These arrays may be sparse arrays of SciPy, or lists.
       task: `classification` or `regression`; if empty, it is inferred from the targets.
       sample_rate: sample rate of audio, in Hz; 0 to use the array `sample_rate` of the archive, if there is one.
       owner_key: name of the array of owners; empty for `owner`.

@@ -78,7 +78,7 @@ def encode_columns(
 
     Args:
       table: training rows, test rows or new rows.
-      parsed: meaning of each column that is an input.
+      parsed: each input column, parsed as numbers, dates or texts.
       columns: encoding of the columns, from `fit_columns`.
       rows: what notes call the rows that have unknown categories.
 
@@ -196,7 +196,8 @@ def read_target(table: Table, name: str, column: ParsedColumn) -> np.ndarray:
 def read_owners(table: Table, name: str) -> tuple[np.ndarray | None, tuple[str, ...]]:
     """Return the owner of each row as an index `[M]`, and the owners' names, sorted by value if all are numbers.
 
-    If `name` is empty, the owners are the devices that the files of the table name; `None` if there are none.
+    If `name` is empty and the table has a file per device, these devices are the owners. Without owners, the result is
+    `None`.
     """
     texts = table.texts(name) if name else table.by_row("device")
     if not texts:

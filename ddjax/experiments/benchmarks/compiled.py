@@ -124,7 +124,7 @@ class Program:
         return sum(operation.times * (operation.cycles or 0) for operation in self.operations)
 
     def unestimated_bytes(self) -> dict[str, int]:
-        """Count the bytes per round of the results of gathers, scatters and sorts that have no estimate."""
+        """Count the output bytes per round of the gathers, scatters and sorts that the compiler does not time."""
         sizes: Counter[str] = Counter()
         for operation in self.operations:
             for kind in UNESTIMATED:

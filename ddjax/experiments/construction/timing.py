@@ -55,7 +55,7 @@ def stage_order(resolved: ResolvedSettings) -> tuple[str, ...]:
 def count_device_flops(
     resolved: ResolvedSettings, problem: Problem, population: Population
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Count each device's FLOPs, `[N]` each: per optimizer step, to compute its messages, and to learn from a reply.
+    """Count the FLOPs `[N]` of an optimizer step, of computing the messages, and of learning from a reply.
 
     The counts cover the matrix multiplications and convolutions of forward and backward passes, without elementwise
     work, mixing and the optimizer. Work that devices do only once, such as the labelling in `idkd`, is not counted.

@@ -132,7 +132,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return next((name for name, number in self._numbers.items() if number == device), device)
 
     def select(self, device: str | int) -> list[Trained]:
-        """Return the models of a device, of `each`, or the `average` model, with parameters `[n, …]`.
+        """Return one device's model, all models for `each`, or the `average` model; parameters are `[n, …]`.
 
         Raises:
           InputError: there is no such model.

@@ -144,7 +144,7 @@ def _add_update(weight: torch.Tensor, a: torch.Tensor, b: torch.Tensor, transpos
 
 
 def merge_lora(module: nn.Module, trained: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Replace the adapters among trained tensors by the weights that they adapt, with the low-rank matrices added.
+    """Merge trained LoRA adapters into the weights that they adapt; other trained tensors are unchanged.
 
     Args:
       module: the model without adapters, which stays as it is.
