@@ -8,7 +8,7 @@ import textwrap
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any, Never, Unpack
 
 import pandas as pd
 
@@ -38,8 +38,15 @@ def _warn(text: str) -> None:
     warnings.warn(in_keywords(text), stacklevel=2)
 
 
+def _refuse_positional(function: str, arguments: Sequence[Any]) -> None:
+    if arguments:
+        raise InputError(
+            f"ddjax.{function} takes only keywords, as in ddjax.{function}(dataset=(x, y), algorithm='fedavg')"
+        )
+
+
 def train(
-    *,
+    *positional: Never,
     callbacks: Sequence[Callback | Callable[[dict[str, float]], Any]] = (),
     verbose: bool = True,
     **settings: Unpack[TrainKeywords],
@@ -50,23 +57,24 @@ def train(
 
     - `dataset`: arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`, a DataFrame (with `target_column`), a dataset
       of PyTorch or Hugging Face, a list with one dataset per device, or `{"train": …, "test": …}`.
-    - `models`: a PyTorch or Flax NNX class, a function that constructs a model, or a PyTorch module. A list of models
-      shares the devices evenly, and `{model: count}` gives each model its number of devices.
+    - `models`: a PyTorch or Flax NNX class, a function that constructs a model, or a PyTorch module. With a list of
+      models, the devices are divided evenly among them, and `{model: count}` gives each model its number of devices.
     - `optimizer` and `server_optimizer`: an Optax optimizer such as `optax.adam(0.01)`, or a function of the learning
       rate.
     - `topology`: a NetworkX graph, whose nodes in sorted order are the devices.
 
-    A folder is written only with `output_dir`. After an interrupt (Ctrl-C, or the stop button of a notebook), the
-    function returns the run as far as it came, with a warning.
+    Files are written only if you set `output_dir`. After an interrupt (Ctrl-C, or the stop button of a notebook), the
+    function warns and returns the results so far.
 
     Args:
+      *positional: not accepted; every setting is a keyword.
       callbacks: instances of `Callback`, or functions that get the metrics of each evaluation as a dictionary. Either
         kind returns `True` to stop training early.
       verbose: whether to print how ddjax understood the settings and the data, and to show a progress bar.
-      **settings: the settings; `flagfile` reads further ones from a flag file.
+      **settings: the settings; `flagfile` reads more settings from a flag file.
 
     Returns:
-      The results and the trained models, as `load_run` returns them.
+      A `TrainedRun` with the results and the trained models, like that of `load_run`.
 
     Raises:
       InputError: a setting, the data or the folder is unsuitable.
@@ -77,6 +85,7 @@ def train(
       >>> run.metrics["round"].tolist(), run.summary["bytes_sent_total"]
       ([0, 10, 20], 416000)
     """
+    _refuse_positional("train", positional)
     keywords: dict[str, Any] = dict(settings)
     if not keywords.get("output_dir"):
         keywords.setdefault("model_megabytes", 2**31 - 1)  # the limit is meant for the disk
@@ -125,21 +134,22 @@ class _Reporter(Reporter):
         return Display(total, done, works, stage) if self._verbose else super().display(total, done, works, stage)
 
 
-def sweep(*, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.DataFrame:
+def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.DataFrame:
     """Run every combination of the values in lists, as the command `ddjax sweep` does.
 
-    The keywords are those of `train`, and a list gives several values. A list within the list stands for what a list
-    means in `train`: `models=["mlp", ["mlp", Net]]` compares one architecture with a mixture of two. A folder is
-    written only with `output_dir`, and the same call then continues the sweep. After an interrupt, the function returns
-    the finished runs, with a warning. Runs that fail or diverge cause a warning, too.
+    The keywords are those of `train`, and a list gives several values. A nested list is a single value, with the
+    meaning that a list has in `train`: `models=["mlp", ["mlp", Net]]` compares one architecture with a mixture of two.
+    Files are written only if you set `output_dir`; repeating the call then resumes the sweep. After an interrupt, the
+    function returns the finished runs, with a warning. Runs that fail or diverge cause a warning, too.
 
     Args:
+      *positional: not accepted; every setting is a keyword.
       verbose: whether to print the plan of the sweep, and to show a progress bar.
-      **settings: the settings; `flagfile` reads further ones from a flag file, and `output_dir` is `sweep_dir`.
+      **settings: the settings; `flagfile` reads more settings from a flag file, and `output_dir` is `sweep_dir`.
 
     Returns:
       The table of `results.csv`: a row for each run and evaluation, with a column for each setting and each metric.
-        With `select`, it has the runs of the picked settings on the test set.
+        With `select`, it has the test results of the selected configurations.
 
     Raises:
       InputError: a setting, the data or the folder is unsuitable.
@@ -149,6 +159,7 @@ def sweep(*, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.Data
       >>> results[results["round"] == 10]["bytes_sent_total"].tolist()
       [0, 208000]
     """
+    _refuse_positional("sweep", positional)
     keywords: dict[str, Any] = dict(settings)
     folders = {Path(folder) for name in ("output_dir", "sweep_dir") if (folder := keywords.pop(name, None))}
     if len(folders) > 1:

@@ -9,6 +9,7 @@ import numpy as np
 from ddjax.backend.sharding import to_host
 from ddjax.errors import InputError, check_number
 from ddjax.learning.population import Population
+from ddjax.phrases import install_hint
 from ddjax.types import Problem, Protection, working_dtype
 
 # Uniform float32 numbers are multiples of this number; so are the sampling rates, which are therefore exact.
@@ -33,9 +34,9 @@ def calibrate_dp_noise(
     `B` is the batch size and `n` the device's number of examples. It clips the gradients of their private losses to the
     norm `C`, adds Gaussian noise with standard deviation `σ C` to the sum, and divides by the expected number of drawn
     examples (DP-SGD; Abadi et al., CCS 2016). Google's library `dp-accounting` finds `σ` for each device. Two datasets
-    are adjacent if one of them has an empty example, whose gradient is 0, in place of an example of the other. Both
-    have the same number of examples, which is public, because sampling, noise and steps depend on it. `other_epsilons`
-    computes `ε` for other notions of adjacency.
+    are adjacent if they differ in one example, which one of them replaces by a null example with gradient 0 (zero-out
+    adjacency). Both have the same number of examples, which is public, because sampling, noise and steps depend on it.
+    `other_epsilons` computes `ε` for other notions of adjacency.
 
     By post-processing, everything that is computed from these steps, from public examples, and from what other devices
     send has the same guarantee. The gradient of the divergence from targets therefore needs no noise.
@@ -106,7 +107,7 @@ def other_epsilons(protection: Protection, steps: int, delta: float) -> tuple[fl
     the largest sampling rate.
 
     Args:
-      protection: parameters of DP-SGD, as `calibrate_dp_noise` calibrates them.
+      protection: parameters of DP-SGD, from `calibrate_dp_noise`.
       steps: number of steps of a device in the whole run.
       delta: `δ`.
 
@@ -159,7 +160,7 @@ def _find_noise_multipliers(
     try:
         import dp_accounting  # an optional extra
     except ImportError:
-        raise InputError("epsilon needs dp-accounting, which is not installed: pip install 'ddjax[privacy]'") from None
+        raise InputError(f"epsilon needs dp-accounting, which is not installed; {install_hint('privacy')}") from None
 
     def accountant() -> dp_accounting.pld.PLDAccountant:
         return dp_accounting.pld.PLDAccountant(value_discretization_interval=_discretization_interval(epsilon, steps))

@@ -54,7 +54,10 @@ class _HeadAccess:
             raise InputError(f"{algorithm} needs models whose last layer is a dense layer with a bias")
         self._bias, self._kernel = sorted(layer, key=lambda name: named[name].ndim)
         if named[self._bias].size == size:
-            raise InputError(f"{algorithm} needs another number of features than the {size} outputs; widen the model")
+            raise InputError(
+                f"{algorithm} needs a last layer whose input and output sizes differ, but both are {size}; widen the "
+                "model"
+            )
         self._transposed = named[self._kernel].shape[0] != size
         self._pooling = None if size == width else pooling_matrix(size, width)
 
@@ -108,7 +111,7 @@ class Heads:
         return jax.tree.map(lambda *parts: jnp.concatenate(parts), *heads)
 
     def write(self, devices: Devices, heads: Head) -> Devices:
-        """Give the devices their own of the stacked `heads`, or all the same head."""
+        """Write one of the stacked `heads` into each device, or a single head into all devices."""
         written = []
         for access, stacked, (_, members) in zip(self._access, devices, self.population.members(), strict=True):
             common = heads.bias.ndim == 1

@@ -27,7 +27,7 @@ Correct = Callable[[jax.Array, PyTree, PyTree, PyTree], PyTree]
 
 
 class LossTerm(NamedTuple):
-    """Further term in the private loss of ONE device; neither function may close over a traced array.
+    """Additional term in the private loss of ONE device; neither function may close over a traced array.
 
     Attributes:
       loss: `(Activations, arrays) → [B]`, the term for each example of a minibatch. `arrays` are the device's part of
@@ -98,8 +98,8 @@ class Population:
       local_epochs: if not 0, passes per round over the device's own examples, instead of `local_steps`. Each pass
         shuffles the examples anew and divides them into minibatches, of which the last may be smaller. Devices with
         more examples therefore take more steps.
-      heard: function that applies Byzantine attacks and robust aggregation to the messages `x` that a server receives,
-        as `mixing.server.make_server_receiver` builds it; by default, it returns `x`.
+      heard: function that applies Byzantine attacks and robust aggregation to the messages `x` that a server receives
+        (see `mixing.server.make_server_receiver`); by default, the function returns `x`.
 
     Examples:
       >>> population = ddjax.Population([ddjax.Group(learner, 8)], batch_size=16, local_epochs=2)
@@ -187,7 +187,7 @@ class Population:
           correct: function that changes the gradient before each update, and that must not close over a traced array.
           corrections: values that `correct` takes for each device: a stacked pytree for each group.
           mask: `[N, b]` bool, the reference examples that each device knows; all examples if `None`.
-          term: further term in the private loss.
+          term: additional term in the private loss.
           arrays: values that `term` takes for each device, a pytree with leaves `[N, …]`.
         """
         parts = []
@@ -331,7 +331,7 @@ class Population:
 
     @cached_property
     def shapes(self) -> tuple[Device, ...]:
-        """Shapes of the stacked devices of each group, as `init` makes them."""
+        """Shapes of the stacked devices of each group in the result of `init`."""
         return jax.eval_shape(self.init, jax.eval_shape(jax.random.key, 0))
 
     def outputs_count(self, problem: Problem) -> int:
@@ -352,8 +352,8 @@ class Population:
         """Reject a problem from which these devices cannot learn.
 
         Raises:
-          InputError: the problem has another number of devices, the targets belong to another task, the models have no
-            output for a label or a regression target, or DP-SGD is set up in the learners but not in the problem, or
+          InputError: the problem has a different number of devices, the targets belong to another task, the models have
+            no output for a label or a regression target, or DP-SGD is set up in the learners but not in the problem, or
             the reverse.
         """
         counts = {"private examples": len(problem.private_indices), "a graph": problem.network.devices}
@@ -367,7 +367,7 @@ class Population:
                 "supervised_learner"
             )
         if {group.learner.protected for group in self.groups} != {problem.protection is not None}:
-            raise InputError("protected learners and a problem from `learning.calibrate_dp_noise` need each other")
+            raise InputError("DP-SGD needs both protected learners and a problem from `learning.calibrate_dp_noise`")
         check_targets(problem, self.outputs_count(problem))
 
 

@@ -16,6 +16,7 @@ from ddjax.models.modules import NetworkEntry, module_entry
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.registry import ACTIVATIONS, MODELS
 from ddjax.models.views import OnView, view_range, view_shape
+from ddjax.phrases import format_count
 
 CONVOLUTIONS: dict[str, Callable] = {
     "kernels": kernels.conv_general_dilated,
@@ -38,8 +39,8 @@ def build_model(
     """Return a function that constructs models with the architecture `name`.
 
     Args:
-      name: name of a model in `MODELS`; or a module in PyTorch or Flax NNX: a class, a function that constructs one,
-        or a PyTorch module, whose parameters initialize all devices.
+      name: name of a model in `MODELS`, a PyTorch or Flax NNX class, or a function that constructs a module. It may
+        also be a constructed PyTorch module, whose parameters then initialize all devices.
       input_shape: shape of one example, without a batch axis.
       outputs: number `K` of classes, or of numbers to predict.
       activation: name in `ACTIVATIONS`; GELU by default, because the convergence proof needs smooth models.
@@ -159,5 +160,5 @@ def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:
         groups.append((name, int(count or devices)))
     total = sum(count for _, count in groups)
     if total != devices:
-        raise InputError(f"models {spec!r} need {total} devices, but there are {devices}")
+        raise InputError(f"models {spec!r} need {format_count(total, 'device')}, but the run has {devices}")
     return groups

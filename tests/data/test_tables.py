@@ -248,7 +248,7 @@ def test_two_tables_are_for_training_and_for_testing(tmp_path, train, test):
     assert f"{test} beside it is not read" in " ".join(one.notes)
     FRAME[45:].assign(colour="lila").to_csv(tmp_path / test, index=False)
     notes = " ".join(load_dataset(str(tmp_path), target_column="label").notes)
-    assert "15 test rows have texts that no training row has (the first is 'lila' on line 2" in notes
+    assert "15 of the test rows have texts that no training row has (the first is 'lila' on line 2" in notes
     FRAME[45:].drop(columns="label").to_csv(tmp_path / test, index=False)
     unlabeled = load_dataset(str(tmp_path), target_column="label")
     assert len(unlabeled.x_test) == 9
@@ -286,7 +286,7 @@ def test_a_program_passes_tables_and_arrays():
         load_dataset(([[1, 2], [3]], [0, 1]))
     four = ddjax.load_dataset((x[:40], y[:40], x[40:], y[40:]))
     np.testing.assert_array_equal(four.y_test, FRAME["label"][40:] == "yes")
-    for wrong, message in ((3, "got a int"), ((x,), "got 1 arrays"), ((x, 3), "number of examples, got 60 and 1")):
+    for wrong, message in ((3, "got a int"), ((x,), "got 1 array$"), ((x, 3), "number of examples, got 60 and 1")):
         with pytest.raises(InputError, match=message):
             ddjax.make_problem(wrong, network)
     with pytest.raises(InputError, match="target_column must name"):

@@ -11,6 +11,7 @@ import numpy as np
 from ddjax.data.dataset import Dataset, Raw
 from ddjax.errors import InputError
 from ddjax.models.hub import load_pretrained
+from ddjax.phrases import format_count
 
 VOCABULARY = 4096  # number of ids; 0 stands for no word
 _LONGEST = 64  # largest number of words that are kept per text
@@ -22,7 +23,7 @@ def tokenize(train: Sequence[str], test: Sequence[str]) -> tuple[np.ndarray, np.
 
     A text is converted to lower case and split into words and punctuation marks, which count as words. The id of a word
     is the CRC-32 of the word, modulo 4,095, plus 1 (hashing as in Weinberger et al., ICML 2009). Different words may
-    share an id by chance. Words that no training text contains also have ids. The length `L` is that of the longest
+    collide on one id. Words that no training text contains also have ids. The length `L` is that of the longest
     training text, but at most 64 words; shorter texts are padded with the id 0, and longer texts are cut.
 
     Args:
@@ -86,7 +87,7 @@ def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
     """Take the last token of each text as its target; leave out texts of a single token.
 
     Args:
-      dataset: dataset of texts, whose targets do not count.
+      dataset: dataset of texts, whose targets are ignored.
       names: names of all tokens; the class of a token is its id, minus 1.
 
     Raises:
@@ -104,9 +105,9 @@ def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
 
     x_train, y_train = ended(dataset.x_train[train], lengths[0][train] - 1)
     x_test, y_test = ended(dataset.x_test[test], lengths[1][test] - 1)
-    notes = [f"{(lengths[0][train] - 1).sum():,} tokens in {len(train):,} training texts follow others"]
+    notes = [f"{(lengths[0][train] - 1).sum():,} tokens to predict in {format_count(len(train), 'training text')}"]
     if single := sum(map(len, lengths)) - len(train) - len(test):
-        notes.append(f"{single:,} texts with less than two tokens are left out")
+        notes.append(f"left out {format_count(single, 'text')} with fewer than two tokens")
     texts, tests = ([part[row] for row in rows] for part, rows in ((raw.train, train), (raw.test, test)))
     return dataset._replace(
         x_train=x_train, y_train=y_train, x_test=x_test, y_test=y_test, outputs=len(names), classes=names,

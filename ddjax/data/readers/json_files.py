@@ -44,7 +44,7 @@ def _nesting(content: bytes) -> int:
 
 
 def read_json_file(file: Path, options: ReadOptions) -> Table:
-    """Read an object per line, a list of objects, or an object with the values of each column, as pandas writes them.
+    """Read an object per line, a list of objects, or an object with the values of each column (pandas's layouts).
 
     Raises:
       InputError: the file cannot be read, or does not hold a table.
@@ -118,5 +118,5 @@ def _make_column(values: list[Any]) -> "pa.Array":
 
 
 def _as_unicode(text: str) -> str:
-    """Replace the half of an emoji that remains if a program cuts a text."""
+    """Replace unpaired surrogates, which remain if a text was truncated in the middle of an emoji."""
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")

@@ -1,4 +1,4 @@
-"""Datasets that a program holds: arrays, DataFrames, datasets of PyTorch or Hugging Face, or a list of them."""
+"""In-memory datasets: arrays, DataFrames, datasets of PyTorch or Hugging Face, or a list of them."""
 
 import contextlib
 import hashlib
@@ -18,6 +18,7 @@ from ddjax.data.preprocessing.arrays import as_array
 from ddjax.data.registry import DATASETS, DatasetEntry
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
 from ddjax.errors import InputError
+from ddjax.phrases import format_count
 
 TABLE_USES = ("target_column", "task", "ignore_columns", "input_key", "sample_rate")  # settings of typed tables
 _KINDS = {"arrays", "dataframe", "pytorch", "huggingface"}
@@ -36,7 +37,7 @@ _HINTS = {
 
 
 class WrappedDataset(NamedTuple):
-    """Dataset of a program, in a form that settings can name.
+    """In-memory dataset, wrapped so that settings can refer to it by name.
 
     Attributes:
       entry: entry that reads the data.
@@ -92,7 +93,8 @@ def open_arrays(arrays: Any) -> Splits:
     if isinstance(arrays, tuple | list) and not is_per_device(arrays):
         if len(arrays) not in (2, 4):
             raise InputError(
-                f"expected the arrays (x, y) or (x_train, y_train, x_test, y_test), got {len(arrays)} arrays"
+                "expected the arrays (x, y) or (x_train, y_train, x_test, y_test), got "
+                f"{format_count(len(arrays), 'array')}"
             )
         arrays = tuple(array.numpy(force=True) if _is_instance(array, "torch", "Tensor") else array for array in arrays)
     return open_objects(arrays)
@@ -122,13 +124,13 @@ def find_object_format(data: Any) -> str:
 
 
 class _Objects(NamedTuple):
-    """Data of a program as `Examples`, or as tables of Arrow.
+    """In-memory data as `Examples`, or as Arrow tables.
 
     Attributes:
       kind: one of `_KINDS`.
       train: training data; one item for each device if `per_device`.
       tests: the further splits by name; the first one is the test set.
-      per_device: whether the program passed a list with the data of each device.
+      per_device: whether the user passed a list with the data of each device.
     """
 
     kind: str
@@ -169,7 +171,7 @@ class _Objects(NamedTuple):
 
 
 def _collect(data: Any, unlabeled: bool = False) -> _Objects:
-    """Convert the data of a program; with `unlabeled`, the items of a PyTorch dataset need no targets."""
+    """Convert in-memory data; with `unlabeled`, the items of a PyTorch dataset need no targets."""
     tests = {}
     if isinstance(data, Mapping):
         of_hub = all(_kind(part) == "huggingface" for part in data.values())  # may have splits such as unsupervised

@@ -1,4 +1,4 @@
-"""A table of Arrow that knows the file, the line and the device of each row."""
+"""An Arrow table that records the file, the line and the device of each row."""
 
 import json
 import re
@@ -11,6 +11,7 @@ import numpy as np
 from ddjax.data.labels import join_names
 from ddjax.data.texts import clean_text
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.phrases import format_count
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -19,7 +20,7 @@ _UNNAMED = re.compile(r"__index_level_\d+__|Unnamed: .*|")  # names that pandas 
 
 
 class Part(NamedTuple):
-    """Consecutive rows of a table that come from one file, or from one object of a program.
+    """Consecutive rows of a table that come from one file, or from one in-memory object.
 
     Attributes:
       path: path of the file, for messages.
@@ -139,7 +140,8 @@ class Table(NamedTuple):
             return self
         masks = np.split(~empty, np.cumsum([len(part.lines) for part in self.parts])[:-1])
         parts = tuple(part._replace(lines=part.lines[mask]) for part, mask in zip(self.parts, masks, strict=True))
-        note = f"{empty.sum():,} rows without any value are left out (the first is {self.at(int(empty.argmax()))})"
+        count = format_count(empty.sum(), "row")
+        note = f"left out {count} without any value (the first is {self.at(int(empty.argmax()))})"
         return self._replace(data=self.data.filter(~empty), parts=parts, notes=(*self.notes, note))
 
     def check_columns(self, names: Iterable[str]) -> None:
@@ -155,7 +157,7 @@ class Table(NamedTuple):
 
 
 def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
-    """Make the table of one file, or of one object of a program.
+    """Make the table of one file, or of one in-memory object.
 
     Args:
       path: source of the rows, for messages.

@@ -7,6 +7,7 @@ import numpy as np
 from ddjax.backend import sharding
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.learning.accountant import other_epsilons
+from ddjax.phrases import format_count
 
 
 def spent_epsilons(experiment: Experiment) -> list[float]:
@@ -54,7 +55,7 @@ def list_unprotected(experiment: Experiment) -> list[str]:
         "the mean, median and standard deviation of each column": by_column,
         "the names of categories and classes": bool(metadata["columns"]),
         "the mean and standard deviation of the inputs, which the noise reference set matches": noise,
-        "hyperparameter selection, as each trial has its own budget": experiment.settings.evaluate_on == "validation",
+        "hyperparameter selection, as each trial spends its own ε": experiment.settings.evaluate_on == "validation",
         f"what {entry.name} reads from private examples outside its local steps": not (
             entry.build.__module__.startswith("ddjax.")
         ),
@@ -72,7 +73,7 @@ def privacy_lines(experiment: Experiment) -> list[str]:
     noise = f"{least:g} to {most:g}" if least < most else f"{least:g}"
     return [
         f"privacy    ε ≤ {guarantee['epsilon']:g} at δ = {guarantee['delta']:g} for each example of each device, over "
-        f"{guarantee['steps']:,} steps of DP-SGD; noise multiplier {noise}, "
+        f"{format_count(guarantee['steps'], 'step')} of DP-SGD; noise multiplier {noise}, "
         f"clipping norm {guarantee['clipping_norm']:g}",
         f"           a person with {', '.join(group_epsilons)} examples on a device: ε ≤ "
         f"{', '.join(f'{epsilon:g}' for epsilon in group_epsilons.values())}; one example replaced by another: ε ≤ "

@@ -21,13 +21,14 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import inputs
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.formatting.scores import format_score
-from ddjax.experiments.formatting.units import format_count, format_duration, format_number
+from ddjax.experiments.formatting.units import format_duration, format_number
 from ddjax.experiments.options.fields import Role, setting
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.costs import build_on_one, describe_simulated_costs, dry_run_costs
 from ddjax.experiments.sweeps import estimates, plan, selection
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED, LISTED, SweepRun, SweepSettings
 from ddjax.learning import CLASSIFICATION, TASKS, infer_task
+from ddjax.phrases import format_count
 
 _limit = functools.partial(setting, section="Limits", minimum=0, positive=True)
 # Settings on which the costs of a round do not depend.
@@ -40,9 +41,11 @@ class Limits:
     """Limits of a project on traffic, time and optimizer steps."""
 
     megabytes_per_day: float = _limit(
-        2.0, "Maximum traffic that a device may send, or receive, per day, including the reference set.", unit="MB"
+        2.0,
+        "Limit on the MB that a device sends per day, and on the MB that it receives, including the reference set.",
+        unit="MB",
     )
-    days: float = _limit(7.0, "Time within which training must finish.", unit="days")
+    days: float = _limit(7.0, "Days of simulated time within which training must finish.", unit="days")
     steps: int = _limit(
         800, "Maximum number of optimizer steps per device in a run; more steps make the search slower."
     )
@@ -108,7 +111,7 @@ def fit_rounds_to_limits(
         days = {row["round"]: limits.days_needed(row, settings.devices) for row in rows}
         rounds[settings] = max((round for round in days if days[round] <= limits.days), default=0)
         cheapest[min(days.values())] = f"{run.label}, reaches round {min(days)}"
-        say(f"  {run.label}: {rounds[settings]:,} rounds within the limits")
+        say(f"  {run.label}: {format_count(rounds[settings], 'round')} within the limits")
         if rounds[settings]:
             limited = dataclasses.replace(longest, rounds=rounds[settings], eval_every=rounds[settings])
             operations = estimates.estimate_flops(experiment._replace(settings=limited))
@@ -136,7 +139,7 @@ def describe_search(cells: Sequence[SweepRun], settings: SweepSettings, seconds:
     Args:
       cells: runs of the search.
       settings: settings of the search.
-      seconds: estimated training time and compilation time of a run, as `fit_rounds_to_limits` returns them.
+      seconds: estimated training time and compilation time of a run, from `fit_rounds_to_limits`.
     """
     trials, num_algorithms = selection.plan_trials(cells, settings), selection.count_algorithms(cells, settings)
     tests = num_algorithms * len(selection.seeds_of(cells))
