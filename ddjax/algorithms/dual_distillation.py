@@ -150,8 +150,8 @@ def dual_distillation(
         gain = _exact_gain(problem, reference_batch_size) if exact else _LEAK
         if "linear" in mixer.traits:
             gain = jnp.where(_is_symmetric(network, population.size), gain, 0)
-        now, then = (learning_rate(t) if callable(learning_rate) else 1.0 for t in (state.round, state.round + 1))
-        decay = jnp.where(now > 0, then / now, 1.0) * (1 if exact else 1 - _LEAK)
+        rate, next_rate = (learning_rate(state.round + t) if callable(learning_rate) else 1.0 for t in (0, 1))
+        decay = jnp.where(rate > 0, next_rate / rate, 1.0) * (1 if exact else 1 - _LEAK)
 
         def project(learner: Learner, shared: tuple, carried: tuple[Device, PyTree], disagreement: jax.Array):
             (key, x, whitening, initial, gain, decay), (device, duals) = shared, carried
