@@ -1,5 +1,5 @@
 site_name: ddjax
-site_description: Devices that learn together over a network by distributed distillation, simulated in JAX
+site_description: A simulator for federated and decentralized learning, written in JAX
 strict: true
 theme:
   name: material
@@ -14,7 +14,7 @@ theme:
       scheme: slate
       primary: indigo
       toggle: { icon: material/weather-sunny, name: Light }
-extra_css: [stylesheets/notebooks.css]
+extra_css: [stylesheets/notebooks.css, stylesheets/tables.css]
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -50,67 +50,78 @@ plugins:
             signature_crossrefs: true
             members_order: source
             heading_level: 2
-hooks: [docs/moved.py]
-exclude_docs: moved.py
+hooks: [docs/moved.py, docs/settings_reference.py]
+exclude_docs: |
+  /*.py
 extra:
   moved: # addresses of earlier pages, and where their content is now
-    accelerators: execution/#plan-a-run-on-chips-that-you-do-not-have
+    accelerators: execution/#plan-a-run-for-other-accelerators
     coming_from: extending/#coming-from-other-libraries
-    comparison: results/#at-equal-bytes
-    concepts/bytes: networks/#bytes
-    concepts/consensus: method/#three-consensus-rules
+    comparison: results/#logits-against-d-sgd
+    concepts/bytes: communication/#bytes
+    concepts/consensus: method/
     concepts/method: method/
-    concepts/mixing: networks/
-    decisions/data: design/#data
-    decisions/execution: design/#programs
-    decisions: design/
-    decisions/method: design/#the-method
-    decisions/runs: design/#runs-and-sweeps
-    decisions/structure: design/
-    decisions/studies: design/
-    decisions/sweeps: design/#runs-and-sweeps
-    decisions/systems: design/#systems
-    guide/convergence: convergence/
+    concepts/mixing: communication/
+    convergence: experiments/#convergence-studies
+    decisions: extending/#working-on-ddjax-itself
+    decisions/data: extending/#working-on-ddjax-itself
+    decisions/execution: extending/#working-on-ddjax-itself
+    decisions/method: extending/#working-on-ddjax-itself
+    decisions/runs: extending/#working-on-ddjax-itself
+    decisions/structure: extending/#working-on-ddjax-itself
+    decisions/studies: extending/#working-on-ddjax-itself
+    decisions/sweeps: extending/#working-on-ddjax-itself
+    decisions/systems: extending/#working-on-ddjax-itself
+    design: extending/#working-on-ddjax-itself
+    faults: robustness/
+    guide/convergence: experiments/#convergence-studies
     guide/execution: execution/
-    guide/resuming: train/#stop-and-resume
-    guide/sweep: sweep/
-    guide/train: train/
+    guide/resuming: experiments/#stop-and-resume
+    guide/sweep: experiments/#sweeps
+    guide/train: getting_started/
+    hub: pretrained/
+    networks: communication/
     questions: results/
-    real_tasks: results/#real-tasks
+    real_tasks: results/
     reference/trained: reference/api/
     results/accelerators: results/#speed
-    results/behaviours: papers/#behaviours
+    results/behaviours: papers/
     results/kernels: results/#speed
     results/learning: results/
     results/operations: results/#speed
     results/speed: results/#speed
+    sweep: experiments/#sweeps
+    systems: algorithms/
+    train: getting_started/
 nav:
-  - Start: index.md
-  - The method: method.md
-  - Algorithms: systems.md
-  - Networks: networks.md
-  - An imperfect network: faults.md
-  - Data: data.md
-  - Standard datasets and partitions: partitions.md
-  - Datasets and models from the Hub: hub.md
-  - From Python: python.md
-  - Train: train.md
-  - Trained models: models.md
-  - PyTorch: pytorch.md
-  - Privacy: privacy.md
-  - Sweep and report: sweep.md
-  - Convergence: convergence.md
-  - Execution: execution.md
-  - Extending: extending.md
+  - Overview: index.md
+  - Getting started: getting_started.md
+  - Federated learning tutorial: federated_tutorial.md
+  - Guides:
+      - Algorithms: algorithms.md
+      - Distributed distillation: method.md
+      - Data: data.md
+      - Non-IID partitions: partitions.md
+      - Models and local training: models.md
+      - PyTorch models: pytorch.md
+      - Pretrained models: pretrained.md
+      - Communication: communication.md
+      - Failures and Byzantine robustness: robustness.md
+      - Privacy: privacy.md
+      - Experiments and clusters: experiments.md
+      - Python interface: python.md
+      - Execution: execution.md
+      - Extending ddjax: extending.md
   - Results: results.md
-  - Papers: papers.md
-  - Design: design.md
+  - Published experiments: papers.md
   - Notebooks:
       - A first network: notebooks/first_network.ipynb
       - Your own data: notebooks/own_data.ipynb
       - Your own algorithm: notebooks/own_algorithm.ipynb
       - A sweep in pandas: notebooks/sweep_pandas.ipynb
-  - API:
+  - Reference:
+      - Settings: reference/settings.md
+      - Output files: reference/outputs.md
       - Train, sweep and predict: reference/api.md
       - Types: reference/types.md
       - Algorithms: reference/algorithms.md

@@ -1,6 +1,6 @@
 """Plain loops over devices in NumPy, which read like the papers' pseudocode.
 
-docs/systems.md shows the functions that end in `_round`: one for each family of systems. In them, `models[n]` are the
+docs/algorithms.md shows the functions that end in `_round`, one for each family. In them, `models[n]` are the
 parameters of device `n`, and `batches[n]` its minibatches. `step(model, batch)` takes one step of SGD.
 """
 

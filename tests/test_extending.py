@@ -1,4 +1,4 @@
-"""docs/extending.md: every skeleton is a complete file that registers itself and runs by the command below it."""
+"""docs/extending.md: the examples compute what the page says. test_manual.py runs all of them."""
 
 import re
 import shlex
@@ -7,7 +7,9 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from commands import call, sweep
+from commands import sweep
+
+from ddjax.experiments import Settings, build
 
 ROOT = Path(__file__).parents[1]
 SKELETONS = {
@@ -18,34 +20,48 @@ SKELETONS = {
 }
 
 
-TOGETHER = (
-    "repeated zeros ladder",
-    "every clipped_sgd blobs",
-    "proximal_dsgd overconfidence",
-    "hellinger bfloat16 sorted_labels",
-    "drop deep",
-    "oldest",
-)
-
-
 def test_there_is_one_for_each_kind_of_part():
-    assert len(SKELETONS) == 15
-    assert sorted([*" ".join(TOGETHER).split(), "my_moon"]) == sorted(SKELETONS)
+    assert len(SKELETONS) == 17
+
+
+def test_the_aggregation_rule_ignores_outliers_and_missing_messages():
+    exec(SKELETONS["nearest_half"][0], names := {"__name__": "example"})
+    values = np.array([[0.0, 0], [1, 0], [2, 0], [100, 0], [-50, 0], [1.5, 0]])
+    np.testing.assert_allclose(names["nearest_half"](values, np.array([1, 1, 1, 1, 1, 0])), [1, 0])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("names", TOGETHER)
-def test_skeletons_run(tmp_path, monkeypatch, names):
-    """Several in a run, by the flags of all their commands."""
-    flags = ["--rounds=6", "--eval_every=3", "--devices=4", "--models=linear", "--output_dir=run"]
-    for name in names.split():
-        code, command = SKELETONS[name]
-        (tmp_path / f"{name}.py").write_text(code)
-        assert command.startswith(f"ddjax train --include={name}.py ")
-        flags += shlex.split(command, comments=True)[2:]
-    monkeypatch.chdir(tmp_path)
-    assert call(*flags) == 0
-    assert (tmp_path / "run" / "summary.json").exists()
+def test_the_server_algorithm_follows_its_equations(tmp_path):
+    """One step on all examples of a device makes the mean update a step of gradient descent on the pooled data."""
+    (tmp_path / "lookahead.py").write_text(SKELETONS["lookahead"][0])
+    experiment = build(
+        Settings(
+            include=(str(tmp_path / "lookahead.py"),),
+            algorithm="lookahead",
+            momentum=0.5,
+            dataset="synthetic_regression:3",
+            models="linear",
+            devices=4,
+            batch_size=0,
+            learning_rate=0.01,
+            rounds=3,
+            eval_every=1,
+        )
+    )
+    problem = experiment.problem
+    counts = zip(np.asarray(problem.private_indices), np.asarray(problem.private_counts), strict=True)
+    rows = np.concatenate([indices[:count] for indices, count in counts])
+    x, y = np.c_[np.asarray(problem.x)[rows], np.ones(len(rows))], np.asarray(problem.y)[rows].ravel()
+    theta, *later = [
+        np.append(*(np.array(snapshot.state.params["dense"][name]) for name in ("kernel", "bias")))
+        for snapshot, _ in experiment.iterate()
+    ]
+    momentum = 0
+    for actual in later:
+        sent = theta + 0.5 * momentum
+        momentum = 0.5 * momentum - 0.01 * 2 * x.T @ (x @ sent - y) / len(y)
+        theta = theta + momentum
+        np.testing.assert_allclose(actual, theta, atol=1e-5)
 
 
 @pytest.mark.slow

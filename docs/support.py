@@ -1,0 +1,93 @@
+"""Print the table of algorithms.md that says what each algorithm supports: `python docs/support.py`.
+
+Each algorithm of the registry is built and checked with the settings of each column, so the table shows what a run
+accepts. Nothing is trained.
+"""
+
+import functools
+
+import jax
+
+import ddjax
+from ddjax.algorithms import ALGORITHMS
+from ddjax.experiments import Settings
+from ddjax.experiments.construction import factory, inputs
+from ddjax.experiments.options.resolution import check_settings
+from ddjax.learning import calibrate_dp_noise
+from ddjax.networks import Faulty
+from ddjax.simulation.faults import with_faults
+
+COLUMNS = {
+    "different architectures": {"models": "mlp_4:2+mlp_8_4:2"},
+    "compression": {"compressor": "uint8"},
+    "partial participation": {"participation": 0.5},
+    "lost messages": {"message_loss": 0.1},
+    "attacks": {"liars": "flip:0.25"},
+    "robust aggregation": {"mixing": "median"},
+    "DP-SGD": {"epsilon": 8.0},
+    "simulated time": {"clock": "lan"},
+}
+USUAL = {"devices": 4, "models": "mlp_4", "rounds": 500, "learning_rate": 0.05}
+# What an algorithm needs in order to run at all.
+LINEAR = {"dataset": "synthetic_regression", "models": "linear"}
+NEEDS = {
+    "co_regularization": LINEAR,
+    "corlsr": LINEAR,
+    "fedbn": {"models": "resnet8"},
+    "relaysgd": {"topology": "path"},
+}
+
+
+@functools.cache
+def make_problem(dataset):
+    """Return the examples of four devices, and the number of outputs."""
+    data = ddjax.load_dataset(dataset, devices=4, train=400)
+    return ddjax.make_problem(data, ddjax.build_topology("ring", 4).network), data.outputs
+
+
+def check_run(algorithm, changes):
+    """Raise `InputError` if a run of the algorithm would refuse these settings."""
+    settings = Settings(algorithm=algorithm, **USUAL | NEEDS.get(algorithm, {}) | changes)
+    resolved = check_settings(settings)
+    values = factory.collect_hyperparameters(resolved)
+    mixer = factory.build_mixer(resolved.entry.mixes, resolved.settings, values)
+    topology = factory.build_run_topology(resolved, mixer)
+    values["consensus_step_size"] = factory.consensus_step_size(resolved, mixer, topology) or 0.0
+    problem, outputs = make_problem(settings.dataset)
+    problem, groups = problem._replace(network=topology.network), inputs.device_groups(settings)
+    if "pooled" in resolved.entry.traits:
+        if len(groups) > 1:
+            raise ddjax.InputError(f"{algorithm} trains one model")
+        problem, groups = ddjax.data.pool(problem), [groups[0]._replace(size=1)]
+    built = factory.build_algorithm(resolved, problem, outputs, groups, values)
+    if settings.epsilon:
+        problem = calibrate_dp_noise(problem, built.extras["population"], rounds=1, epsilon=settings.epsilon)
+    (with_faults(built) if isinstance(problem.network, Faulty) else built).check(problem)
+    if settings.epsilon:  # a learner refuses a further term in its loss only when a step is traced
+        key = jax.random.key(0)
+        jax.eval_shape(built.round, key, jax.eval_shape(built.init, key, problem), problem)
+
+
+def is_supported(algorithm, changes):
+    try:
+        check_run(algorithm, changes)
+    except ddjax.InputError:
+        return False
+    return True
+
+
+def support_row(algorithm):
+    """Return the line of the table for one algorithm."""
+    check_run(algorithm, {})  # otherwise, a row without marks would say nothing
+    marks = ["✓" if is_supported(algorithm, changes) else "" for changes in COLUMNS.values()]
+    return " ".join(f"| `{algorithm}` | {' | '.join(marks)} |".split())
+
+
+def support_table():
+    """Return the table in Markdown."""
+    header = [f"| `--algorithm` | {' | '.join(COLUMNS)} |", "|---|" + ":-:|" * len(COLUMNS)]
+    return "\n".join([*header, *map(support_row, sorted(ALGORITHMS.own))])
+
+
+if __name__ == "__main__":
+    print(support_table())

@@ -1,0 +1,162 @@
+"""The code blocks of the manual: how to find them, and how to make their commands small."""
+
+import json
+import re
+import shlex
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import pandas as pd
+
+ROOT = Path(__file__).parents[1]
+MANUAL = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
+
+# Commands and blocks that no test of the manual can run: a pattern, and the reason.
+NOT_RUN = {
+    r"^pip install|^pytest$": "installs or tests ddjax itself, as .ci/run does",
+    r"^#SBATCH": "needs Slurm; test_signals.py stops and resumes a run by SIGUSR1",
+    r"^dask |--scheduler=HOST": "needs a cluster; test_dask.py starts one",
+    r"--coordinator_address": "needs several machines",
+    r"^ddjax benchmark --target": "needs the compiler of an accelerator",
+    r"^with wandb": "needs Weights & Biases, MLflow and Optuna",
+    r"^ddjax \w+ --flagfile=\w+( |$)": "is a published experiment on real data; test_docs.py checks its settings",
+}
+# Flags that replace those of a command, or are added to it.
+_SHORT = {"rounds": 2, "eval_every": 1}
+SMALL = {
+    "train": _SHORT,
+    "sweep": _SHORT | {"seeds": 1},
+    "advise": {"algorithm": "dsgd", "learning_rate": 0.1, "local_steps": 1, "steps": 2, "seeds": 2},
+    "convergence": {"devices": 4, "points": 10},
+    "benchmark": {"devices": 4, "repeats": 1, "seconds": 0.01, "host_devices": 1},
+}
+MOST_DEVICES = 200
+# Names that need a download, and the generated files that stand in for them.
+STAND_INS = {"femnist:200": "writers.npz", "sentence-transformers/all-MiniLM-L6-v2": "./encoder"}
+WORDS = [f"w{number}" for number in range(20)]
+
+
+class Step(NamedTuple):
+    """One thing that a reader of a page does.
+
+    Attributes:
+      kind: `file` to save a file, `python` to execute a block, or `shell` to run one command.
+      text: content of the file, the block, or the command.
+      runs: whether a test can do it.
+    """
+
+    kind: str
+    text: str
+    runs: bool = True
+
+
+def blocks(page, language):
+    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL)
+
+
+def is_excused(text):
+    return any(re.search(pattern, text, re.MULTILINE) for pattern in NOT_RUN)
+
+
+def file_name(block):
+    """The name under which a block is to be saved, if its first line gives one, as in `# net.py`."""
+    return (name := re.match(r"# (\w+\.(?:py|flags))\n", block)) and name[1]
+
+
+def steps(page):
+    """The steps of a page, in order. A block of the language `text` without a file name only shows output."""
+    for language, block in re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL):
+        assert language in ("bash", "python", "py", "text"), f"{page.name} has a block of the language {language!r}"
+        if file_name(block):
+            yield Step("file", block)
+        elif language == "bash":
+            for line in block.replace("\\\n", " ").splitlines():
+                for part in re.sub(r"(^|\s)#.*", "", line).split("&&"):
+                    if command := " ".join(part.split()):
+                        yield Step("shell", command, not is_excused(command) and "#SBATCH" not in block)
+        elif language != "text":
+            yield Step("python", block, not is_excused(block))
+
+
+def split_command(text):
+    """The name and the arguments of a command of ddjax, also after `srun` or `taskset`; `None` for other commands."""
+    if command := re.search(r"(?:^|\s)ddjax ([a-z]+)(?:\s|$)", text):
+        return command[1], shlex.split(text[command.end() :])
+    return None
+
+
+def shrink(command, arguments):
+    """The arguments with which a test runs a command: two rounds, one seed, and the last value of each list."""
+    arguments = [re.sub("|".join(STAND_INS), lambda name: STAND_INS[name[0]], argument) for argument in arguments]
+    if command not in SMALL or "--resume" in arguments:
+        return arguments
+    flags = dict(argument[2:].partition("=")[::2] for argument in arguments)
+    if command != "train":
+        flags = {name: value.rpartition(",")[2] for name, value in flags.items()}
+    if int(flags.get("devices", 0)) > MOST_DEVICES:
+        flags["devices"] = 20
+    return [f"--{name}={value}".removesuffix("=") for name, value in (flags | SMALL[command]).items()]
+
+
+def shrink_keywords(keywords, sweeping):
+    """The same for the keywords of `ddjax.train` and `ddjax.sweep`."""
+    if not sweeping:
+        return keywords | SMALL["train"]
+    last = {name: value[-1:] if isinstance(value, list) else value for name, value in keywords.items()}
+    return last | SMALL["sweep"]
+
+
+def _write_images(name, shape, **arrays):
+    rng = np.random.default_rng(0)
+    x, y = rng.integers(0, 256, (2100, *shape), dtype=np.uint8), np.arange(2100) % 10
+    np.savez(name, x_train=x[:2000], y_train=y[:2000], x_test=x[2000:], y_test=y[2000:], **arrays)
+
+
+def _write_patients():
+    rng = np.random.default_rng(0)
+    table = pd.DataFrame({"id": [f"p{row}" for row in range(400)], "age": rng.integers(20, 90, 400)})
+    table["hospital"] = [f"hospital_{row % 8}" for row in range(400)]
+    table["smoker"], table["diagnosis"] = rng.choice(["yes", "no"], 400), rng.choice(["ill", "well"], 400)
+    table.to_csv("patients.csv", index=False)
+    table[:5].drop(columns="diagnosis").to_csv("new_patients.csv", index=False)
+
+
+def _write_texts():
+    x = np.array([" ".join(words) for words in np.random.default_rng(0).choice(WORDS, (200, 5))])
+    y = np.arange(200) % 4
+    np.savez("clinc150.npz", x_train=x[:160], y_train=y[:160], x_test=x[160:], y_test=y[160:])
+    pd.DataFrame({"text": x}).to_csv("texts.csv", index=False)
+
+
+def _write_encoder():
+    import torch
+    import transformers
+
+    tokens = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *WORDS]
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
+    torch.manual_seed(0)
+    config = transformers.BertConfig(vocab_size=len(tokens), max_position_embeddings=8, **sizes)
+    transformers.BertModel(config).save_pretrained("encoder")
+    transformers.BertTokenizer(vocab={token: n for n, token in enumerate(tokens)}).save_pretrained("encoder")
+
+
+# A name in a command → what writes its stand-in. ddjax reads `NAME.npz` in place of a standard dataset.
+_INPUTS = {
+    "=mnist": lambda: _write_images("mnist", (28, 28)),
+    "=fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28)),
+    "=cifar10": lambda: _write_images("cifar10", (32, 32, 3)),
+    "=femnist": lambda: _write_images("writers", (28, 28), owner=np.arange(2000) % 200),
+    "split.json": lambda: Path("split.json").write_text(json.dumps(np.arange(2000).reshape(20, -1).tolist())),
+    "patients.csv": _write_patients,
+    "clinc150.npz": _write_texts,
+    "all-MiniLM": _write_encoder,
+}
+
+
+def write_inputs(page):
+    """Write small stand-ins for the datasets and models that the steps of a page read into the current folder."""
+    code = "\n".join(step.text for step in steps(page) if step.runs)
+    for name, write in _INPUTS.items():
+        if name in code:
+            write()

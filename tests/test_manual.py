@@ -1,0 +1,132 @@
+"""Every command and every Python block of the manual, in the order of its page.
+
+The quick tests only check the syntax and the settings. Those marked `release` run everything at a small size.
+"""
+
+import importlib
+import re
+import sys
+from functools import partial
+from pathlib import Path
+
+import pytest
+from commands import cells, settings
+from manual import MANUAL, NOT_RUN, ROOT, file_name, shrink, shrink_keywords, split_command, steps, write_inputs
+
+import ddjax
+from ddjax.cli import new
+from ddjax.cli.advise import advice_fields
+from ddjax.cli.convergence import plan_study_runs
+from ddjax.cli.features import FeatureSettings
+from ddjax.cli.flags import included_files, parse_command_line
+from ddjax.cli.plots import PlotSettings
+from ddjax.cli.predict import PredictSettings
+from ddjax.cli.report import ReportSettings
+from ddjax.experiments.benchmarks.settings import BenchmarkSettings, benchmark_fields, expand_cases
+from ddjax.experiments.options.extensions import include_files
+from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.resolution import check_settings
+from ddjax.experiments.studies.settings import study_fields
+
+WITH_STEPS = [page for page in MANUAL if any(steps(page))]
+# Packages that the extra `test` lacks.
+NEEDS = {"pytorch": ["torch"], "pretrained": ["torch", "transformers", "peft"]}
+OTHER_SETTINGS = {
+    "report": ReportSettings,
+    "plots": PlotSettings,
+    "predict": PredictSettings,
+    "features": FeatureSettings,
+}
+
+
+def page_id(page):
+    return str(page.relative_to(ROOT))
+
+
+@pytest.fixture
+def folder(page, tmp_path, monkeypatch):
+    """An empty current folder, from which a page can import its own files."""
+    for package in NEEDS.get(page.stem, ()):
+        pytest.importorskip(package)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield
+    for path in tmp_path.glob("*.py"):
+        sys.modules.pop(path.stem, None)
+
+
+def check_command(command, arguments):
+    """Read a command as ddjax would, without its data; raise `InputError` if ddjax refuses it."""
+    include_files(included_files(arguments))
+    line = ["", *arguments]
+    if command == "train":
+        settings(*arguments).check()
+        if not any(argument.startswith("--flagfile") for argument in arguments):  # a run drops what it does not use
+            check_settings(settings(*arguments))
+    elif command == "sweep":
+        assert cells(*arguments)
+    elif command == "advise":
+        parse_command_line(advice_fields(), line)
+    elif command == "convergence":
+        assert plan_study_runs(parse_command_line(study_fields(), line))
+    elif command == "new":
+        assert new.main(["ddjax new", *arguments]) == 0
+    elif command == "benchmark":
+        assert expand_cases(parse_command_line(benchmark_fields(), [*line, "--baseline="]).take(BenchmarkSettings))
+    else:
+        parse_command_line(setting_fields(OTHER_SETTINGS[command]), line)
+
+
+@pytest.mark.usefixtures("folder")
+@pytest.mark.parametrize(
+    "page",
+    [pytest.param(page, marks=[pytest.mark.slow] * (page.stem in NEEDS)) for page in MANUAL],
+    ids=page_id,
+)
+def test_the_settings_and_the_syntax_of_a_page_are_valid(page):
+    Path("a9a").write_text("+1 1:1\n")  # ddjax recognizes a path without an ending by its content
+    for kind, text, runs in steps(page):
+        if kind == "file":
+            Path(file_name(text)).write_text(text)
+        elif kind == "python":
+            compile(text, page.name, "exec")
+        elif command := split_command(text):
+            check_command(*command)
+        else:
+            assert not runs, f"no test can run {text!r}; give the reason in NOT_RUN"
+    for text in re.findall(r"`(ddjax \w+(?: --\w+=[^` …]+)+)`", page.read_text()):  # commands within sentences
+        check_command(*split_command(text))
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("folder", "sketched")
+@pytest.mark.parametrize("page", WITH_STEPS, ids=page_id)
+def test_a_page_runs(page, monkeypatch, launch):
+    def small(function, **keywords):
+        return function(**shrink_keywords(keywords, sweeping=function.__name__ == "sweep"))
+
+    for name in ("train", "sweep"):
+        monkeypatch.setattr(ddjax, name, partial(small, getattr(ddjax, name)))
+    write_inputs(page)
+    names = {"__name__": "example"}
+    for kind, text, _ in filter(lambda step: step.runs, steps(page)):
+        if kind == "file":
+            Path(file_name(text)).write_text(text)
+            importlib.invalidate_caches()
+        elif kind == "python":
+            exec(text, names)
+        else:
+            command, arguments = split_command(text)
+            arguments = shrink(command, arguments)
+            if "--precision=float64" in arguments:  # it would hold for all later tests of this process
+                process = launch([sys.executable, "-m", "ddjax", command, *arguments])
+                _, errors = process.communicate()
+                assert process.returncode == 0, errors
+            else:
+                assert importlib.import_module(f"ddjax.cli.{command}").main([command, *arguments]) == 0, text
+
+
+@pytest.mark.parametrize("pattern", NOT_RUN)
+def test_nothing_is_excused_in_vain(pattern):
+    texts = [*(step.text for page in MANUAL for step in steps(page)), *(page.read_text() for page in MANUAL)]
+    assert any(re.search(pattern, text, re.MULTILINE) for text in texts)
