@@ -89,6 +89,8 @@ def split_command(text):
 def shrink(command, arguments):
     """The arguments with which a test runs a command: two rounds, one seed, and the last value of each list."""
     arguments = [re.sub("|".join(STAND_INS), lambda name: STAND_INS[name[0]], argument) for argument in arguments]
+    if command == "report":  # no list of the sweep has several values that could lie on an axis
+        return [argument for argument in arguments if not argument.startswith("--x=")]
     if command not in SMALL or "--resume" in arguments:
         return arguments
     flags = dict(argument[2:].partition("=")[::2] for argument in arguments)

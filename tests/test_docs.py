@@ -30,10 +30,10 @@ NOTEBOOKS = sorted(ROOT.glob("docs/**/*.ipynb"))
 
 
 def content(page):
-    """The text of a page; of a notebook, that of its Markdown cells."""
+    """The text of a page without its code blocks; of a notebook, that of its Markdown cells."""
     text = page.read_text()
     if page.suffix == ".md":
-        return text
+        return re.sub(r"^```.*?^```", "", text, flags=re.MULTILINE | re.DOTALL)
     return "\n".join("".join(cell["source"]) for cell in json.loads(text)["cells"] if cell["cell_type"] == "markdown")
 
 
