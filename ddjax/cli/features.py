@@ -27,13 +27,14 @@ from ddjax.data.preprocessing.pretrained import (
 )
 from ddjax.data.preprocessing.transform import describe_unscaled
 from ddjax.errors import InputError
-from ddjax.experiments.formatting.units import format_bytes, format_count, format_duration
+from ddjax.experiments.formatting.units import format_bytes, format_duration
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import setting, setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.files import atomic_output_path, errors_with_filename
 from ddjax.models.hub import Pretrained, is_pretrained
 from ddjax.models.modules import module_features
+from ddjax.phrases import format_count
 
 _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
 
@@ -42,11 +43,13 @@ _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
 class FeatureSettings:
     """Settings of `ddjax features`, besides those with which a run reads its data."""
 
-    output: str = setting("features.npz", "New file for the features, which --dataset reads.", section="Features")
+    output: str = setting(
+        "features.npz", "New .npz file for the features; pass it to --dataset to train on them.", section="Features"
+    )
     owner_key: str = setting(
         "",
-        "Column, feature or array with the owner of each example, as in --partition=natural:KEY. Default: owner, if a "
-        ".npz has this array.",
+        "Column, feature or array that names the owner (such as the user) of each example, as in "
+        "--partition=natural:KEY. Default: owner, if a .npz has this array.",
         section="Features",
     )
     include: tuple = setting(
@@ -93,7 +96,7 @@ def _run_features(command_line: CommandLine) -> None:
         if dataset.owner is not None:
             optional["owner"] = _labels_to_names(dataset.owners, dataset.owner)
         np.savez(file, x_train=x_train, y_train=y_train, x_test=x_test, y_test=y_test, **optional)
-    print(f"{output}: {x_train.shape[1]:,} features of each, {format_bytes(output.stat().st_size)}")
+    print(f"{output}: {format_count(x_train.shape[1], 'feature')} per example, {format_bytes(output.stat().st_size)}")
     print(f"for example: {command_invocation('train')} {shlex.quote(f'--dataset={output}')} --models=linear")
 
 
@@ -160,7 +163,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     summary = (
         "Compute features with a pretrained model, as a dataset on which devices train small models:\n\n"
         f"  {command_invocation('features')} facebook/dinov2-small cifar10.npz --output=features.npz\n\n"
-        "MODEL is a name of the Hugging Face Hub, a folder with such a model, or a PyTorch model of --include."
+        "MODEL is a model on the Hugging Face Hub, a folder with such a model, or a PyTorch model from --include."
     )
     flags = setting_fields(FeatureSettings) | _READING
     return run_with_flags(_run_features, flags, summary, argv, arguments="MODEL DATA", hint="nothing was written")

@@ -14,6 +14,7 @@ MAIN = (  # settings that most runs need, in any command
     *("topology", "learning_rate", "batch_size", "local_steps", "output_dir", "eval_every", "seeds", "sweep_dir"),
     *("megabytes_per_day", "days", "work", "target", "output"),
 )
+_FEW = 6  # `--help` shows all flags of a command that has at most this many
 
 
 def full_help(summary: str, fields: Mapping[str, Field]) -> str:
@@ -26,7 +27,7 @@ def full_help(summary: str, fields: Mapping[str, Field]) -> str:
 
 
 def main_help(summary: str, fields: Mapping[str, Field]) -> str:
-    """Return the text of `--help`: the main settings, those that a user added or has parts for, and the sections.
+    """Return the text of `--help`: the main settings, those that the user has extended, and the section titles.
 
     Args:
       summary: what the command does, and an example.
@@ -35,7 +36,7 @@ def main_help(summary: str, fields: Mapping[str, Field]) -> str:
     if not fields:
         return summary
     main = [f for f in fields.values() if f.name in (*MAIN, *ADDED_SETTINGS) or (f.registry and f.registry.additions())]
-    main = main or list(fields.values())
+    main = main if main and len(fields) > _FEW else list(fields.values())
     width = max(len(field.flag) for field in main) + 6
     lines = [summary, ""]
     for field in main:
@@ -55,7 +56,7 @@ def main_help(summary: str, fields: Mapping[str, Field]) -> str:
 
 
 def _brief_choices(field: Field) -> str:
-    """List all algorithms, and of other parts the first few, unless the user has added some."""
+    """List all algorithms, but only the first few of other components, unless the user has added some."""
     if field.registry is None or field.name == "algorithm" or field.registry.additions() or len(field.registry) <= 8:
         return field.choices
     first = [entry.name for entry in field.registry.entries() if entry.usage == entry.name][:6]

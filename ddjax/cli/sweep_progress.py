@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable, Mapping
 
 from ddjax.cli.progress import open_progress_bar
-from ddjax.experiments.formatting.units import format_count, format_duration
+from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import SweepDisplay
+from ddjax.phrases import format_count
 
 _DRAW_EVERY = 1.0  # seconds between two refreshes of the progress bar in a terminal
 _SAY_EVERY = 30.0  # seconds between two lines if stderr is not a terminal and no run ends
@@ -89,7 +90,7 @@ class Display(SweepDisplay):
     Args:
       total: number of runs of the sweep, or of this shard.
       done: number of these runs that were done before.
-      works: name → work of each other run, in any unit.
+      works: name → estimated work of each remaining run, in any unit.
       stage: words that follow "about … left".
       timer: function that returns the time in seconds, from a monotonic clock.
     """

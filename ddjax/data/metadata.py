@@ -10,6 +10,7 @@ from ddjax.data.labels import join_names
 from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
 from ddjax.data.rows import locate_rows
+from ddjax.phrases import format_count
 from ddjax.types import Problem
 
 
@@ -96,20 +97,21 @@ class Metadata(TypedDict):
       task: `classification` or `regression`.
       classes: names of the classes; `None` for regression.
       outputs: number of classes, or of numbers to predict.
-      inputs: form of the inputs.
+      inputs: shape, dtype and encoding of the inputs.
       columns: fields of the `Column` of each column of a table, except the target.
       standardized: fields of the `Scaling` of the `inputs` and of the `targets`.
       examples: numbers of examples.
       reference: the reference set.
       duplicates: number of test examples with the same input and target as a private or reference example.
       notes: messages to the user about anything that may be unexpected.
-      owners: owners of each device, with a partition by named owners.
+      owners: owners of each device's examples, if the partition is by owner and the owners have names.
       digest: digest of the data and the graph. An experiment adds this entry and those that follow.
       files: path → digest of each file that the run reads.
       legacy_models: whether the run began before ddjax recorded pretrained models.
       pretrained: name → origin of each pretrained model.
       frozen: name → digest of the frozen parameters of each model that has some.
-      weights: name of each model → its parameters that `--weights` lacks, and those that it does not use.
+      weights: name of each model → the parameters that the file of `--weights` lacks, and the weights that the model
+        does not use.
     """
 
     task: str
@@ -266,7 +268,8 @@ def collect_notes(
       rows: rows that the problem uses.
       scaling: scaling of the inputs; `None` for token ids.
       evaluated_on: `test` or `validation`.
-      unlabeled: inputs of the reference set `[R, …]` as another dataset stores them; otherwise `None`.
+      unlabeled: inputs of the reference set `[R, …]` before preprocessing, if they come from another dataset; otherwise
+        `None`.
     """
     yield from dataset.notes
     if scaling:
@@ -282,17 +285,17 @@ def collect_notes(
         yield f"{unknown} of the {len(problem.reference)} reference examples are unknown to all devices"
     labels = dataset.y_train[rows.private]
     if labels.dtype.kind != "f" and not dataset.next_token and (missing := dataset.outputs - len(np.unique(labels))):
-        yield f"{missing} of the classes have no example on any device"
+        yield f"no device has an example of {missing} of the classes"
     if problem.new_devices:
         inputs, _, holders = problem.new_devices
         yield (
-            f"{int(holders.max()) + 1} new devices with {len(inputs):,} examples take no part and are tested after the "
-            "last round"
+            f"{format_count(int(holders.max()) + 1, 'new device')} with {format_count(len(inputs), 'example')} will "
+            "join after the last round, to be tested"
         )
     if problem.private_test:
         untested = np.setdiff1d(np.arange(problem.network.devices), problem.private_test[2])
         if untested.size:
-            yield f"devices with too few examples for a private test: {join_names([*map(str, untested)])}"
+            yield f"devices with too few examples for a local test set: {join_names([*map(str, untested)])}"
 
 
 def _count_duplicates(dataset: Dataset, training: np.ndarray, tests: np.ndarray) -> int:

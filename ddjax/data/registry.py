@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ddjax.data.examples import Splits
-from ddjax.registry import Entry, Registry
+from ddjax.errors import InputError
+from ddjax.registry import Choice, Entry, Registry
 
 
 class ReadOptions(NamedTuple):
@@ -29,9 +30,9 @@ class ReadOptions(NamedTuple):
       data_dir: folder in which TensorFlow Datasets keeps prepared datasets.
       sample_rate: sample rate of audio, in Hz.
       unlabeled: whether only the training inputs are needed, for a reference set.
-      streamed: whether large training inputs may be a `Streamed`, which memory does not hold.
-      paths: whether images may stay files, so that they may differ in size.
-      new: whether the examples are new ones for a trained model, so that no second file is read beside them.
+      streamed: whether large training inputs may be streamed from disk (see `rows.Streamed`) instead of loaded.
+      paths: whether to return the paths of images instead of their pixels, so that the images may differ in size.
+      new: whether the examples are new ones for a trained model, so that no accompanying test file is read.
     """
 
     seed: int = 0
@@ -102,12 +103,23 @@ class PartitionEntry(Entry):
     Attributes:
       by_label: whether the partition uses labels; if so, it does not accept numbers to predict.
       by_owner: whether each device holds the examples of an owner. `build` then has the signature of
-        `partition.natural`.
+        `partitions.natural`.
     """
 
     by_label: bool = False
     by_owner: bool = False
 
 
+class _Partitions(Registry[PartitionEntry]):
+    def parse(self, spec: str) -> Choice[PartitionEntry]:
+        """Parse a specification; for one such as `dirichlet:0.1`, the error names the setting for the number."""
+        name, _, text = spec.partition(":")
+        if text and not self[name].arguments and "dirichlet_alpha" in self[name].uses:
+            raise InputError(
+                f"partition {spec!r}: {name} takes no argument; use --partition={name} --dirichlet_alpha={text}"
+            )
+        return super().parse(spec)
+
+
 DATASETS: Registry[DatasetEntry] = Registry("dataset")
-PARTITIONS: Registry[PartitionEntry] = Registry("partition")
+PARTITIONS: Registry[PartitionEntry] = _Partitions("partition")

@@ -9,18 +9,19 @@ import jax.numpy as jnp
 from ddjax.errors import InputError
 from ddjax.learning.layers import mark_last_layer
 from ddjax.models.parameters import by_name, from_names
+from ddjax.phrases import format_count
 from ddjax.types import Device, Learner, Problem
 
 
 def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem) -> Learner:
     """Let devices start from given weights instead of random ones.
 
-    If the weights are for another number of outputs, or lack the last layer, then only this layer starts at random.
-    Weights of parameters that the model lacks are not used.
+    If the weights are for a different number of outputs, or lack the last layer, the last layer is initialized
+    randomly. Weights of parameters that the model lacks are not used.
 
     Args:
       learner: the learner.
-      weights: name → array, as `models.parameters.load_weights` reads them or `models.by_name` returns them.
+      weights: name → array, from `models.parameters.load_weights` or `models.by_name`.
       problem: problem with the shape of the inputs.
 
     Raises:
@@ -71,7 +72,9 @@ def find_unmatched_weights(
         ):
             raise InputError(f"{name} has the shape {[*weights[name].shape]}, but {[*shapes[name]]} in the model")
     if len(last) == len(shapes):
-        raise InputError(f"the model has a single layer, for which there are no weights with {outputs} outputs")
+        raise InputError(
+            f"the model has a single layer, for which there are no weights with {format_count(outputs, 'output')}"
+        )
     return last, unused
 
 

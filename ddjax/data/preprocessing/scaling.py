@@ -128,7 +128,7 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
 
 
 def white_level(images: Any) -> int:
-    """Return the value of a white pixel, as the largest pixel suggests it.
+    """Infer the value of a white pixel from the largest pixel value.
 
     Raises:
       InputError: a pixel is negative, or larger than any usual value.
@@ -166,7 +166,7 @@ def scaled_targets(
 
     Args:
       dataset: dataset with the targets.
-      basis: dataset from which the scale follows.
+      basis: dataset to which the scaling is fitted.
       standardize: as in `target_scaling`.
     """
     y_train, y_test = dataset.y_train, dataset.y_test
@@ -200,7 +200,8 @@ def scale_notes(train: np.ndarray, test: np.ndarray) -> list[str]:
         return []
     return [
         f"training inputs have mean {np.median(mean):.2g} and deviation {np.median(deviation):.2g}, but test inputs "
-        f"have {np.median(center):.2g} and {np.median(spread):.2g}; if only one of them was scaled, scale both alike"
+        f"have {np.median(center):.2g} and {np.median(spread):.2g}; if only one of them was scaled, scale both in the "
+        "same way"
     ]
 
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from ddjax.data.readers.csv_files import read_table
 from ddjax.data.tabular.columns import parse_columns
 from ddjax.errors import InputError
+from ddjax.phrases import format_count
 from ddjax.registry import Entry, Registry, mark_as_builtin
 
 _NUMBER = re.compile(r"\d[\d.,'’ ]*([eE][-+]?\d+)?")  # without a sign and without a unit
@@ -24,7 +25,7 @@ class Profile(NamedTuple):
       gflops: training throughput, in 10⁹ floating-point operations per second.
       upload_mbps: upload bandwidth, in 10⁶ bits per second.
       download_mbps: download bandwidth, in 10⁶ bits per second.
-      latency_ms: round-trip time between the device and a server, as a speed test reports it.
+      latency_ms: round-trip time between the device and a server, as reported by a speed test.
       compute_watts: power while the device computes, beyond that of an idle device.
       radio_watts: power while the device sends or receives, beyond that of an idle device.
     """
@@ -107,7 +108,9 @@ def load_profiles(clock: str, devices: int) -> dict[str, Profile]:
     for part in clock.split("+") if clock else ():
         name = Path(part).name.split(".")[0] if part in files else part
         if name in profiles or name in _WALL_TIMES:
-            raise InputError(f"--clock={clock}: the name {name!r} is taken, so its columns would be unclear; rename it")
+            raise InputError(
+                f"--clock={clock}: the name {name!r} is taken, so its result columns would be ambiguous; rename it"
+            )
         profiles[name] = read_profile(part, devices) if part in files else PROFILES.parse(part).build()
     return profiles
 
@@ -125,8 +128,8 @@ def read_profile(path: str, devices: int) -> Profile:
         raise InputError(f"{path} {problem} {wrong[0]!r}; a profile has: {', '.join(Profile._fields)}")
     if table.rows not in (1, devices):
         raise InputError(
-            f"{path} has {table.rows} rows, but there are {devices} devices; write one row for each device, or "
-            "one for all"
+            f"{path} has {format_count(table.rows, 'row')}, but there are {devices} devices; write one row for each "
+            "device, or one for all"
         )
     spelled = {name.casefold(): name for name in table.names if name.casefold() in Profile._fields}
     parsed = parse_columns(table, [*spelled.values()])
