@@ -1,6 +1,5 @@
 """Hook of MkDocs: fill reference/settings.md with tables that are made from the fields of the settings."""
 
-import html
 import re
 
 from ddjax.cli.features import FeatureSettings
@@ -30,11 +29,15 @@ COMMANDS = {
 }
 
 
+def escape_markdown(text):
+    """Escape the characters that Markdown would interpret, except within backticks."""
+    return re.sub(r"(`[^`]*`)|[|*<\[\]]", lambda match: match[1] or f"&#{ord(match[0])};", text)
+
+
 def format_row(field, in_run):
     """Return the table row of a setting; `in_run` says whether it is a setting of `ddjax train`."""
     default = str(field.default).lower() if field.kind is bool else field.default
-    text = html.escape(field.help + field.choices + (used_by(field) if in_run else ""), quote=False)
-    text = re.sub(r"[|*\[\]]", r"\\\g<0>", text)
+    text = escape_markdown(field.help + field.choices + (used_by(field) if in_run else ""))
     unit = f" ({field.unit})" if field.unit else ""
     return f"| `--{field.flag}`{unit} | {'' if default in ('', ()) else f'`{default}`'} | {text} |"
 
