@@ -82,12 +82,8 @@ def logits_against_dsgd() -> None:
     """Compare dual distillation with D-SGD and with 1-bit all-reduce."""
     problems = {
         "soft_decisions": "Fashion-MNIST, linear",
-        "soft_decisions_1024": "Fashion-MNIST, 1,024 linear devices",
         "soft_decisions_a9a": "a9a, linear",
-        "soft_decisions_cifar10": "features of CIFAR-10, linear",
         "soft_decisions_clinc150": "features of CLINC150, linear",
-        "soft_decisions_mlp": "Fashion-MNIST, MLPs",
-        "soft_decisions_speech": "spoken digits, MLPs",
     }
     rows = []
     for flagfile, problem in problems.items():
@@ -105,11 +101,12 @@ def logits_against_dsgd() -> None:
 def different_architectures() -> None:
     """Compare the algorithms for devices with different architectures, and draw accuracy against traffic."""
     problems = {"architectures": "Fashion-MNIST", "architectures_clinc150": "CLINC150"}
-    problems |= {"architectures_encoders": "CLINC150, two encoders"}
     sweeps = {problem: run_sweep(flagfile) for flagfile, problem in problems.items()}
     accuracies = [final_by_seed(results, "accuracy_mean") for results in sweeps.values()]
 
     def describe(accuracy: pd.DataFrame, name: str) -> str:
+        if name not in accuracy:
+            return "not run"
         lag = (
             ""
             if name == "dual_distillation"
@@ -123,9 +120,9 @@ def different_architectures() -> None:
 
 
 def draw_accuracy_against_traffic(results: pd.DataFrame) -> None:
-    """Draw the figure of README: the algorithms that beat local training, and the best of the others."""
+    """Draw the figure of README."""
     names = {"dual_distillation": "dual distillation", "distillation": "distillation, tracking", "cmfd": "CMFD"}
-    names |= {"fedmd": "FedMD", "fml": "FML", "fedproto": "FedProto"}
+    names |= {"fedmd": "FedMD"}
     with default_style():
         figure = Figure(figsize=(6.4, 3.4), layout="constrained")
         axis = figure.subplots()
@@ -144,18 +141,6 @@ def draw_accuracy_against_traffic(results: pd.DataFrame) -> None:
         axis.grid(alpha=0.3)
         figure.legend(loc="outside right center", frameon=False)
         figure.savefig(DOCS / "architectures.png", dpi=150)
-
-
-def ablation() -> None:
-    """Measure what dual distillation loses without each of its ingredients."""
-    accuracies = {
-        problem: final_by_seed(run_sweep(flagfile).fillna({"ablate": ""}), "accuracy_mean", "ablate")
-        for flagfile, problem in {"ablation": "digits, MLPs", "ablation_linear": "Fashion-MNIST, linear"}.items()
-    }
-    rows = [["nothing (accuracy)", *(f"{accuracy[''].mean():.3f}" for accuracy in accuracies.values())]]
-    for name in ("duals", "whitening", "polyak_step", "mixup", "common_start"):
-        rows.append([f"`{name}`", *(format_difference(one[name] - one[""]) for one in accuracies.values())])
-    write_table("ablation", ["left out", *accuracies], rows)
 
 
 def convergence() -> None:
@@ -182,9 +167,7 @@ def convergence() -> None:
         figure.savefig(DOCS / "convergence.png", dpi=150)
 
 
-RESULTS = {
-    function.__name__: function for function in (logits_against_dsgd, different_architectures, ablation, convergence)
-}
+RESULTS = {function.__name__: function for function in (logits_against_dsgd, different_architectures, convergence)}
 
 if __name__ == "__main__":
     if unknown := set(sys.argv[1:]) - RESULTS.keys():

@@ -85,7 +85,7 @@ def test_linear_devices_reach_pooled_least_squares_where_tracking_keeps_its_bias
     reached = linear_coefficients(last_state(dual(population), problem, 8000).devices)
     close(reached, np.broadcast_to(pooled, reached.shape), 1e-9)
     tracking = ddjax.distillation(population, ddjax.weighted_average(), reference_batch_size=20, consensus="tracking")
-    biased = linear_coefficients(last_state(tracking, problem, 3000).devices)
+    biased = linear_coefficients(last_state(tracking, problem, 10_000).devices)
     close(biased, least_squares.co_regularized(least_squares.normal_equations(problem, 1), 1.0), 1e-8)
     assert np.abs(biased - pooled).max() > 0.1
 

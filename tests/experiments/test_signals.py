@@ -38,7 +38,7 @@ def signalled(process, number):
 @pytest.mark.slow
 def test_a_run_that_is_ended_goes_on_to_the_bit(tmp_path, capsys, start):
     """The first process writes to a terminal without Greek, and is killed. The second, whose output nobody reads,
-    ignores SIGHUP, and is interrupted. docs/results.md has fifty kills and twenty signals at random moments."""
+    ignores SIGHUP, and is interrupted."""
     whole, folder = tmp_path / "whole", tmp_path / "a folder"
     assert call(*LONG, f"--output_dir={whole}") == 0
     assert {path.name for path in (whole / "checkpoints").iterdir()} == {"180", "200"}
