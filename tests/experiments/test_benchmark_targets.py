@@ -237,7 +237,7 @@ def installed(monkeypatch):
 
 def test_rows_are_kept_and_compared(installed, monkeypatch, tmp_path, capsys):
     now = ROW | {"forms_picked": "for 1 chip", "refusal": None}
-    monkeypatch.setattr(benchmark, "_run_jobs", lambda jobs, columns, output: [now])
+    monkeypatch.setattr(benchmark, "_run_jobs", lambda jobs, columns, output, include: [now])
     kept = tmp_path / "kept.json"
     kept.write_text("an older one")
     flags = ["--target=v5e:1", "--work=distillation", "--models=linear", "--devices=4", f"--output={tmp_path / 'new'}"]
