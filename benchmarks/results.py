@@ -136,7 +136,7 @@ def draw_accuracy_against_traffic(results: pd.DataFrame) -> None:
             axis.fill_between(traffic, mean - half, mean + half, color=style["color"], alpha=0.15, linewidth=0)
         alone = final_by_seed(results, "accuracy_mean").local.mean()
         axis.axhline(alone, label="local training", linewidth=1, **line_style("local"))
-        axis.set(xscale="log", xlabel="MB sent by all devices, with the reference set", ylabel="mean test accuracy")
+        axis.set(xlim=0, xlabel="MB sent by all devices, with the reference set", ylabel="mean test accuracy")
         axis.set_title("CLINC150, 8 linear models and 8 MLPs, non-IID (α = 0.1)", fontsize="medium")
         axis.grid(alpha=0.3)
         figure.legend(loc="outside right center", frameon=False)
@@ -163,7 +163,7 @@ def convergence() -> None:
         axis.set(yscale="log", xlabel="round", ylabel="relative distance to the\ncentralized solution")
         axis.set_title("Least squares, 16 devices on a ring, non-IID", fontsize="medium")
         axis.grid(alpha=0.3)
-        axis.legend(loc="center right", frameon=False, fontsize="small")
+        axis.legend(loc="lower left", frameon=False, fontsize="small")
         figure.savefig(DOCS / "convergence.png", dpi=150)
 
 
