@@ -147,9 +147,8 @@ def dual_distillation(
 
         learner = population.groups[0].learner
         exact = keeps_mean and len(groups) == 1 and is_linear_in_parameters(learner, input_shapes(problem))
-        gain = _exact_gain(problem, reference_batch_size) if exact else _LEAK
-        if "linear" in mixer.traits:
-            gain = jnp.where(_is_symmetric(network, population.size), gain, 0)
+        symmetric = "linear" not in mixer.traits or _is_symmetric(network, population.size)
+        gain = jnp.where(symmetric, _exact_gain(problem, reference_batch_size) if exact else _LEAK, 0)
         rate, next_rate = (learning_rate(state.round + t) if callable(learning_rate) else 1.0 for t in (0, 1))
         decay = jnp.where(rate > 0, next_rate / rate, 1.0) * (1 if exact else 1 - _LEAK)
 

@@ -29,7 +29,7 @@ def open_progress_bar(hidden: bool = False, **options: Any) -> Any:
     kind: Any = tqdm
     if in_notebook and importlib.util.find_spec("ipywidgets"):
         kind = importlib.import_module("tqdm.notebook").tqdm
-    watched = in_notebook or options.get("file", sys.stderr).isatty()
+    watched = in_notebook or (options.get("file") or sys.stderr).isatty()
     return kind(disable=hidden or not watched, dynamic_ncols=True, **options)
 
 

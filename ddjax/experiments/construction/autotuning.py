@@ -189,16 +189,16 @@ class _Search(Generic[E]):
             self._cut_short = True
             return False
         self._tried.append(strategies)
-        self._options.say(
-            f"autotune: after {format_duration(elapsed)}, a round takes {format_number(1e3 * self._round_seconds)} ms; "
-            f"trying {_format_strategies(strategies)}"
-        )
         try:
             candidate = self._rebuild(strategies)
             program = _identify_program(candidate)
             if program in self._programs:  # for example, a model with BatchNorm has no micro-batches
                 return False
             self._programs.add(program)
+            self._options.say(
+                f"autotune: after {format_duration(elapsed)}, the fastest round so far takes "
+                f"{format_number(1e3 * self._round_seconds)} ms; trying {_format_strategies(strategies)}"
+            )
             if candidate.simulation.shapes.state != self.best.simulation.shapes.state:
                 raise InputError("the algorithm would have another state")
             self._prepare(candidate)

@@ -21,8 +21,9 @@ from ddjax.models.pytorch.values import OPERATIONS
 
 def find_cache_file(*key: Any) -> Path | None:
     """Return the file for the programs that plain values identify; `None` unless JAX has a local compilation cache."""
-    folder = jax.config.jax_compilation_cache_dir
-    if not folder or "://" in folder or not jax.config.jax_enable_compilation_cache:
+    config: Any = jax.config
+    folder = config.jax_compilation_cache_dir
+    if not folder or "://" in folder or not config.jax_enable_compilation_cache:
         return None
     versions = sys.version, torch.__version__, torch.version.git_version, jax.__version__, np.__version__
     operations = [(name, getattr(function, "__module__", "")) for name, function in OPERATIONS.items()]
