@@ -12,7 +12,7 @@ import inspect
 import types
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -159,6 +159,7 @@ def fingerprint_module(module: torch.nn.Module, training: bool, example: torch.T
         hook on gradients or a custom operator.
     """
     log, parameters = _CallLog(), dict(module.named_parameters())
+    tables = [(table, dict(table)) for part in module.modules() for table in (part._parameters, part._buffers)]
     try:
         tensors = {name: tensor.detach().clone() for name, tensor in [*parameters.items(), *module.named_buffers()]}
         for name, tensor in tensors.items():
@@ -174,4 +175,7 @@ def fingerprint_module(module: torch.nn.Module, training: bool, example: torch.T
         log.add(tree_leaves(outputs))
     except Exception:  # of any type, from the user's code; the conversion explains it
         return None
+    finally:  # `functional_call` leaves its copies in a layer that the module holds under two names
+        for table, original in tables:
+            cast(dict, table).update(original)
     return None if log.opaque else log.digest.hexdigest()
