@@ -162,10 +162,8 @@ def test_a_refused_conversion_is_not_stored(cache, monkeypatch):
 
 
 def test_a_fingerprint_leaves_the_tensors_of_a_shared_layer_in_place():
-    from ddjax.models.pytorch.fingerprint import fingerprint_module
-
-    layer = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
-    module = torch.nn.Sequential(layer, layer)
+    layer = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3))
+    module = nn.Sequential(layer, layer)
     before = [*module.parameters(), *module.buffers()]
     assert fingerprint_module(module, True, torch.rand(3, 3))
     assert all(a is b for a, b in zip(before, [*module.parameters(), *module.buffers()], strict=True))
