@@ -185,7 +185,7 @@ def dual_distillation(
     def predict(state: State, x: jax.Array) -> jax.Array:
         return population.predict(state.devices, x)
 
-    # An absent device has no disagreement, so its duals are only rescaled, as those of all devices must be.
+    # A device that does not participate has no disagreement, but its duals must be rescaled like all others.
     return Algorithm(init, round, predict, message_bytes, check, {"shared": ("duals", "curvature", "mixer")})
 
 
