@@ -46,9 +46,9 @@ def run_sweep(flagfile: str) -> pd.DataFrame:
     return results.assign(MB=total_traffic_bytes(results) / 1e6)
 
 
-def final_by_seed(results: pd.DataFrame, column: str, by: str = "algorithm") -> pd.DataFrame:
-    """Return a column after the last round, with a row for each seed and a column for each value of `by`."""
-    return results[results["round"] == results.rounds].pivot(index="seed", columns=by, values=column)
+def final_by_seed(results: pd.DataFrame, column: str) -> pd.DataFrame:
+    """Return a column after the last round, with a row for each seed and a column for each algorithm."""
+    return results[results["round"] == results.rounds].pivot(index="seed", columns="algorithm", values=column)
 
 
 def format_difference(differences: pd.Series) -> str:
@@ -121,8 +121,12 @@ def different_architectures() -> None:
 
 def draw_accuracy_against_traffic(results: pd.DataFrame) -> None:
     """Draw the figure of README."""
-    names = {"dual_distillation": "dual distillation", "distillation": "distillation, tracking", "cmfd": "CMFD"}
-    names |= {"fedmd": "FedMD"}
+    names = {
+        "dual_distillation": "dual distillation",
+        "distillation": "distillation, tracking",
+        "cmfd": "CMFD",
+        "fedmd": "FedMD",
+    }
     with default_style():
         figure = Figure(figsize=(6.4, 3.4), layout="constrained")
         axis = figure.subplots()
@@ -153,11 +157,12 @@ def convergence() -> None:
     names = {
         "dual_distillation": "dual distillation (predictions)",
         "distillation": "distillation, tracking (predictions)",
+        "dsgd": "D-SGD (parameters)",
     }
     with default_style():
         figure = Figure(figsize=(5.2, 3.2), layout="constrained")
         axis = figure.subplots()
-        for name, label in (names | {"dsgd": "D-SGD (parameters)"}).items():
+        for name, label in names.items():
             distance = curves[curves.algorithm == name].groupby("round").distance_to_centralized
             axis.plot(distance.apply(lambda seeds: np.exp(np.log(seeds).mean())), label=label, **line_style(name))
         axis.set(yscale="log", xlabel="round", ylabel="relative distance to the\ncentralized solution")

@@ -31,7 +31,7 @@ def draw_mixtures(key: jax.Array, problem: Problem, count: int) -> jax.Array:
 
 
 def whitening_matrix(x: jax.Array) -> jax.Array:
-    """Invert a Gram matrix `[b, b]` of the inputs `[b, …]`, which approximates the tangent kernel of any model.
+    """Invert a Gram matrix `[b, b]` of the inputs `[b, …]`, as a cheap substitute for a model's tangent kernel.
 
     The Gram matrix is the sum of a constant kernel, the normalized linear kernel of the centred inputs, and a ridge.
     """
