@@ -143,7 +143,7 @@ def test_only_models_without_hidden_layers_are_linear_in_their_parameters():
 def test_mixtures_have_the_mean_and_the_covariance_of_the_reference_set():
     inputs = 3 + np.random.default_rng(0).exponential(size=(4000, 2)) @ np.array([[1, 0.5], [0, 1]])
     mixtures = draw_mixtures(jax.random.key(0), small_problem()._replace(reference=jnp.asarray(inputs)), 4000)
-    close(mixtures.mean(0), inputs.mean(0), 0.02)
+    close(mixtures.mean(0), inputs.mean(0), 0.01)
     close(np.cov(mixtures.T), np.cov(inputs.T), 0.06)
     assert np.isin(mixtures[:, 0], np.float32(inputs[:, 0])).mean() < 0.05
 
