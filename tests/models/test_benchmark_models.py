@@ -42,7 +42,7 @@ def avoid_kinks(module, x):
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", NAMES)
-def test_gradients_in_float32_equal_those_of_pytorch_in_float64(name, record_property):
+def test_gradients_in_float32_equal_those_of_pytorch_in_float64(name):
     torch.manual_seed(0)
     module, x, y = MODELS[name](), torch.randn(4, 3, 32, 32), torch.arange(4)
     avoid_kinks(module, x)
@@ -54,5 +54,4 @@ def test_gradients_in_float32_equal_those_of_pytorch_in_float64(name, record_pro
     exact = {key: parameter.grad.numpy() for key, parameter in module.named_parameters()}
     largest = max(np.abs(value).max() for value in exact.values())
     error = max(np.abs(np.asarray(ours[key]) - value).max() for key, value in exact.items()) / largest
-    record_property("relative_error", error)
     assert error < 1e-4
