@@ -14,6 +14,7 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population, round_keys
 from ddjax.learning.projection import (
     center_logits,
+    class_weights,
     draw_mixtures,
     is_linear_in_parameters,
     measure_curvature,
@@ -28,6 +29,7 @@ from ddjax.theory.convergence import measure_averaging
 from ddjax.types import Algorithm, Device, Info, Learner, Mixer, MixerState, Problem, PyTree, Traffic, working_dtype
 
 INGREDIENTS = ("duals", "whitening", "mixup", "polyak_step", "common_start")
+_DIVERGENCES = ("squared_euclidean", "kl", "cross_entropy")
 # The eigenvalues of I − W are at most 2, so half a projection never overshoots.
 _RELAXATION = 0.5
 # Limit on Polyak's step, relative to that of the initial model, for a disagreement that the model cannot express.
@@ -44,6 +46,7 @@ class State(NamedTuple):
       devices: a stacked `Device` for each group.
       duals: `μ` of each group, with the shapes of its stacked parameters.
       curvature: `q₀` `[G]`, the curvature of each group's initial model.
+      peak_rate: `[]` the largest learning rate so far.
       mixer: the mixer's state, without rows.
     """
 
@@ -51,6 +54,7 @@ class State(NamedTuple):
     devices: tuple[Device, ...]
     duals: PyTree
     curvature: jax.Array
+    peak_rate: jax.Array
     mixer: PyTree
 
 
@@ -60,6 +64,8 @@ def dual_distillation(
     *,
     reference_batch_size: int,
     learning_rate: optax.ScalarOrSchedule = 1.0,
+    divergence: str = "squared_euclidean",
+    temperature: float = 1.0,
     ablate: str | Collection[str] = (),
 ) -> Algorithm:
     """Distributed distillation whose consensus step is a projection, with dual variables.
@@ -84,16 +90,23 @@ def dual_distillation(
     a reference set that spans the inputs, the fixed point then minimizes the mean private loss. In all other cases,
     `γ = ℓ = 0.03`, because old Jacobians are out of date. On directed graphs, `γ = 0`.
 
+    Some architectures, such as a linear model and a CNN, cannot reproduce each other's logits, and every projection
+    then erases some of what they have learned. `divergence="kl"` asks for less. It weights the classes by their
+    probabilities, which approximates the KL divergence to second order, and it shortens the step in proportion to the
+    learning rate. The duals then always leak.
+
     Args:
       population: the devices; their architectures may differ.
       mixer: operation that replaces `Σ_m W[n, m] ·`.
       reference_batch_size: `b`. Inverting the Gram matrix takes about `b³` operations per round.
       learning_rate: the schedule of the local steps over rounds; `μ` is rescaled when the learning rate changes.
+      divergence: `squared_euclidean` for the distance of the logits; `kl`, or `cross_entropy` with the same gradient.
+      temperature: divisor of the logits in the probabilities of `kl`.
       ablate: `INGREDIENTS` to leave out, as a collection or joined by `+`.
 
     Raises:
-      InputError: an ingredient is unknown, the mixer needs a running value, or devices have proxies. `check` raises
-        this error for an unsuitable graph or reference set.
+      InputError: an ingredient or the divergence is unknown, the mixer needs a running value, or devices have proxies.
+        `check` raises this error for an unsuitable graph or reference set.
 
     Examples:
       >>> algorithm = ddjax.dual_distillation(population, ddjax.weighted_average(), reference_batch_size=32)
@@ -103,6 +116,10 @@ def dual_distillation(
     omitted = set(filter(None, ablate.split("+")) if isinstance(ablate, str) else ablate)
     for name in sorted(omitted.difference(INGREDIENTS)):
         raise unknown_name_error("ingredient", name, INGREDIENTS)
+    if divergence not in _DIVERGENCES:
+        raise InputError(f"dual_distillation supports the divergences {', '.join(_DIVERGENCES)}, got {divergence!r}")
+    population.groups[0].learner.task.divergence(divergence)  # refuses `kl` in regression
+    match_logits = divergence == "squared_euclidean"
     if "running" in mixer.needs:
         raise InputError(
             f"the mixer {mixer.name} needs a running value, but dual_distillation sends new logits in every round; "
@@ -129,7 +146,8 @@ def dual_distillation(
             duals.append(None if "duals" in omitted else jax.tree.map(jnp.zeros_like, learner.trained(params)))
             curvature.append(measure_curvature(learner, key, jax.tree.map(lambda leaf: leaf[0], params), *inputs))
         mixer_state = mixer.init(jnp.zeros_like(message(problem)), 2)
-        return State(jnp.zeros((), jnp.int32), devices, tuple(duals), jnp.stack(curvature), mixer_state.rest)
+        zero = jnp.zeros((), working_dtype())
+        return State(jnp.zeros((), jnp.int32), devices, tuple(duals), jnp.stack(curvature), zero, mixer_state.rest)
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
         keys, groups = round_keys(key), population.members()
@@ -146,17 +164,21 @@ def dual_distillation(
         mixed, mixer_state, sent = mixer.mix(keys.mix, f, MixerState(mixer.init(f, 2).rows, state.mixer), network)
 
         learner = population.groups[0].learner
-        exact = keeps_mean and len(groups) == 1 and is_linear_in_parameters(learner, input_shapes(problem))
+        exact = keeps_mean and match_logits and len(groups) == 1
+        exact = exact and is_linear_in_parameters(learner, input_shapes(problem))
         symmetric = "linear" not in mixer.traits or _is_symmetric(network, population.size)
         gain = jnp.where(symmetric, _exact_gain(problem, reference_batch_size) if exact else _LEAK, 0)
         rate, next_rate = (learning_rate(state.round + t) if callable(learning_rate) else 1.0 for t in (0, 1))
         decay = jnp.where(rate > 0, next_rate / rate, 1.0) * (1 if exact else 1 - _LEAK)
+        peak_rate = jnp.maximum(state.peak_rate, rate).astype(state.peak_rate.dtype)
+        relaxation = _RELAXATION * (1 if match_logits else jnp.where(peak_rate > 0, rate / peak_rate, 1))
+        weights = jnp.ones((len(f), 1, 1)) if match_logits else class_weights(f / temperature, mixed / temperature)
 
-        def project(learner: Learner, shared: tuple, carried: tuple[Device, PyTree], disagreement: jax.Array):
-            (key, x, whitening, initial, gain, decay), (device, duals) = shared, carried
-            gradient, curvature = pull_back(learner, key, device.params, x, whitening, disagreement)
+        def project(learner: Learner, shared: tuple, carried: tuple[Device, PyTree], *error: jax.Array):
+            (key, x, whitening, initial, relaxation, gain, decay), (device, duals) = shared, carried
+            gradient, curvature = pull_back(learner, key, device.params, x, whitening, *error)
             curvature = initial if "polyak_step" in omitted else jnp.maximum(curvature, initial / _LONGEST_STEP)
-            step = jax.tree.map(lambda g: _RELAXATION / curvature * g, learner.trained(gradient))
+            step = jax.tree.map(lambda g: relaxation / curvature * g, learner.trained(gradient))
             if duals is not None:
                 gain *= curvature / initial if exact else 1  # the sum stays 0 only with a common step size
                 duals = jax.tree.map(lambda dual, change: decay * (dual + gain * change), duals, step)
@@ -165,13 +187,13 @@ def dual_distillation(
 
         def project_group(number: int) -> tuple[Device, PyTree]:
             group, rows = groups[number]
-            shared = keys.reference, x, whitening, state.curvature[number], gain, decay
+            shared = keys.reference, x, whitening, state.curvature[number], relaxation, gain, decay
             carried = devices[number], state.duals[number]
-            return group.map(partial(project, group.learner), shared, carried, (f - mixed)[rows])[0]
+            return group.map(partial(project, group.learner), shared, carried, (f - mixed)[rows], weights[rows])[0]
 
         devices, duals = zip(*map(project_group, range(len(groups))), strict=True)
         distance = jnp.square(f - mixed).sum(-1).mean(-1)
-        new_state = State(state.round + 1, devices, duals, state.curvature, mixer_state.rest)
+        new_state = State(state.round + 1, devices, duals, state.curvature, peak_rate, mixer_state.rest)
         return new_state, Info(phase.loss, distance * phase.steps, phase.steps, sent)
 
     def check(problem: Problem) -> None:
@@ -186,7 +208,8 @@ def dual_distillation(
         return population.predict(state.devices, x)
 
     # A device that does not participate has no disagreement, but its duals must be rescaled like all others.
-    return Algorithm(init, round, predict, message_bytes, check, {"shared": ("duals", "curvature", "mixer")})
+    shared = "duals", "curvature", "peak_rate", "mixer"
+    return Algorithm(init, round, predict, message_bytes, check, {"shared": shared})
 
 
 def _correct_and_send(
@@ -218,7 +241,9 @@ ALGORITHMS.add(
     AlgorithmEntry(
         "dual_distillation",
         dual_distillation,
-        settings={name: name for name in ("reference_batch_size", "learning_rate", "ablate")},
+        settings={
+            name: name for name in ("reference_batch_size", "learning_rate", "divergence", "temperature", "ablate")
+        },
         uses=(*TRAINING, *MIXING),
         refuses=UNTIMED | {"audit": "its attacker does not model logits on mixtures of reference examples"},
         mixes="logits",

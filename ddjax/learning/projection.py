@@ -45,21 +45,34 @@ def whitening_matrix(x: jax.Array) -> jax.Array:
     return jax.scipy.linalg.solve(1 + linear + _RIDGE * identity, identity, assume_a="pos")
 
 
-def center_logits(learner: Learner, outputs: jax.Array) -> jax.Array:
-    """Subtract the mean over classes, on which softmax does not depend; leave the outputs of a regression unchanged."""
-    return outputs - outputs.mean(-1, keepdims=True) if learner.task is CLASSIFICATION else outputs
+def center_logits(learner: Learner, outputs: jax.Array, weights: jax.Array | float = 1.0) -> jax.Array:
+    """Subtract the weighted mean over classes, which softmax ignores; leave the outputs of a regression unchanged."""
+    return outputs - (weights * outputs).mean(-1, keepdims=True) if learner.task is CLASSIFICATION else outputs
+
+
+def class_weights(logits: jax.Array, targets: jax.Array) -> jax.Array:
+    """Compute weights `[…, K]` with mean 1, under which a squared distance of logits approximates the KL divergence."""
+    return (jax.nn.softmax(logits) + jax.nn.softmax(targets)) * logits.shape[-1] / 2
 
 
 def pull_back(
-    learner: Learner, key: jax.Array, params: PyTree, x: jax.Array, whitening: jax.Array, error: jax.Array
+    learner: Learner,
+    key: jax.Array,
+    params: PyTree,
+    x: jax.Array,
+    whitening: jax.Array,
+    error: jax.Array,
+    weights: jax.Array | float = 1.0,
 ) -> tuple[PyTree, jax.Array]:
     """Compute `g = Jᵀ P e` for an error `e` `[b, K]` of the outputs on `x`, and the curvature `‖g‖² / ⟨e, P e⟩`.
 
-    As in every gradient, the entries of running statistics are their changes.
+    Both `e` and the Jacobian `J` are centred, and scaled by the square roots of the classes' `weights`. As in every
+    gradient, the entries of running statistics are their changes.
     """
+    error, transpose = jax.vjp(lambda error: weights**0.5 * center_logits(learner, error, weights), error)
     whitened = jnp.matmul(whitening, error, precision="highest")
-    weights = center_logits(learner, whitened) * len(x)  # `follow` averages over the examples
-    gradient, _ = learner.follow(lambda outputs, weights: (outputs * weights).sum(-1), params, x, weights, None, key)
+    slopes = transpose(whitened)[0] * len(x)  # `follow` averages over the examples
+    gradient, _ = learner.follow(lambda outputs, slopes: (outputs * slopes).sum(-1), params, x, slopes, None, key)
     norm = sum(jnp.square(leaf).sum() for leaf in jax.tree.leaves(learner.trained(gradient)))
     return gradient, norm / jnp.maximum((error * whitened).sum(), jnp.finfo(error.dtype).tiny)
 
@@ -72,7 +85,7 @@ def measure_curvature(
     shifted = fill_missing(unflatten(flat + 0.01 * jax.random.normal(key, flat.shape, flat.dtype)), params)
     both = jax.tree.map(lambda *pair: jnp.stack(pair), params, shifted)
     before, after = jax.lax.map(lambda params: learner.training_outputs(params, x, key), both)
-    curvature = pull_back(learner, key, params, x, whitening, center_logits(learner, after - before))[1]
+    curvature = pull_back(learner, key, params, x, whitening, after - before)[1]
     return jnp.where(curvature > 0, curvature, 1.0)
 
 

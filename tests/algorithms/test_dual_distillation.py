@@ -6,6 +6,7 @@ import numpy as np
 import optax
 import pytest
 from jax.flatten_util import ravel_pytree
+from scipy.special import softmax
 from sklearn.linear_model import LogisticRegression
 from small import DEVICES, close, compressor, make_learners, matrix_of, normalized, rounds, small_problem
 
@@ -39,11 +40,19 @@ def rows(stacked_groups):
     return [row for group in stacked_groups for row in np.asarray(jax.vmap(lambda p: ravel_pytree(p)[0])(group), float)]
 
 
-@pytest.mark.parametrize("names", [("linear",), pytest.param(("linear", "mlp_4"), marks=pytest.mark.slow)])
-def test_a_round_is_the_documented_projection(names):
+@pytest.mark.parametrize(
+    ("names", "divergence"),
+    [
+        (("linear",), "squared_euclidean"),
+        (("linear",), "kl"),
+        pytest.param(("linear", "mlp_4"), "squared_euclidean", marks=pytest.mark.slow),
+    ],
+)
+def test_a_round_is_the_documented_projection(names, divergence):
     problem, population = small_problem(), make_learners(names)
     schedule = optax.linear_schedule(1.0, 0.5, 5)
-    after, (*_, before, _) = rounds(dual(population, learning_rate=schedule), problem, 3)
+    algorithm = dual(population, learning_rate=schedule, divergence=divergence, temperature=2.0)
+    after, (*_, before, _) = rounds(algorithm, problem, 3)
     keys = round_keys(jax.random.fold_in(jax.random.key(7), 2))
     x = np.asarray(draw_mixtures(keys.reference, problem, BATCH), float)
     gram = (x - x.mean(0)) @ (x - x.mean(0)).T
@@ -65,11 +74,17 @@ def test_a_round_is_the_documented_projection(names):
         initial += [float(curvature)] * group.size
     disagreement = np.array(logits) - np.tensordot(matrix_of(problem.network), np.array(logits), 1)
     for n, (theta, mu) in enumerate(zip(rows(d.params for d in after.devices), rows(after.duals), strict=True)):
-        g = np.einsum("bkp,bk->p", jacobians[n], whitening @ disagreement[n])
-        q = max(g @ g / np.sum(disagreement[n] * (whitening @ disagreement[n])), initial[n] / 10)
-        close(theta, thetas[n] - g / (2 * q), 1e-4)
+        d, jacobian, relaxation = disagreement[n], jacobians[n], 0.5
+        if divergence == "kl":
+            p = (softmax(logits[n] / 2, -1) + softmax((logits[n] - d) / 2, -1)) / 2
+            root = np.sqrt(p * p.shape[1])[:, :, None] * (np.eye(p.shape[1]) - p[:, None, :])  # of the Fisher matrix
+            d, jacobian, relaxation = np.einsum("bkl,bl->bk", root, d), root @ jacobian, 0.5 * 0.8
+        g = np.einsum("bkp,bk->p", jacobian, whitening @ d)
+        step = relaxation * g / max(g @ g / np.sum(d * (whitening @ d)), initial[n] / 10)
+        close(theta, thetas[n] - step, 1e-4)
         exact = duals[n] + 0.25 * BATCH / (BATCH + 5) * g / (2 * initial[n])
-        close(mu, 0.7 / 0.8 * (exact if len(names) == 1 else 0.97 * (duals[n] + 0.03 * g / (2 * q))), 1e-5)
+        leaks = len(names) > 1 or divergence == "kl"
+        close(mu, 0.7 / 0.8 * (0.97 * (duals[n] + 0.03 * step) if leaks else exact), 1e-5)
 
 
 def test_linear_devices_reach_pooled_least_squares_where_tracking_keeps_its_bias(float64):
@@ -165,6 +180,7 @@ def test_batch_norm_dropout_and_compression_resume_to_the_bit_and_predict(tmp_pa
     ("make", "message"),
     [
         (lambda population: dual(population, ablate="duals+mixtures"), "mixup"),
+        (lambda population: dual(population, divergence="jensen_shannon"), "supports the divergences"),
         (lambda population: dual(population, ddjax.choco(compressor("top_k:1"), 0.1)), "needs a running value"),
     ],
 )

@@ -484,7 +484,7 @@ class Settings:
     divergence: str = _distillation(
         "squared_euclidean",
         "Distillation loss: the divergence between a device's soft decisions and their targets; regression allows "
-        "only squared_euclidean.",
+        "only squared_euclidean. In dual_distillation, squared_euclidean compares logits.",
         registry=DIVERGENCES,
     )
     temperature: float = _distillation(
