@@ -8,13 +8,14 @@ Run it in the folder that holds the data files. Sweeps go to `runs/FLAGFILE`, an
 import re
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 
-from ddjax.experiments.figures.figure_style import COLORS, STYLES, Figure, choose_looks, default_style
+from ddjax.algorithms.dual_distillation import INGREDIENTS
+from ddjax.experiments.figures.figure_style import COLORS, STYLES, Axes, Figure, choose_looks, default_style
 from ddjax.experiments.sweeps.statistics import confidence_interval, total_traffic_bytes
 
 DOCS, RUNS = Path(__file__).resolve().parents[1] / "docs", Path("runs")
@@ -31,6 +32,16 @@ SENDS = {
     "lg_fedavg": "last layers",
     "local": "nothing",
 }
+LABELS = {
+    "dual_distillation": "dual distillation",
+    "distillation": "distillation",
+    "cmfd": "CMFD",
+    "fedmd": "FedMD",
+    "dsgd": "D-SGD",
+    "choco": "CHOCO-SGD",
+    "push_sum": "push-sum",
+    "fedavg": "FedAvg",
+}
 
 
 def run_sweep(flagfile: str) -> pd.DataFrame:
@@ -46,9 +57,15 @@ def run_sweep(flagfile: str) -> pd.DataFrame:
     return results.assign(MB=total_traffic_bytes(results) / 1e6)
 
 
-def final_by_seed(results: pd.DataFrame, column: str) -> pd.DataFrame:
-    """Return a column after the last round, with a row for each seed and a column for each algorithm."""
-    return results[results["round"] == results.rounds].pivot(index="seed", columns="algorithm", values=column)
+def final_by_seed(results: pd.DataFrame, column: str = "accuracy_mean", by: str = "algorithm") -> pd.DataFrame:
+    """Return a column after the last round, with a row for each seed and a column for each value of `by`."""
+    return results[results["round"] == results.rounds].pivot(index="seed", columns=by, values=column)
+
+
+def format_against(accuracy: pd.DataFrame, name: object, baseline: object) -> str:
+    """Format the mean accuracy of the column `name`, and in brackets its difference from the column `baseline`."""
+    mean = f"{accuracy[name].mean():.3f}"
+    return mean if name == baseline else f"{mean} ({format_difference(accuracy[name] - accuracy[baseline])})"
 
 
 def format_difference(differences: pd.Series) -> str:
@@ -78,73 +95,76 @@ def line_style(algorithm: str) -> dict[str, object]:
     return {"color": COLORS[color], "linestyle": STYLES[style]}
 
 
+def draw_band(axis: Axes, x: Iterable[float], by_seed: pd.DataFrame, label: str, style: Mapping[str, object]) -> None:
+    """Draw the mean over the rows of `by_seed`, with its 95 % interval."""
+    mean, half = confidence_interval(by_seed.to_numpy())
+    axis.plot(x, mean, label=label, **style)
+    axis.fill_between(x, mean - half, mean + half, color=style["color"], alpha=0.15, linewidth=0)
+    axis.grid(alpha=0.3)
+
+
+def draw_learning_curve(axis: Axes, results: pd.DataFrame, algorithm: str, cost: str) -> None:
+    """Draw the accuracy of an algorithm against the column `cost`."""
+    rows = results[(results.algorithm == algorithm) & (results["round"] > 0)]
+    accuracy = rows.pivot(index="seed", columns="round", values="accuracy_mean")
+    draw_band(axis, rows.groupby("round")[cost].mean(), accuracy, LABELS[algorithm], line_style(algorithm))
+
+
 def logits_against_dsgd() -> None:
     """Compare dual distillation with D-SGD and with 1-bit all-reduce."""
     problems = {
-        "soft_decisions": "Fashion-MNIST, linear",
-        "soft_decisions_a9a": "a9a, linear",
-        "soft_decisions_clinc150": "features of CLINC150, linear",
+        "soft_decisions": "linear, Fashion-MNIST",
+        "soft_decisions_a9a": "linear, a9a",
+        "soft_decisions_clinc150": "linear, features of CLINC150",
+        "soft_decisions_cifar10": "linear, features of CIFAR-10",
+        "soft_decisions_1024": "linear, Fashion-MNIST, 1,024 devices",
+        "soft_decisions_mlp": "MLPs, Fashion-MNIST",
+        "soft_decisions_speech": "MLPs, spoken digits",
     }
-    rows = []
+    names, rows = ("dsgd", "dual_distillation", "tree_dsgd"), []
     for flagfile, problem in problems.items():
         results = run_sweep(flagfile)
-        accuracy, traffic = final_by_seed(results, "accuracy_mean"), final_by_seed(results, "MB").mean()
-        rivals = "dual_distillation", "tree_dsgd"
-        differences = [format_difference(accuracy[name] - accuracy.dsgd) for name in rivals]
-        megabytes = " / ".join(format_megabytes(traffic[name]) for name in ("dsgd", *rivals))
-        rows.append([problem, f"{accuracy.dsgd.mean():.3f}", *differences, megabytes])
-    write_table(
-        "logits", ["data and models", "D-SGD", "dual distillation", "1-bit all-reduce", "MB of the three"], rows
-    )
+        accuracy, traffic = final_by_seed(results), final_by_seed(results, "MB").mean()
+        entries = [f"{format_against(accuracy, n, 'dsgd')}<br>{format_megabytes(traffic[n])} MB" for n in names]
+        rows.append([f"{problem}<br>`{flagfile}`", *entries])
+    write_table("logits", ["models, data and flag file", "D-SGD", "dual distillation", "1-bit all-reduce"], rows)
 
 
 def different_architectures() -> None:
-    """Compare the algorithms for devices with different architectures, and draw accuracy against traffic."""
-    problems = {"architectures": "Fashion-MNIST", "architectures_clinc150": "CLINC150"}
-    sweeps = {problem: run_sweep(flagfile) for flagfile, problem in problems.items()}
-    accuracies = [final_by_seed(results, "accuracy_mean") for results in sweeps.values()]
-
-    def describe(accuracy: pd.DataFrame, name: str) -> str:
-        if name not in accuracy:
-            return "not run"
-        lag = (
-            ""
-            if name == "dual_distillation"
-            else f" ({format_difference(accuracy[name] - accuracy.dual_distillation)})"
-        )
-        return f"{accuracy[name].mean():.3f}{lag}"
-
-    rows = [[f"`{name}`", sends, *(describe(one, name) for one in accuracies)] for name, sends in SENDS.items()]
-    write_table("architectures", ["algorithm", "sends", *sweeps], rows)
-    draw_accuracy_against_traffic(sweeps["CLINC150"])
-
-
-def draw_accuracy_against_traffic(results: pd.DataFrame) -> None:
-    """Draw the figure of README."""
-    names = {
-        "dual_distillation": "dual distillation",
-        "distillation": "distillation, tracking",
-        "cmfd": "CMFD",
-        "fedmd": "FedMD",
+    """Compare the algorithms for devices with different architectures, and draw the figure of README."""
+    problems = {
+        "architectures": "Fashion-MNIST",
+        "architectures_clinc150": "CLINC150",
+        "architectures_encoders": "CLINC150, two encoders",
     }
+    sweeps = {problem: run_sweep(flagfile) for flagfile, problem in problems.items()}
+    accuracies = [final_by_seed(results) for results in sweeps.values()]
+    rows = [
+        [f"`{name}`", sends, *(format_against(accuracy, name, "dual_distillation") for accuracy in accuracies)]
+        for name, sends in SENDS.items()
+    ]
+    write_table("architectures", ["algorithm", "sends", *sweeps], rows)
     with default_style():
         figure = Figure(figsize=(6.4, 3.4), layout="constrained")
         axis = figure.subplots()
-        for name, label in names.items():
-            rows = results[(results.algorithm == name) & (results["round"] > 0)]
-            mean, half = confidence_interval(
-                rows.pivot(index="seed", columns="round", values="accuracy_mean").to_numpy()
-            )
-            traffic, style = rows.groupby("round").MB.mean(), line_style(name)
-            axis.plot(traffic, mean, label=label, **style)
-            axis.fill_between(traffic, mean - half, mean + half, color=style["color"], alpha=0.15, linewidth=0)
-        alone = final_by_seed(results, "accuracy_mean").local.mean()
-        axis.axhline(alone, label="local training", linewidth=1, **line_style("local"))
+        for name in ("dual_distillation", "distillation", "cmfd", "fedmd"):
+            draw_learning_curve(axis, sweeps["CLINC150"], name, "MB")
+        axis.axhline(accuracies[1].local.mean(), label="local training", linewidth=1, **line_style("local"))
         axis.set(xlim=0, xlabel="MB sent by all devices, with the reference set", ylabel="mean test accuracy")
         axis.set_title("CLINC150, 8 linear models and 8 MLPs, non-IID (α = 0.1)", fontsize="medium")
-        axis.grid(alpha=0.3)
         figure.legend(loc="outside right center", frameon=False)
         figure.savefig(DOCS / "architectures.png", dpi=150)
+
+
+def ablation() -> None:
+    """Leave out each ingredient of dual distillation."""
+    problems = {"ablation_linear": "linear, Fashion-MNIST", "ablation": "MLPs, digits"}
+    accuracies = [final_by_seed(run_sweep(flagfile), by="ablate") for flagfile in problems]
+    rows = [
+        [f"`{name}`" if name else "nothing", *(format_against(accuracy, name, "") for accuracy in accuracies)]
+        for name in ("", *INGREDIENTS)
+    ]
+    write_table("ablation", ["left out", *problems.values()], rows)
 
 
 def convergence() -> None:
@@ -172,7 +192,59 @@ def convergence() -> None:
         figure.savefig(DOCS / "convergence.png", dpi=150)
 
 
-RESULTS = {function.__name__: function for function in (logits_against_dsgd, different_architectures, convergence)}
+def byzantine_devices() -> None:
+    """Compare aggregation rules under a sign-flipping attack."""
+    results = run_sweep("liars")
+    results["percent"] = (100 * results.liars.str.removeprefix("flip:").astype(float)).round().astype(int)
+    accuracies = {rule: final_by_seed(rows, by="percent") for rule, rows in results.groupby("mixing", sort=False)}
+    rows = [[f"`{rule}`", *(format_against(one, p, 0) for p in (0, 10, 20, 40))] for rule, one in accuracies.items()]
+    write_table("byzantine", ["`--mixing`", "no attack", "10 % Byzantine", "20 %", "40 %"], rows)
+
+
+def lost_messages() -> None:
+    """Compare algorithms whose messages are lost at random."""
+    rows = []
+    for name, results in run_sweep("lost_messages").groupby("algorithm", sort=False):
+        accuracy = final_by_seed(results, "accuracy_min", by="message_loss")
+        rows.append([LABELS[name], *(format_against(accuracy, loss, 0) for loss in (0, 0.2, 0.5))])
+    write_table("losses", ["algorithm", "no loss", "20 % lost", "50 % lost"], rows)
+
+
+def differential_privacy() -> None:
+    """Compare algorithms that train with DP-SGD."""
+    results = run_sweep("privacy_fashion")
+    accuracies = [final_by_seed(results[results.epsilon == epsilon]) for epsilon in (0, 4, 1)]
+    traffic = final_by_seed(results[results.epsilon == 0], "MB").mean()
+    rows = [
+        [LABELS[name], *(format_against(one, name, "fedavg") for one in accuracies), format_megabytes(traffic[name])]
+        for name in ("fedavg", "dsgd", "distillation")
+    ]
+    write_table("privacy", ["algorithm", "no privacy", "`ε` = 4", "`ε` = 1", "MB"], rows)
+
+
+def simulated_time() -> None:
+    """Draw accuracy against simulated time, on two kinds of network."""
+    results = run_sweep("simulated_time")
+    with default_style():
+        figure = Figure(figsize=(7.4, 3.0), layout="constrained")
+        axes = figure.subplots(1, 2, sharey=True)
+        for axis, (clock, title) in zip(axes, {"phones": "mobile links", "lan": "LAN"}.items(), strict=True):
+            for name in ("distillation", "dsgd", "choco", "fedavg"):
+                draw_learning_curve(axis, results, name, f"seconds_{clock}")
+            axis.set(xscale="log", xlabel="simulated seconds")
+            axis.set_title(f"Fashion-MNIST, {title}", fontsize="medium")
+        axes[0].set_ylabel("mean test accuracy")
+        figure.legend(*axes[0].get_legend_handles_labels(), loc="outside right center", frameon=False)
+        figure.savefig(DOCS / "time_fashion.png", dpi=150)
+
+
+RESULTS = {
+    function.__name__: function
+    for function in (
+        *(logits_against_dsgd, different_architectures, ablation, convergence),
+        *(byzantine_devices, lost_messages, differential_privacy, simulated_time),
+    )
+}
 
 if __name__ == "__main__":
     if unknown := set(sys.argv[1:]) - RESULTS.keys():
