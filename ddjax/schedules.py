@@ -16,9 +16,10 @@ class Schedule(NamedTuple):
     Attributes:
       step_sizes: `(initial, rounds) → optax.Schedule`, the step size in round `t` (counted from 0) of a run.
       stretches: whether the schedule depends on the length of the run.
-      power: `a` if the step size asymptotically decays like `t^−a`, 0 if it is constant, `None` if it reaches zero.
-      tau: `(rounds) → float`, the time constant `τ` for a run of this many rounds; `1 + t/τ` reaches 2 after `τ`
-        rounds.
+      power: exponent `a` if the step size asymptotically decays like `t^−a`. It is 0 if the step size ends up constant,
+        and `None` if the step size reaches zero or decays exponentially.
+      tau: `(rounds) → float`, the time constant `τ` of the decay `(1 + t/τ)^−a`, in rounds, for a run of the given
+        length.
     """
 
     step_sizes: Callable[[float, int], optax.Schedule]
@@ -38,8 +39,8 @@ def constant() -> Schedule:
 def inverse_power(power: float, tau: float | None = None) -> Schedule:
     """Make the schedule `initial / (1 + t/τ)^a`.
 
-    For `1/2 < a ≤ 1`, the sum of the step sizes diverges and the sum of their squares converges, as the paper's
-    convergence claim requires.
+    For `1/2 < a ≤ 1`, the sum of the step sizes diverges and the sum of their squares converges, as the convergence
+    result for distributed distillation requires (Bistritz, Mann, Bambos, NeurIPS 2020).
 
     Args:
       power: `a > 0`.
@@ -83,7 +84,7 @@ def exponential(factor: float) -> Schedule:
 
 
 def step_decay(factor: float, rounds: Sequence[int]) -> Schedule:
-    """Make the schedule that is multiplied by `factor` after each of these numbers of rounds."""
+    """Make the schedule that is multiplied by `factor` at each of the milestones in `rounds`."""
     return Schedule(
         lambda initial, _: optax.piecewise_constant_schedule(initial, dict.fromkeys(rounds, factor)),
         stretches=False,
@@ -116,7 +117,7 @@ SCHEDULES.add(Entry("steps", step_decay, (_FACTOR, Argument("ROUNDS", _parse_bou
 def build_schedule(spec: str) -> Schedule:
     """Make the schedule named by `spec`.
 
-    This is `constant`, `inverse_time[:TAU]`, `inverse_power:A[:TAU]`, `cosine[:WARMUP]`, `exponential:FACTOR`,
+    `spec` is `constant`, `inverse_time[:TAU]`, `inverse_power:A[:TAU]`, `cosine[:WARMUP]`, `exponential:FACTOR`,
     `steps:FACTOR:ROUNDS` or a schedule that you have registered.
 
     Raises:

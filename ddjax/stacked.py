@@ -9,7 +9,7 @@ from ddjax.types import PyTree
 
 
 def expand_like(scalars: jax.Array, x: jax.Array) -> jax.Array:
-    """Reshape scalars, one for each index of the leading axes of `x`, so that they can be multiplied by `x`."""
+    """Append axes of length 1 to `scalars`, which has the leading axes of `x`, so that it broadcasts against `x`."""
     return scalars.reshape(scalars.shape + (1,) * (x.ndim - scalars.ndim))
 
 
@@ -24,7 +24,7 @@ def fill_missing(part: PyTree, tree: PyTree) -> PyTree:
 
 
 class _StatisticKey:
-    """Key of a dictionary entry that is a running statistic; it equals the plain key, and prints like it."""
+    """Dictionary key that marks a running statistic; it compares and prints like the unmarked key."""
 
 
 class _StatisticName(_StatisticKey, str):

@@ -1,4 +1,4 @@
-"""The few types that every layer uses: problem, learner, mixer and algorithm."""
+"""Core types that all subpackages use: problem, learner, mixer and algorithm."""
 
 from collections.abc import Callable, Mapping, Set
 from typing import Any, NamedTuple
@@ -23,7 +23,7 @@ class Protection(NamedTuple):
       rate: `[N]` Poisson sampling rate: the probability with which a device draws each of its examples in a step.
       noise_multiplier: `[N]` standard deviation of the noise, relative to the clipping norm.
       clipping_norm: `[N]` norm to which the gradient of each example is clipped.
-      epsilon: `[N]` `ε` that all steps of the run spend together; it is only reported, and training does not read it.
+      epsilon: `[N]` total privacy loss `ε` of all steps of the run. It is only reported, and does not affect training.
     """
 
     rate: jax.Array
@@ -34,7 +34,7 @@ class Protection(NamedTuple):
 
 @with_legacy_fields(private="private_indices", sizes="private_counts", mixing_matrix="network")
 class Problem(NamedTuple):
-    """Data from which the devices learn; an argument of every jitted function, never a captured constant.
+    """Data from which the devices learn; jitted functions take it as an argument instead of closing over it.
 
     There are `N` devices, `M` private examples in all, `R` reference examples and `T` test examples; an input has shape
     `[…]`. All floating-point arrays have the `working_dtype`.
@@ -53,15 +53,16 @@ class Problem(NamedTuple):
       known: `[N, R]` bool, the reference examples that device `n` has; `None` if each device has all examples.
       reference_labels: `[R]` or `[R, K]` targets of the reference examples, for an algorithm that learns from them;
         otherwise `None`, so that no algorithm can see them by mistake.
-      private_test: the local test sets: inputs `[P, …]`, targets, and the device `[P]` that holds each example and is
-        the only one tested on it; `None` if there are no local test sets.
-      new_devices: inputs, targets and devices, as in `private_test`, of the examples of new devices, which take no part
-        in the run; `None` if there are no new devices.
+      private_test: the local test sets, as inputs `[P, …]`, targets, and the index `[P]` of the device that is tested
+        on each example; `None` if there are no local test sets.
+      new_devices: the examples of held-out devices, which take no part in training, in the format of `private_test`;
+        `None` if there are no such devices.
       extra_test: inputs `[S, …]` and targets of an additional test set, on which every device is tested; `None` if
         there is none.
       protection: parameters of DP-SGD; `None` without differential privacy.
-      selected: within a round, the devices `[m]` that a rule has selected, and the weights `[N]` of all devices in the
-        server's average (see `simulation.selection`); `None` if the server draws them uniformly.
+      selected: result of client selection for the current round (see `simulation.selection`): the indices `[m]` of the
+        selected devices, and the weights `[N]` of all devices in the server's average. `None` if the server draws
+        devices uniformly.
     """
 
     x: jax.Array
@@ -89,7 +90,7 @@ class Device(NamedTuple):
 
 
 class Activations(NamedTuple):
-    """What a model computes on a private minibatch in a training step, for an additional loss term.
+    """Values from the forward pass on a private minibatch, from which an additional loss term is computed.
 
     Attributes:
       inputs: `[B, …]` inputs, after augmentation.
@@ -113,8 +114,8 @@ class StepInfo(NamedTuple):
 
     Attributes:
       loss: `[]` private loss.
-      distillation_loss: `[]` mean divergence from the targets (without its weight `ρ`); without targets, the mean of an
-        additional loss term.
+      distillation_loss: `[]` mean divergence from the distillation targets, not multiplied by the distillation weight.
+        If there are no targets, this field is the mean of the additional loss term.
       soft_decisions: `[b, K]` soft decisions (soft labels) on the reference minibatch; `None` without targets.
       activations: the `Activations` without their inputs; `None` without an additional loss term.
     """
@@ -130,35 +131,36 @@ class Learner(NamedTuple):
     """Functions with which ONE device learns; none of them depends on other devices.
 
     A minibatch is `(x [B, …], y [B], weight [B])`; `weight` is `None` if all examples have the same weight. If
-    `adjusts` is true, a minibatch has a fourth part: `shares [K]`, the class frequencies on the device. Reference
-    examples `[b, …]` and targets `[b, K]` are `None` if the device learns only from its private data. `known` `[b]` is
-    passed only if the device lacks some of the reference examples, which are then left out of the loss. If `protected`
-    is true, a minibatch is a `learning.dp_sgd.Sample`.
+    `adjusts` is true, a minibatch has a fourth part, the class frequencies `[K]` on the device. The arguments
+    `reference` `[b, …]` and `targets` `[b, K]` are reference examples and their distillation targets; both are `None`
+    if the device learns only from its private data. The mask `known` `[b]` is passed only if the device lacks some of
+    the reference examples, which are then left out of the loss. If `protected` is true, a minibatch is a
+    `learning.dp_sgd.Sample`.
 
     Attributes:
       init: `(key) → Device`.
       restart: `(params) → Device`, with a fresh optimizer.
       gradient: `(key, params, minibatch, reference, targets[, known]) → (gradient, StepInfo)`, the gradient of the loss
-        at `params`. The keyword `term`, a function `(Activations) → [B]`, adds to the loss of each private example.
+        at `params`. The optional keyword `term` is a function `(Activations) → [B]`, whose result is added to the loss
+        of each private example.
       update: `(device, gradient) → Device`, one optimizer step.
       predict: `(device, x [B, …]) → [B, K]` soft decisions: class probabilities, or the predictions of a regression.
       objective: `(params, minibatch, reference, targets) → []`, the loss whose gradient `gradient` computes.
       task: the `learning.tasks.Task` of the learner.
-      outputs: `(params, x [B, …]) → [B, K]` outputs from which soft decisions are computed: logits, or the predictions
-        of a regression.
-      follow: `(compare, params, x [B, …], targets [B, …], share [B], key) → (gradient, loss [])`, where the loss is the
-        sum over examples of `share · compare(outputs, targets)`. If `share` is `None`, all examples have the same
-        weight.
+      outputs: `(params, x [B, …]) → [B, K]` raw outputs of the model: logits, or the predictions of a regression.
+      follow: `(compare, params, x [B, …], targets [B, …], share [B], key) → (gradient, loss [])`, for training with a
+        custom loss function `compare`. The loss is the sum over examples of `share · compare(outputs, targets)`. If
+        `share` is `None`, all examples have the same weight.
       adjusts: whether the private loss uses logit adjustment, which depends on the class frequencies of the device.
-      proxy: learner of the small model that represents the device to the other devices (see `learning.with_proxy`);
-        `None` if the device represents itself.
+      proxy: learner of a second, small model, which the device uses for all communication (see `learning.with_proxy`);
+        `None` if the device has only one model.
       protected: whether `gradient` uses DP-SGD: it clips the gradient of each private example and adds noise.
       augments: whether `gradient` applies random data augmentation to private examples.
       micro_batch: number of examples in one forward and backward pass; 0 for all.
-      trained: `(params) → params`, with `None` in place of running statistics, as in BatchNorm. In a gradient, the
-        entry of a running statistic is its change, `old − new`, which `update` subtracts without passing it through the
-        optimizer.
-      frozen: digest of the frozen parameters, which all devices share; empty if there are none.
+      trained: `(params) → params`, the trainable parameters; running statistics, such as those of BatchNorm, become
+        `None`. In a gradient, the entry of a running statistic is its change, `old − new`. `update` subtracts this
+        change directly, without the optimizer.
+      frozen: hash of the frozen parameters, which all devices share; empty if there are none.
       normalization: names of the normalization layers, as in `models.by_name`; `None` if they are not known.
       features: `(params, x [B, …]) → [B, D]`, the inputs of the last layer in evaluation mode; `None` if that layer is
         not dense.
@@ -191,11 +193,11 @@ RELAYED = "relayed "
 
 
 class Traffic(NamedTuple):
-    """Messages by direction, then by kind: counts in one round, or (in the same structure) bytes per message.
+    """Message counts of one round, or bytes per message; each field is a direction, and is keyed by kind of message.
 
     Attributes:
-      peer: from device to device, by link: `[N, N]` counts with the receiver as row and the sender as column, as in
-        `W`, or `[E]` if the network is `networks.Links`.
+      peer: from device to device. Counts are `[N, N]`, with the receiver as row and the sender as column. If the graph
+        is an edge list (`networks.Links`), counts are `[E]`, one for each link.
       up: from a device to the server, `[N]`.
       down: from the server to a device, `[N]`.
     """
@@ -209,10 +211,10 @@ class MixerState(NamedTuple):
     """State that a mixer keeps between rounds.
 
     Attributes:
-      rows: a pytree whose leaves begin with the `leading` axes of `x`; distillation passes only the entries for the
-        reference rows of a round to the mixer, and then puts them back, so that mixers need not know which rows were
-        drawn.
-      rest: everything that does not belong to rows.
+      rows: state that is kept per device or, for soft decisions, per device and reference example (see `leading` in
+        `Mixer`). Distillation passes the mixer only the entries for the round's reference minibatch, and writes them
+        back afterwards. A mixer therefore need not know which examples were drawn.
+      rest: all other state.
     """
 
     rows: PyTree = ()
@@ -241,17 +243,17 @@ TRAITS = {
 class Mixer(NamedTuple):
     """Aggregation rule that combines the values of the devices, over a graph or through a server.
 
-    `x` is a pytree whose leaves are `[N, …]`. For soft decisions, the second axis is over reference examples (`leading`
-    is 2); for parameters, there is no such axis (`leading` is 1). Values that a mixer keeps for each device or row
-    begin with the same `leading` axes.
+    `x` contains the values to combine, as a pytree whose leaves are `[N, …]`. `leading` is the number of batch axes of
+    `x`: 1 for parameters (devices), and 2 for soft decisions (devices and reference examples). The arrays in
+    `MixerState.rows` begin with the same batch axes.
 
     Attributes:
       init: `(x, leading) → MixerState`.
       mix: `(key, x, MixerState, NetworkRound) → (x, MixerState, Traffic)`.
       message_bytes: `(x, leading) → Traffic` of ints, from the shapes and dtypes of `x`.
       name: name of the mixer in error messages.
-      weights: requirement on `W`: `doubly`, `column` or `row` stochastic, or `links` if weights do not matter. A doubly
-        stochastic matrix meets all of these requirements.
+      weights: requirement on the mixing matrix `W`: `doubly`, `column` or `row` stochastic, or `links` if weights do
+        not matter. A doubly stochastic matrix meets all of these requirements.
       needs: what the mixer requires, as in `NEEDS`.
       traits: further properties of the mixer, as in `TRAITS`.
       among: `(members) → Mixer`, the mixer for the subset of devices with the indices `members`; `None` if the mixer
@@ -273,7 +275,7 @@ class Info(NamedTuple):
 
     Attributes:
       loss: `[N]` private loss, summed over the optimizer steps that a device took.
-      distillation_loss: `[N]` divergence from the targets, summed in the same way.
+      distillation_loss: `[N]` divergence from the distillation targets, summed in the same way.
       steps: `[N]` number of optimizer steps.
       messages: numbers of messages sent.
     """
@@ -302,8 +304,8 @@ class Algorithm(NamedTuple):
 
     Attributes:
       init: `(key, problem) → state`. A state has at least the field `round` (`[]`, rounds done). If devices have
-        several architectures, it also has `devices`, a stacked pytree for each architecture, which determines how
-        private examples are sharded.
+        several architectures, the state also has the field `devices`, with a stacked pytree for each architecture. This
+        field determines how private examples are sharded.
       round: `(key, state, problem) → (state, Info)`; every round has its own `key`.
       predict: `(state, x [B, …]) → [N, B, K]` soft decisions of every device.
       message_bytes: `(problem) → Traffic` of ints, the exact bytes of one message of each kind.
@@ -314,9 +316,9 @@ class Algorithm(NamedTuple):
         - `start`: `(state, problem) → state`, called on the host after `init`, for work that cannot be compiled. A
           compiled program must not call back to the host, because the call would wait for a thread that itself waits in
           a collective operation.
-        - `shared`: names of the fields of a state that do not belong to devices, besides `round`. A device that does
-          not participate in a round (see `networks.Faulty`) keeps its entries of all other fields, whose leaves must be
-          `[N, …]`.
+        - `shared`: names of the state's global fields, such as the server's parameters; `round` need not be listed. All
+          other fields are per device, and their leaves must be `[N, …]`. If a device misses a round (see
+          `networks.Faulty`), its entries in the per-device fields stay unchanged.
         - `average`, `population` and `scored` are for evaluations (see `simulation.metrics` and `simulation.personal`).
     """
 

@@ -1,6 +1,7 @@
-"""Federated and decentralized learning algorithms, each of which has a local phase and mixes one quantity.
+"""Federated and decentralized learning algorithms.
 
-Each module contains a function of the same name. For example, `ddjax.algorithms.dsgd.dsgd` is also `ddjax.dsgd`.
+The module of an algorithm contains a function of the same name. For example, `ddjax.algorithms.dsgd.dsgd` is also
+`ddjax.dsgd`.
 """
 
 from ddjax.algorithms import (

@@ -31,8 +31,9 @@ def cmfd(population: Population, *, reference_batch_size: int, sharing_rate: flo
 
     In a round, devices take their local steps, and send their softmax outputs on `b` reference examples to their
     neighbours. Each device then makes one pass over these examples to fit the unweighted mean of its neighbours'
-    outputs, which excludes its own. As in the authors' code, this pass minimizes the squared error, averaged over the
-    classes, by plain SGD with the step size `ε`. The authors send the whole reference set, after each local epoch.
+    outputs. This mean does not include the device's own outputs. As in the authors' code, the pass minimizes the
+    squared error, averaged over the classes, by plain SGD with the step size `ε`. The authors send the whole reference
+    set, after each local epoch.
 
     Args:
       population: the devices; their architectures may differ.
@@ -40,7 +41,7 @@ def cmfd(population: Population, *, reference_batch_size: int, sharing_rate: flo
       sharing_rate: `ε ≥ 0`; with 0, the devices learn alone.
 
     Raises:
-      InputError: `ε` is negative. `check` raises this error if the task is regression.
+      InputError: `ε` is negative. `Algorithm.check` raises this error if the task is regression.
 
     Examples:
       >>> ddjax.cmfd(population, reference_batch_size=32).message_bytes(problem).peer  # 32 soft decisions

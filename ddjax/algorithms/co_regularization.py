@@ -34,7 +34,7 @@ def co_regularization(population: Population, *, distillation_weight: float, rid
     The models are linear, the loss is squared, and the divergence is the squared distance. For regression, the solution
     is the limit of `distillation` with `consensus="tracking"`. For classification, labels become one-hot targets, and
     the predictions are not confined to the simplex. Let `A_n, y_n` be the `m_n` examples of device `n`, and `X` the `R`
-    reference inputs. The solution minimizes
+    reference inputs. The coefficients `θ_n` minimize
 
     `Σ_n [½/m_n ‖A_n θ_n − y_n‖² + ν/2 ‖θ_n‖² + ρ/(2R) ‖X θ_n − X θ̄‖²]`, where `θ̄ = mean_m θ_m`.
 

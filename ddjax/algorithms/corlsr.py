@@ -22,8 +22,8 @@ class State(NamedTuple):
       round: `[]` number of rounds done.
       coefficients: `[N, P + 1, K]` `θ_n` of each device; the last row is the bias.
       alone: `[N, P + 1, K]` contribution of a device's own examples to its solution.
-      following: `[N, P + 1, P + 1]` matrix whose product with `Xᵀ q_n/R` is the contribution of the other devices to
-        the solution, where `q_n` is the mean of their predictions.
+      following: `[N, P + 1, P + 1]` the matrix `ρ' (H_n + ν I + ρ' G)⁻¹`, in the notation of `corlsr`. Its product with
+        `Xᵀ q_n/R` is the contribution of the other devices to the solution.
     """
 
     round: jax.Array
@@ -35,10 +35,10 @@ class State(NamedTuple):
 def corlsr(population: Population, *, distillation_weight: float, ridge: float = 0.0) -> Algorithm:
     """Distributed co-regularized least squares (Brefeld, Gärtner, Scheffer, Wrobel, ICML 2006).
 
-    The objective is the same as in `co_regularization`, but the examples stay on their devices. In a round, every
-    device sends its predictions `p_n = X θ_n` on all `R` reference examples to the server. The server sends back the
-    mean of all predictions. A device removes its own contribution from this mean, which leaves the mean `q_n` of the
-    other devices' predictions. Then it solves for `θ_n`:
+    The objective and the notation are the same as in `co_regularization`, but the examples stay on their devices. In a
+    round, every device sends its predictions `p_n = X θ_n` on all `R` reference examples to the server. The server
+    sends back the mean of all predictions. A device removes its own contribution from this mean, which leaves the mean
+    `q_n` of the other devices' predictions. Then it solves for `θ_n`:
 
     `(H_n + ν I + ρ' G) θ_n = A_nᵀ y_n/m_n + ρ'/R Xᵀ q_n`, where `ρ' = ρ (1 − 1/N)`, `H_n = A_nᵀA_n/m_n`, `G = XᵀX/R`.
 

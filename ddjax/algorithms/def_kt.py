@@ -21,11 +21,12 @@ def def_kt(population: Population) -> Algorithm:
     """Def-KT, mutual knowledge transfer (Li, Li, Varshney, IEEE Internet of Things Journal 2021).
 
     In each round, disjoint pairs of neighbours are drawn, and the other devices are idle. The sender of a pair takes
-    its local steps and sends its model `θ`. The receiver, whose own model is `φ`, takes the same number of steps on its
-    own data. In these steps, both models learn from the labels and from each other: `θ` follows the gradient of
-    `−log p_θ(y) + KL(p_φ ‖ p_θ)`, and `φ` follows the gradient of the same loss with `θ` and `φ` exchanged. Finally,
-    the receiver keeps the trained `θ` and drops its own model `φ`; the sender keeps `θ` as it was sent. A message
-    contains the parameters. Optimizer state is not sent; a received model starts with a fresh optimizer.
+    its local steps and sends its model `θ`. The receiver, whose own model is `φ`, then runs a local phase on its own
+    data. In this phase, both models learn from the labels and from each other. Let `p` be the predicted class
+    probabilities. Then `θ` follows the gradient of `−log p_θ(y) + KL(p_φ ‖ p_θ)`, and `φ` follows the gradient of the
+    same loss with `θ` and `φ` exchanged. Finally, the receiver keeps the trained `θ` and drops its own model `φ`; the
+    sender keeps `θ` as it was sent. A message contains the parameters. Optimizer state is not sent; a received model
+    starts with a fresh optimizer.
 
     In the paper, any two devices may form a pair; the topology `complete` allows this. We know of no code by the
     authors. In our reading of the paper, the receiver keeps `θ` and updates both models at the same time.
@@ -91,7 +92,7 @@ def def_kt(population: Population) -> Algorithm:
 
 
 def draw_pairs(key: jax.Array, network: NetworkRound) -> jax.Array:
-    """Draw disjoint pairs of neighbours; return `[N]` the receiver of each device's message, or `N` for no message.
+    """Draw disjoint pairs of neighbours; return each device's receiver, `[N]`; the value `N` means no message.
 
     Every device draws an out-neighbour and a random number. A device offers its model to that neighbour if its own
     number is larger than the neighbour's. The device withdraws its offer if it is itself offered a model. Of the
@@ -110,7 +111,7 @@ def draw_pairs(key: jax.Array, network: NetworkRound) -> jax.Array:
 
 
 def _mutual_learning_loss(outputs: jax.Array, targets: jax.Array) -> jax.Array:
-    """Compute `−log p(y) + KL(q ‖ p)`; `targets` `[B, 2, K]` contains one-hot labels, and `q` of the other model."""
+    """Compute `−log p(y) + KL(q ‖ p)`; `targets` `[B, 2, K]` stacks one-hot `y` and the other model's softmax `q`."""
     return soft_cross_entropy(outputs, targets[:, 0]) + _kl_from_logits(outputs, targets[:, 1])
 
 
@@ -121,7 +122,7 @@ def _kl_from_logits(outputs: jax.Array, targets: jax.Array) -> jax.Array:
 def _train_mutually(
     learner: Learner, population: Population, steps: int, shared: tuple, device: Device, n, indices, count, received
 ):
-    """Take the steps of ONE receiver; return the trained received model, and sums of losses, distances and steps."""
+    """Take the steps of ONE receiver; return the received model after training, and total loss, KL and steps."""
     key, first_step, x, y = shared
     minibatch = make_minibatch_sampler(
         jax.random.fold_in(key, n), indices, count, population.batch_size, population.local_epochs

@@ -16,9 +16,9 @@ from ddjax.types import Algorithm, Device, Info, Mixer, Problem, PyTree
 def dfedavgm(population: Population, mixer: Mixer, *, momentum: float = 0.9) -> Algorithm:
     """Decentralized federated averaging with momentum (DFedAvgM; Sun, Li, Wang, IEEE TPAMI 2023, algorithm 1).
 
-    This is `dsgd` whose local steps use heavy-ball momentum, which starts at 0 in each round. With a single local step,
-    it therefore equals `dsgd`. The mixer may compress messages; the paper's quantized variant is not implemented. We
-    know of no code by the authors.
+    The algorithm is `dsgd` with heavy-ball momentum in the local steps. The momentum is reset to 0 in each round, so it
+    has no effect if a round has only one local step. The mixer may compress messages; the paper's quantized variant is
+    not implemented. We know of no code by the authors.
 
     Args:
       population: devices of one architecture, whose optimizer receives the momentum buffer as its gradient.

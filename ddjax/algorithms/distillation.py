@@ -32,8 +32,8 @@ class State(NamedTuple):
       devices: a stacked `Device` for each group.
       estimate: `z` `[N, R, K]`, each device's estimate of the mean soft decision of all devices on each reference
         example. Initially, `z` is uniform over classes, or zero for regression. All devices share this initial value,
-        so the mean that `tracking` preserves is correct from the first round, without a message. `None` with
-        `neighbors`, which keeps no estimate.
+        so the consensus rule `tracking` needs no initial exchange. `None` with the rule `neighbors`, which keeps no
+        estimate.
       previous: `s^prev` `[N, R, K]`, each device's soft decision on each reference example, from the round in which the
         example was last drawn; `None` except with `tracking`.
       mixer: the mixer's state.
@@ -61,9 +61,10 @@ def distillation(
 ) -> Algorithm:
     """Distributed distillation with synchronous rounds (Bistritz, Mann, Bambos, NeurIPS 2020).
 
-    In a round, the devices draw a reference minibatch `B` with a key that they share, take their local steps with the
-    targets `z_n(B)`, and mix rows of `z` over the graph. Let `s_n` be the soft decisions from the forward pass of the
-    last local step. The rows of `z` that belong to `B` are updated by one of two rules:
+    Each device `n` keeps `z_n`, an estimate of the mean soft decision of all devices, with one row per reference
+    example. In a round, all devices draw the same reference minibatch `B`, take their local steps with the targets
+    `z_n(B)`, and mix these rows of `z` with the mixing matrix `W`. Let `s_n` be the soft decisions from the forward
+    pass of the last local step. The rows of `z` that belong to `B` are updated by one of two rules:
 
     - `gradient`: `z_n ← Σ_m W[n, m] z_m + ζ_t (s_n − z_n)`, the rule in the paper's convergence proof.
     - `tracking`: `z_n ← Σ_m W[n, m] (z_m + s_m − s_m^prev)`, which preserves `mean_n z_n = mean_n s_n^prev` for all
@@ -72,7 +73,8 @@ def distillation(
 
     The third rule, `neighbors`, has no `z`. Its targets are `Σ_m W[n, m] s_m(B)`; the devices exchange the soft
     decisions before the local steps. In classification, targets are clipped to [0, 1], because `z` may temporarily
-    leave this interval (with `gradient`, only if `W[n, n] < ζ`). A message contains `b · K` numbers.
+    leave this interval (with `gradient`, only if `W[n, n] < ζ`). A message contains `b · K` numbers, where `K` is the
+    number of outputs.
 
     Devices may know different parts of the reference set (`Problem.known`). In this case, `z` for an example is an
     estimate of the mean soft decision of the `k` devices that know the example. The other devices relay the estimate,
@@ -80,16 +82,16 @@ def distillation(
     the `k` devices multiplies its change `s_n − s_n^prev` by `N / k`, so that the mean of all `z` is the mean soft
     decision of these `k` devices.
 
-    `parameters_every` is not in the paper. With it, devices of one architecture start from common parameters, and mix
-    their parameters every `parameters_every` rounds (see `parameter_exchange`). Distillation keeps their functions
-    close together, so that infrequent averaging suffices. FedDF (Lin, Kong, Stich, Jaggi, NeurIPS 2020) also averages
-    the parameters of each architecture and distills, but a server does both, and it receives models in every round. In
-    ProxyFL (Kalra et al. 2023), a second, small model of a common architecture is sent in every round.
+    `parameters_every` is not in the paper. If it is set, devices of one architecture start from common parameters, and
+    mix their parameters every `parameters_every` rounds (see `parameter_exchange`). Distillation keeps their
+    predictions close together, so infrequent averaging suffices. FedDF (Lin, Kong, Stich, Jaggi, NeurIPS 2020) also
+    averages the parameters of each architecture and distills, but it does both on a server, which receives models in
+    every round. In ProxyFL (Kalra et al. 2023), a second, small model of a common architecture is sent in every round.
 
     Args:
       population: the devices; their architectures may differ.
-      mixer: operation that replaces `Σ_m W[n, m] ·`. If the mixer's state has rows for reference examples, only the
-        rows in `B` are read and written, as in `z`.
+      mixer: aggregation rule that takes the place of the weighted sum over `m` in these formulas. If the mixer's state
+        has rows for reference examples, only the rows in `B` are read and written, as in `z`.
       reference_batch_size: `b`, number of reference examples drawn without replacement in each round.
       consensus: `gradient`, `tracking` or `neighbors`.
       consensus_step_size: `ζ`, a number or a schedule over rounds; only for `gradient`.
@@ -97,8 +99,9 @@ def distillation(
       parameter_mixer: operation that mixes parameters; `None` for `mixer`.
 
     Raises:
-      InputError: `consensus` is unknown or does not work with the mixer. `init` raises this error if `b` is not between
-        1 and `R`, and `check` raises it for an unsuitable graph or step size.
+      InputError: `consensus` is unknown or does not work with the mixer. `Algorithm.init` raises this error if `b` is
+        not between 1 and the size of the reference set, and `Algorithm.check` raises it for an unsuitable graph or step
+        size.
 
     Examples:
       >>> algorithm = ddjax.distillation(population, ddjax.weighted_average(), reference_batch_size=32)
@@ -232,7 +235,7 @@ def _check_consensus(consensus: str, mixer: Mixer) -> None:
 
 
 def _required_stochasticity(mixer: Mixer, consensus: str, parameters_every: int = 0) -> str:
-    """Return the stochasticity that `W` needs; rows suffice for an average that is recomputed in each round."""
+    """Return the stochasticity that `W` needs; row-stochastic is enough if the average is recomputed in each round."""
     recomputed = consensus == "neighbors" and "running" not in mixer.needs and not parameters_every
     return "row" if recomputed and "central" not in mixer.traits else mixer.weights
 

@@ -25,18 +25,18 @@ def ditto(
 ) -> Algorithm:
     """Ditto (Li, Hu, Beirami, Smith, ICML 2021, algorithm 1), with `fedavg` or a mixer for the global model.
 
-    In a round, a device receives the global model `w`, and trains two models on the same minibatches. The first starts
-    from `w` with a fresh optimizer, is sent, and is averaged as in `fedavg`. The second is the personalized model
-    `v_n`, which stays on the device. It continues from its last value and minimizes `F_n(v) + λ/2 ‖v − w‖²`, where
-    `F_n` is the private loss. Devices predict with `v_n`. A message contains the parameters of one model. The reported
-    steps and losses include both models.
+    In a round, a device receives the global model `w`, and trains two models on the same minibatches. The first model
+    starts from `w` with a fresh optimizer, and the server averages it as in `fedavg`. The second is the personalized
+    model `v_n`, which stays on the device. It continues from its last value and minimizes `F_n(v) + λ/2 ‖v − w‖²`,
+    where `F_n` is the private loss. Devices predict with `v_n`. A message contains the parameters of one model. The
+    reported steps and losses include both models.
 
     With a mixer, there is no server: neighbours mix their global models as in `dsgd`, and `w` differs from device to
     device (`--algorithm=ditto_neighbors`).
 
-    The authors' code takes the same steps, but its server draws devices in proportion to their numbers of
-    examples and weights them equally; here, the server draws them uniformly and weights them by these numbers. The
-    authors can also pick `λ` on each device with validation data.
+    The authors' code has the same local training, but its server draws devices in proportion to their numbers of
+    examples and weights them equally. Here, the server draws devices uniformly and weights them by their numbers of
+    examples. The authors' code can also pick `λ` on each device with validation data.
 
     Args:
       population: devices of one architecture.

@@ -30,10 +30,11 @@ class State(NamedTuple):
 def dsgd(population: Population, mixer: Mixer) -> Algorithm:
     """Decentralized SGD (Lian et al., NeurIPS 2017, algorithm 1): local steps, then `θ_n ← Σ_m W[n, m] θ_m`.
 
-    This order is known as adapt-then-combine: devices mix the parameters after this round's local steps. Lian et al.
-    use combine-then-adapt, `θ_n ← Σ_m W[n, m] θ_m − η g_n`, with the gradient at the unmixed `θ_n`. They note that both
-    orders work. All devices start from common parameters, and optimizer state is not sent. A message contains the
-    parameters. The mixer and the local phase determine which published algorithm this is:
+    `θ_n` are the parameters of device `n`, and `W` is the mixing matrix. The order is known as adapt-then-combine:
+    devices mix the parameters after this round's local steps. Lian et al. use combine-then-adapt,
+    `θ_n ← Σ_m W[n, m] θ_m − η g_n`, with the gradient `g_n` at the unmixed `θ_n`. They note that both orders work. All
+    devices start from common parameters, and optimizer state is not sent. A message contains the parameters. The mixer
+    and the local phase determine which published algorithm this is:
 
     - `weighted_average()` gives D-SGD.
     - `tree(compressor)` gives FedAvg without a server (`--algorithm=tree_dsgd`): tree all-reduce gives all devices the

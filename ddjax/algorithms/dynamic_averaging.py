@@ -25,7 +25,7 @@ class State(NamedTuple):
       round: `[]` number of rounds done.
       devices: a stacked `Device` for each group.
       reference: `r`, the last parameters that all devices had in common, unstacked.
-      violations: `[]` `v`, the coordinator's count of violations.
+      violations: `[]` the coordinator's count of violations of the local condition (see `dynamic_averaging`).
     """
 
     round: jax.Array
@@ -39,7 +39,8 @@ class Balancing(NamedTuple):
 
     Attributes:
       due: `(N) → float`, count of violations at which all devices average and the count restarts.
-      grown: `(count, N) → int`, size to which the next polls enlarge a balancing set of `count` devices.
+      grown: `(count, N) → int`, number of devices in the balancing set after the next polls, if the set now has `count`
+        devices. The balancing set contains the devices that will be averaged.
     """
 
     due: Callable[[int], float]
@@ -64,14 +65,15 @@ def dynamic_averaging(
 ) -> Algorithm:
     """Dynamic model averaging (Kamp et al., ECML-PKDD 2018, algorithm 1).
 
-    Every `check_every` rounds, each device checks the local condition `‖θ_n − r‖² ≤ Δ`. A device that violates this
-    condition sends its parameters to the coordinator. The coordinator averages the parameters of the set `B` of devices
-    whose parameters it has received. As long as this average also violates the condition, the coordinator polls other,
-    uniformly drawn devices for their parameters. Finally, the devices in `B` receive the average. Whenever `B` contains
-    all devices, their average becomes the new `r`. All devices have equal weights and start from common parameters,
-    which are the first `r`. Optimizer state is not sent.
+    Every `check_every` rounds, each device checks the local condition `‖θ_n − r‖² ≤ Δ`, where `θ_n` are its parameters
+    and `r` is the last model that all devices had in common. A device that violates this condition sends its parameters
+    to the coordinator. The coordinator averages the parameters of the set `B` of devices whose parameters it has
+    received. As long as this average also violates the condition, the coordinator polls other, uniformly drawn devices
+    for their parameters. Finally, the devices in `B` receive the average. Whenever `B` contains all devices, their
+    average becomes the new `r`. All devices have equal weights and start from common parameters, which are the first
+    `r`. Optimizer state is not sent.
 
-    The paper leaves open how many devices are polled at a time:
+    The paper leaves open how many devices are polled at a time. `balancing` selects one of these rules:
 
     - `one`: one device. Once the count of violations reaches `N`, `B` becomes the set of all devices, and the count
       restarts, as in the paper.
@@ -86,14 +88,15 @@ def dynamic_averaging(
     DLplatform compares the squared distance with `Δ`, too. Its early versions compare the distance itself; to reproduce
     their results, use the square of their `Δ`.
 
-    The messages to the coordinator, `violation` and `answer`, contain parameters. A `poll` of a device has one byte. An
-    `average` contains parameters and one byte, which says whether these parameters are the new `r`.
+    There are four kinds of messages. `violation` and `answer` go to the coordinator and contain parameters. A `poll`
+    asks a device for its parameters and has one byte. An `average` contains parameters and one byte, which says whether
+    these parameters are the new `r`.
 
     Args:
       population: devices of one architecture.
       threshold: `Δ ≥ 0`. With 0, all devices average at every check (periodic averaging); with infinity, they never
         average.
-      check_every: `b`, number of rounds between two checks.
+      check_every: number of rounds between two checks.
       balancing: a name in `BALANCING`.
 
     Raises:

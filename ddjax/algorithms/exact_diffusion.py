@@ -33,28 +33,29 @@ class State(NamedTuple):
 def exact_diffusion(population: Population, mixer: Mixer) -> Algorithm:
     """Exact diffusion (Yuan, Ying, Zhao, Sayed, IEEE Transactions on Signal Processing 2019): adapt, correct, combine.
 
-    In a round, `ψ_n ← θ_n − η g_n`, `φ_n = ψ_n + θ_n − ψ_n^last`, and `θ_n ← Σ_m W̄[n, m] φ_m`, where
-    `W̄ = (I + W) / 2`. Initially, `ψ_n^last` is `θ_n`. Together, the three steps are D² (Tang, Lian, Yan, Zhang, Liu,
-    ICML 2018) with `W̄`: `θ_n ← Σ_m W̄[n, m] (2 θ_m − θ_m^last − η (g_m − g_m^last))`. The paper on D² uses `W` itself,
-    so the eigenvalues of `W` must be above −1/3. A ring with an even number of devices and `metropolis_hastings`
-    weights does not meet this condition, whereas `W̄` has no eigenvalue below 0. `W` must be symmetric and must not
-    change. Otherwise, the recursion can grow without bound for any step size.
+    In a round, device `n` adapts its parameters by a gradient step, `ψ_n ← θ_n − η g_n`, corrects them,
+    `φ_n = ψ_n + θ_n − ψ_n^last`, and combines them, `θ_n ← Σ_m W̄[n, m] φ_m`, where `W̄ = (I + W) / 2`. `ψ_n^last`
+    comes from the previous round, and is initially `θ_n`. Together, the three steps are D² (Tang, Lian, Yan, Zhang,
+    Liu, ICML 2018) with `W̄`: `θ_n ← Σ_m W̄[n, m] (2 θ_m − θ_m^last − η (g_m − g_m^last))`. The paper on D² uses `W`
+    itself, so the eigenvalues of `W` must be above −1/3. A ring with an even number of devices and
+    `metropolis_hastings` weights does not meet this condition, whereas `W̄` has no eigenvalue below 0. `W` must be
+    symmetric and must not change. Otherwise, the recursion can grow without bound for any step size.
 
     With another optimizer or several local steps, `ψ_n` is the result of the local phase that starts at `θ_n`. The
-    correction applies to the whole phase, not to each step. With several steps, the devices therefore stop at a point
-    where their changes over a round, not their gradients, sum to zero. Optimizer state is not sent. All devices start
-    from common parameters. A message contains the corrected parameters `φ_n`.
+    correction applies to the whole phase, not to each step. With several steps, the devices therefore converge to a
+    point where their updates over a whole round sum to zero, although their gradients may not. Optimizer state is not
+    sent. All devices start from common parameters. A message contains the corrected parameters `φ_n`.
 
-    The mixer must preserve the mean and be stateless: `average` and `server` qualify. Compressed messages make the
-    recursion diverge, and so does a time-varying `W`.
+    The mixer must preserve the mean and be stateless: `weighted_average()` and `server()` qualify. Compressed messages
+    make the recursion diverge, and so does a time-varying `W`.
 
     Args:
       population: devices of one architecture.
       mixer: operation that mixes the parameters with the matrix `W`.
 
     Raises:
-      InputError: the devices have several architectures, or the mixer is unsuitable. `check` raises this error if the
-        graph changes, loses messages, or is not symmetric.
+      InputError: the devices have several architectures, or the mixer is unsuitable. `Algorithm.check` raises this
+        error if the graph changes, loses messages, or is not symmetric.
 
     Examples:
       >>> algorithm = ddjax.exact_diffusion(population, ddjax.weighted_average())

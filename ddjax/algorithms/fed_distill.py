@@ -16,13 +16,13 @@ from ddjax.types import Activations, Algorithm, Problem, Traffic
 def fed_distill(population: Population, *, extra_loss_weight: float = 1.0) -> Algorithm:
     """Federated distillation (FD; Jeong et al. 2018, algorithm 1), which needs no reference set.
 
-    A device sends, for each class that it saw in its local steps, the mean of its softmax outputs on that class. The
-    server averages them with equal weights. Each device adds a distillation term to the loss of an example: `γ` times
-    the cross-entropy with the average for the example's class.
+    For each class that a device saw in its local steps, the device sends its mean softmax output on the examples of
+    that class. The server averages these means over the devices, with equal weights. Each device adds a distillation
+    term to the loss of an example: `γ` times the cross-entropy with the average for the example's class.
 
-    In the paper, a device's own outputs are left out of its average; here and in HtFLlib, all devices get the same
-    average. HtFLlib sends logits instead, and uses them as targets without a softmax. We know of no code by the
-    authors.
+    In the paper, the average that a device receives excludes its own outputs. Here and in the benchmark library
+    HtFLlib, all devices get the same average. HtFLlib sends logits instead, and uses them as targets without a softmax.
+    We know of no code by the authors.
 
     Args:
       population: the devices; their architectures may differ.

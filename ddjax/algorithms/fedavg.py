@@ -29,8 +29,8 @@ class State(NamedTuple):
       params: the server's parameters, unstacked.
       lost: residuals of error feedback, as in `ServerLink`; empty without a compressor.
       optimizer: state of the server's optimizer; empty without one.
-      server: what else the server of a `Variant` keeps.
-      memory: what the devices of a `Variant` keep, stacked.
+      server: additional state of the server in a `Variant`.
+      memory: stacked state of the devices in a `Variant`.
     """
 
     round: jax.Array
@@ -60,15 +60,17 @@ class Clients(NamedTuple):
 
 
 class Variant(NamedTuple):
-    """What distinguishes an algorithm from `fedavg`; each default does what `fedavg` does.
+    """Hooks that turn `fedavg` into a related algorithm; the defaults give plain `fedavg`.
 
     Attributes:
-      init: `(key, params, problem) → (server, memory)`: what the server keeps, and what all devices keep, `[N, …]`.
+      init: `(key, params, problem) → (server, memory)`: the initial additional state of the server, and the initial
+        state `[N, …]` of all devices.
       broadcast: `(params, server) →` the parameters that the server sends.
       local: `(Clients) →` keywords of `Population.train_group`: a correction of the gradient (`correct` and
         `corrections`), or an additional loss term (`term` and `arrays`).
-      finish: `(Clients, trained parameters, steps [m]) → (parameters to send, memory)`.
-      remember: `(server, parameters that it sent, average that it received, number of answers) → server`.
+      finish: `(Clients, trained parameters, steps [m]) → (parameters to send, memory)`, called after local training.
+      remember: `(server, parameters that it sent, average that it received, number of answers) → server`, which updates
+        the server's additional state.
       equal_weights: whether the average gives all devices the same weight.
       extra_numbers: number of scalars that each message contains besides the parameters.
     """
@@ -95,12 +97,13 @@ def fedavg(
     In each round, the server draws `m = max(⌊C · N⌋, 1)` devices and sends them its parameters. Each of these devices
     starts from the server's parameters with a fresh optimizer, and takes its local epochs (`E`,
     `population.local_epochs`) or local steps. The server averages the results with the weights `n_k / Σ n_k`, where
-    `n_k` is the number of examples of a drawn device. (The paper's later versions use these weights.) A
-    message in either direction contains the parameters. Every device predicts with the server's parameters.
+    `n_k` is the number of examples of a drawn device. (Later versions of the paper use these weights.) A message in
+    either direction contains the parameters. Every device predicts with the server's parameters.
 
     With an optimizer on the server, the algorithm is FedOpt (Reddi et al., ICLR 2021, algorithm 1): the server takes
-    one step, whose gradient is the difference between its parameters and the average. Running statistics are only
-    averaged. SGD with momentum gives FedAvgM (Hsu, Qi, Brown 2019), Adam gives FedAdam, and Yogi gives FedYogi.
+    one optimizer step, and uses its own parameters minus the average as the gradient. Running statistics, as in
+    BatchNorm, bypass the optimizer and are only averaged. SGD with momentum gives FedAvgM (Hsu, Qi, Brown 2019), Adam
+    gives FedAdam, and Yogi gives FedYogi.
 
     Args:
       population: devices of one architecture. With `local_epochs=1` and `batch_size=0`, the algorithm is FedSGD.
@@ -168,7 +171,7 @@ def fedprox(
 
 
 def add_proximal_term(key: jax.Array, gradient: PyTree, params: PyTree, correction: tuple[PyTree, jax.Array]) -> PyTree:
-    """Add the gradient of the proximal term `μ/2 ‖θ − x‖²`; the correction is `(x, μ)`."""
+    """Add the gradient of the proximal term `μ/2 ‖θ − x‖²`; the argument `correction` is the pair `(x, μ)`."""
     center, weight = correction
     return jax.tree.map(lambda g, p, x: g + weight * (p - x), gradient, params, center)
 
@@ -264,9 +267,10 @@ def aggregate_at_server(
     ids: jax.Array | slice = slice(None),
     equal_weights: bool = False,
 ) -> tuple[PyTree, Residuals]:
-    """Send `sent` `[m, …]` up a link from the devices `ids`, which received `start`; return the average and residuals.
+    """Upload the values `sent` `[m, …]` of the devices `ids`; return their average and the error-feedback residuals.
 
-    The messages pass through compression, attacks and the robust aggregation rule, in this order.
+    `start` is the value that the devices received from the server. The messages pass through compression, attacks and
+    the robust aggregation rule, in this order.
     """
     received = replicate_tree(start, len(jax.tree.leaves(sent)[0]))
     sent, residuals = link.up(keys.mix, received, sent, residuals, ids, reached)
@@ -284,7 +288,7 @@ def clients_per_round(population: Population, fraction: float) -> int:
 def draw_clients(key: jax.Array, size: int, count: int, problem: Problem | None = None) -> jax.Array | slice:
     """Draw `count` of `size` devices, in ascending order; with full participation, return a slice to avoid copies.
 
-    If a rule has selected devices in `problem`, these are returned instead.
+    If client selection has already set `problem.selected`, the selected devices are returned instead.
     """
     if problem and problem.selected:
         return problem.selected[0]
@@ -307,7 +311,7 @@ def average_clients(
     reached: jax.Array | None,
     equal_weights: bool = False,
 ) -> PyTree:
-    """Average what `client_ids` `[m]` sent, by default weighted by their examples; return `former` if none arrived."""
+    """Average the `params` of `client_ids` `[m]` with `client_weights`; return `former` if no message arrived."""
     counts = client_weights(client_ids, problem, reached, equal_weights)
     average = jax.tree.map(partial(weighted_sum, counts / counts.sum()), params)
     return average if reached is None else jax.tree.map(partial(jnp.where, counts.any()), average, former)
@@ -321,7 +325,7 @@ def replicate_tree(tree: PyTree, count: int) -> PyTree:
 def client_round_info(
     phase: Phase, client_ids: jax.Array | slice, size: int, message: str, reached: jax.Array | None = None
 ) -> Info:
-    """Build the `Info` of a round in which `client_ids` `[m]` of `size` devices train and talk to the server.
+    """Build the `Info` of a round in which only the devices `client_ids` `[m]`, out of `size`, take part.
 
     A device that the server does not reach (see `NetworkRound`) neither trains nor answers.
     """

@@ -13,16 +13,16 @@ from ddjax.types import Algorithm, Learner, Problem, PyTree
 
 
 def fedbn(population: Population, *, fraction: float = 1.0, compressor: Compressor | None = None) -> Algorithm:
-    """FedBN (Li, Jiang, Zhang, Kamp, Dou, ICLR 2021, algorithm 1): `fedavg` without the normalization layers.
+    """FedBN (Li, Jiang, Zhang, Kamp, Dou, ICLR 2021, algorithm 1): `fedavg` with local normalization layers.
 
-    A device keeps the scales, biases and running statistics of its normalization layers. It receives and sends
-    everything else, and the server averages it as in `fedavg`. As in the authors' code, each round begins with a fresh
-    optimizer. In that code, all devices take part in every round, and have equal weights. A device predicts with the
-    average and its own normalization layers.
+    A device keeps the scales, biases and running statistics of its normalization layers. The server averages all other
+    parameters as in `fedavg`. As in the authors' code, each round begins with a fresh optimizer. In that code, all
+    devices take part in every round, and have equal weights. A device predicts with the averaged parameters and its own
+    normalization layers.
 
-    Normalization layers are those whose class, or one of its base classes, has a name that ends like `BatchNorm2d`,
-    `GroupNorm` or `RMSNorm`, and layers with running statistics whose parameters are all vectors. The paper has only
-    BatchNorm.
+    A layer counts as a normalization layer if its class, or a base class, has a name such as `BatchNorm2d`, `GroupNorm`
+    or `RMSNorm`. A layer also counts if it has running statistics and all its parameters are vectors. The paper has
+    only BatchNorm.
 
     Args:
       population: devices of one architecture with normalization layers.
@@ -30,8 +30,8 @@ def fedbn(population: Population, *, fraction: float = 1.0, compressor: Compress
       compressor: compression of messages, as in `ServerLink`.
 
     Raises:
-      InputError: the devices have several architectures, or `C` is outside (0, 1]. `check` raises this error if the
-        model has no normalization layer.
+      InputError: the devices have several architectures, or `C` is outside (0, 1]. `Algorithm.check` raises this error
+        if the model has no normalization layer.
 
     Examples:
       >>> resnet = ddjax.supervised_learner(ddjax.build_model("resnet8", (8, 8), 10), optax.sgd(0.1))
@@ -55,7 +55,7 @@ def fedbn(population: Population, *, fraction: float = 1.0, compressor: Compress
 
 
 def _mark_normalization(learner: Learner) -> PyTree:
-    """Mark the leaves of normalization layers; if the learner names none, take layers with only vector parameters."""
+    """Mark the leaves of normalization layers; if these layers are unknown, mark layers with only vector parameters."""
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
     leaves, trained = by_name(params), by_name(learner.trained(params))
     layer_of = {name: name.rpartition(".")[0] for name in leaves}

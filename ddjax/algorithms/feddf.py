@@ -31,11 +31,11 @@ def feddf(
     The server keeps one model for each architecture. Devices train the model of their architecture as in `fedavg`, and
     send their parameters. The server averages the parameters of each architecture. It then distills the ensemble into
     each averaged model: the targets on `b` reference examples are the softmax of the mean logits of all participating
-    devices. This step uses Adam with a cosine schedule, both of which restart in each round. Devices do not need the
+    devices. Distillation uses Adam with a cosine schedule, both of which restart in each round. Devices do not need the
     reference set. Every device predicts with the server's model of its architecture.
 
-    The authors take up to 10,000 such steps per round, and stop early by the accuracy on labelled validation data.
-    Here, the server has no labels, and makes a fixed number of passes.
+    The authors take up to 10,000 distillation steps per round, with early stopping based on the accuracy on labelled
+    validation data. Here, the server has no labels, and makes a fixed number of passes.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.
@@ -44,7 +44,7 @@ def feddf(
       server_learning_rate: initial step size of Adam.
 
     Raises:
-      InputError: `check` raises this error if the task is regression.
+      InputError: `Algorithm.check` raises this error if the task is regression.
 
     Examples:
       >>> ddjax.feddf(population, reference_batch_size=32).message_bytes(problem).up

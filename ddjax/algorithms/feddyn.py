@@ -18,11 +18,13 @@ _MAX_NORM = 10.0  # of a gradient, as in the authors' code
 def feddyn(population: Population, *, fraction: float = 1.0, proximal_weight: float = 0.1) -> Algorithm:
     """FedDyn (Acar et al., ICLR 2021, algorithm 1), as in the authors' code.
 
-    Device `n` keeps `h_n`, the sum of all its past updates. It receives `x`, takes its local steps along
-    `g_n + α_n (θ − x + h_n)`, and sends `θ`. Here, `α_n = α m̄ / m_n`, where `m_n` is the device's number of examples
-    and `m̄` is the mean of these numbers. The server's model is the unweighted mean of the results, and the next `x` is
-    this model plus the mean of `h_n` over all devices. At a fixed point, `x` minimizes the loss on the pooled data. The
-    gradient without its term `α_n θ` is clipped to the norm 10. Every device predicts with the server's model.
+    Device `n` keeps `h_n`, the sum of all its past updates. The device receives the parameters `x`, takes its local
+    steps along `g_n + α_n (θ − x + h_n)`, and sends its trained parameters `θ`. Here, `g_n` is the gradient of the
+    private loss, and `α_n = α m̄ / m_n`, where `m_n` is the device's number of examples and `m̄` is the mean over all
+    devices. The server's model is the unweighted mean of the results, and the next `x` is this model plus the mean of
+    `h_n` over all devices. At a fixed point, `x` minimizes the loss on the pooled data. In a local step,
+    `g_n + α_n (h_n − x)` is clipped to the norm 10 before `α_n θ` is added. Every device predicts with the server's
+    model.
 
     Args:
       population: devices of one architecture.

@@ -15,12 +15,12 @@ def fedgh(population: Population, *, server_learning_rate: float = 0.01, server_
     """FedGH (Yi et al., ACM Multimedia 2023, algorithm 1).
 
     A device receives the server's head, the last layer, and trains its whole model. It then sends the mean features of
-    each of its classes, computed from all its examples. The server trains the head by SGD on these means and their
-    classes. A device predicts with the server's head. Features are average-pooled to the feature width of the narrowest
-    model.
+    each of its classes, computed from all its examples. The server trains the head by SGD on these means, with their
+    classes as labels. A device predicts with the server's head. Features are average-pooled to the feature width of the
+    narrowest model.
 
-    The server follows the paper and HtFLlib. The authors' script for different architectures differs: it steps the
-    optimizer of the last device, not an optimizer of the head.
+    The server's update follows the paper and the benchmark library HtFLlib. The authors' script for heterogeneous
+    models deviates from the paper: it calls the last device's optimizer instead of an optimizer for the head.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.

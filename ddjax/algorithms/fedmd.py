@@ -40,9 +40,9 @@ def fedmd(
 
     In the authors' code (FedMD_clean), devices pretrain and warm up until the accuracy on test data stops rising.
     In their experiments, the private and the public data have different classes (CIFAR-10 and CIFAR-100). Here,
-    pretraining needs a reference set that is drawn from the training data. In the authors' code, digest and revisit
-    each have their own optimizer state; here, they share it, which makes no difference with `sgd`. The authors' models
-    have dropout and batch normalization.
+    pretraining needs a reference set that is drawn from the training data. In the authors' code, the digest and revisit
+    phases have separate optimizer states. Here, the phases share one state, which makes no difference with `sgd`. The
+    authors' models have dropout and batch normalization.
 
     Args:
       population: the devices; their architectures may differ.

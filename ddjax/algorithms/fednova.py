@@ -20,11 +20,11 @@ def fednova(
 ) -> Algorithm:
     """FedNova (Wang et al., NeurIPS 2020, equation 7), for local SGD with or without momentum.
 
-    A device that takes more steps moves further, so `fedavg` favours it and minimizes a distorted objective. After
-    `τ_n` steps with the momentum `β`, the gradients in a device's update have the total weight
+    A device that takes more steps moves further, so `fedavg` favours that device and minimizes a distorted objective.
+    After `τ_n` steps with the momentum `β`, the gradients in a device's update have the total weight
     `a_n = (τ_n − β (1 − β^τ_n) / (1 − β)) / (1 − β)`. As in the authors' code, the device sends `a_n`, receives the
-    weighted mean `ā`, and scales its update by `ā / a_n`; the server then averages as in `fedavg`. If all devices take
-    equally many steps, as they do without `local_epochs`, the algorithm is `fedavg`.
+    weighted mean `ā` of all `a_n`, and scales its update by `ā / a_n`; the server then averages as in `fedavg`. If all
+    devices take equally many steps, as they do without `local_epochs`, the algorithm is `fedavg`.
 
     Args:
       population: devices of one architecture, whose optimizer is SGD.

@@ -1,4 +1,4 @@
-"""FedProto and FedTGP: devices of any architectures agree on a prototype of each class's features."""
+"""FedProto and FedTGP: devices of any architectures share a prototype (a typical feature vector) for each class."""
 
 from collections.abc import Callable
 
@@ -24,11 +24,13 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
 
     The loss of an example has the additional term `λ · mean((f − P_y)²)`, where `f` are its features and `P_y` is the
     server's prototype of its class. A device sends the mean features of each class that it saw in its local steps, and
-    the server averages them with equal weights, as in the authors' code. A class that no device sends keeps its
-    prototype. A device predicts the class of the nearest prototype; its own last layer is used only in training.
+    the server averages these means with equal weights, as in the authors' code. If no device sends a mean for a class,
+    the prototype of that class stays unchanged. A device predicts the class of the nearest prototype; its own last
+    layer is used only in training.
 
     Features are the inputs of the last layer, average-pooled to the feature width of the narrowest model. The authors'
-    code collects them in the last local epoch; ddjax and HtFLlib collect them in all local epochs.
+    code collects features in the last local epoch; ddjax and the benchmark library HtFLlib collect them in all local
+    epochs.
 
     Args:
       population: the devices; their architectures may differ.
@@ -36,7 +38,7 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
 
     Raises:
       InputError: the task is regression, or a learner uses DP-SGD. A simulation raises this error if a last layer is
-        not a dense layer with a bias.
+        not a dense layer with a bias, or has as many inputs as outputs.
 
     Examples:
       >>> ddjax.fedproto(population).message_bytes(problem).up  # 64 features and a class, for each class
@@ -60,10 +62,11 @@ def fedtgp(
     """FedTGP (Zhang, Liu, Hua, Cao, AAAI 2024, algorithm 1): `fedproto` with trainable global prototypes.
 
     After its local steps, a device computes its prototypes from all its examples. The server's prototypes are the
-    outputs of an MLP with one hidden layer, applied to trainable class embeddings. The server trains them by SGD so
-    that each prototype that it received is nearer to the global prototype of its class than to all others, by a margin.
-    As in the authors' code, the margin is the largest distance from the mean prototype of a class to the nearest other
-    one. The authors run 100 epochs at the server, with the devices' learning rate.
+    outputs of an MLP with one hidden layer, applied to trainable class embeddings. The server trains the MLP and the
+    embeddings by SGD. The loss requires each received prototype to be nearer, by a margin, to the server's prototype of
+    its class than to those of other classes. To set the margin, the server averages the received prototypes by class,
+    and measures the distance from each average to the nearest other average. As in the authors' code, the margin is the
+    largest of these distances. The authors run 100 epochs at the server, with the devices' learning rate.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.

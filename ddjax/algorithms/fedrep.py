@@ -29,14 +29,15 @@ def fedrep(
     """FedRep (Collins, Hassani, Mokhtari, Shakkottai, ICML 2021, algorithm 1); with a mixer DePRL (Xiong et al. 2024).
 
     The head is the last layer of a model, and the body is everything before it. In a round, a device receives the body.
-    It first trains only its head, for `head_steps` times the local steps or epochs, and then only the body, for the
-    local steps or epochs. Both phases begin with a fresh optimizer. Only the body is sent, and the server averages the
-    bodies with the weights of `fedavg`. A device predicts with the average body and its own head.
+    The device first trains only its head, and then only the body. The body trains for the population's `local_steps` or
+    `local_epochs`, and the head trains `head_steps` times as long. Both phases begin with a fresh optimizer. Only the
+    body is sent, and the server averages the bodies with the weights of `fedavg`. A device predicts with the average
+    body and its own head.
 
     With a mixer, there is no server: neighbours mix their bodies. This is DePRL (Xiong, Yan, Wang, Li, AAAI 2024), in
     which devices take one step on the body (`--algorithm=deprl`).
 
-    In the authors' code of FedRep, the head of the CNN is also its last layer. Head and body share an
+    In the authors' code of FedRep, the head of the CNN is also its last layer. In that code, head and body share an
     optimizer with momentum 0.5 and weight decay, and the very last round trains only heads, on all devices. The paper
     weights devices equally. The code does the same on CIFAR and MNIST, but on other datasets it weights devices by
     their numbers of examples.
@@ -49,8 +50,8 @@ def fedrep(
       compressor: compression of messages to and from the server, as in `ServerLink`; a mixer has its own compressor.
 
     Raises:
-      InputError: the devices have several architectures, or a number is out of bounds. `check` raises this error if the
-        model has only one layer.
+      InputError: the devices have several architectures, or a number is out of bounds. `Algorithm.check` raises this
+        error if the model has only one layer.
 
     Examples:
       >>> mlp = ddjax.supervised_learner(ddjax.build_model("mlp", (8, 8), 10), optax.sgd(0.1))

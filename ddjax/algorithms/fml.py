@@ -19,11 +19,11 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
 
     Besides its own model, each device trains a proxy: a copy of the server's model, which the paper calls the "meme"
     model. On each minibatch, each of the two models minimizes `(1 − w) · CE + w · KL(other ‖ itself)`, where `CE` is
-    the private loss; the paper's `α` and `β` are both `1 − w`. The server averages the proxies with equal weights. A
-    device predicts with its own model.
+    the private cross-entropy loss. The paper's weights `α` and `β` both equal `1 − w`. The server averages the proxies
+    with equal weights. A device predicts with its own model.
 
-    The targets come from the other model in evaluation mode, without a gradient. HtFLlib divides the divergence by the
-    number of classes, and lets gradients flow through the targets.
+    The targets come from the other model in evaluation mode, without a gradient. The benchmark library HtFLlib divides
+    the divergence by the number of classes, and lets gradients flow through the targets.
 
     Args:
       population: the devices, whose learners have the same proxy (see `learning.with_proxy`).

@@ -68,31 +68,33 @@ def gossip(
     """Gossip learning (Hegedűs, Danner, Jelasity, DAIS 2019, algorithm 1 with age-weighted merging).
 
     In a round (the paper's period), every device pushes its current parameters and their age to a uniformly drawn
-    out-neighbour. A receiver handles its messages one at a time, in random order. For each message, it merges the
-    received model `θ'` of age `t'` with its own, `θ ← (t θ + t' θ') / (t + t')`, `t ← max(t, t')`. It then takes its
-    local steps, which increase the age. Ages count examples, as in the paper. A device that receives no message does
-    not train in that round, and a device that receives two messages trains twice; if no message is lost, a round has
-    `N` local phases in total. A lost message has no effect on its receiver.
+    out-neighbour. As in the paper, the age of a model is the number of examples on which it has been trained. A
+    receiver handles its messages one at a time, in random order. For each message, it merges the received model `θ'` of
+    age `t'` with its own model `θ` of age `t`: `θ ← (t θ + t' θ') / (t + t')`, `t ← max(t, t')`. The receiver then
+    takes its local steps, which increase the age. A device that receives no message does not train in that round, and a
+    device that receives two messages trains twice. If no message is lost, a round has as many local phases as there are
+    devices. A lost message has no effect on its receiver.
 
-    With a `push_period` above 1, a round is a part of the paper's period. Each device pushes in one round of every
-    period; this round is drawn once per device. With a `message_delay`, a message arrives `d` rounds after it was sent,
-    and its content does not change on the way. The delay `d` is drawn uniformly from `0 … message_delay` for each
-    message, so messages may overtake one another. A message is counted, and may be lost, when it is sent.
+    With a `push_period` above 1, the paper's period is divided into that many rounds. Each device pushes in one round
+    of every period; this round is drawn once per device. With a `message_delay`, a message arrives `d` rounds after it
+    was sent, and its content does not change on the way. The delay `d` is drawn uniformly from `0 … message_delay` for
+    each message, so messages may overtake one another. A message is counted, and may be lost, when it is sent.
 
     With a `message_fraction` below 1 (the paper's subsampled variant), a message contains only a random part of the
     parameters, drawn anew for each message, and the receiver merges only this part. A seed determines the part, so no
-    indices are sent. The bias is drawn like the other parameters. A message also contains the age (4 bytes). All
+    indices are sent. Biases are subsampled like all other parameters. A message also contains the age (4 bytes). All
     devices start from common parameters. Optimizer state is not sent.
 
-    The simulation trains all devices once per message of the busiest receiver, so a local step takes longer to simulate
-    than in `dsgd`: about four times as long with 64 devices.
+    The simulation runs all devices in lockstep until the receiver with the most messages has handled them all. A local
+    step therefore takes longer to simulate than in `dsgd`: about four times as long with 64 devices.
 
-    We found no code by the authors. gossipy, a third-party library, counts the ages of neural networks in steps, and
-    merges whole models regardless of their ages. It draws the random part with replacement, and weights both models
-    equally. The phones in the paper's trace go offline and return; `networks.Faulty` simulates such churn.
+    We found no code by the authors. The third-party library gossipy counts the ages of neural networks in steps, and
+    merges whole models regardless of their ages. In its subsampled variant, it draws parameters with replacement, and
+    weights both models equally. The paper's experiments use a trace of phones that go offline and return;
+    `networks.Faulty` simulates such churn.
 
-    Learning rate schedules depend on the round. With `schedule_by_age`, they instead depend on the number of local
-    phases in the model's age. If a local phase has one step, the schedule `inverse_time:1` then gives the step size
+    Learning rate schedules depend on the round. With `schedule_by_age`, they instead depend on the model's age,
+    measured in local phases. If a local phase has one step, the schedule `inverse_time:1` then gives the step size
     `η/k` in the model's `k`-th step. This is the paper's choice for linear models.
 
     Args:
@@ -103,8 +105,8 @@ def gossip(
       message_delay: longest delay of a message, in rounds. The state keeps the messages of `message_delay + 1` rounds.
 
     Raises:
-      InputError: the devices have several architectures, there is only one device, `message_fraction` is outside (0,
-        1], `push_period` is below 1, or `message_delay` is negative.
+      InputError: the devices have several architectures, there is only one device, `push_period` is below 1,
+        `message_delay` is negative, or `message_fraction` is outside (0, 1].
 
     Examples:
       >>> algorithm = ddjax.gossip(population, message_fraction=0.1)

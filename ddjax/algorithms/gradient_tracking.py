@@ -20,7 +20,7 @@ class State(NamedTuple):
       devices: a stacked `Device` for each group.
       correction: `c_n`, stacked like the parameters: estimate of the mean gradient of all devices, minus the device's
         own gradient.
-      mixer: the mixer's state for parameters and `y` together.
+      mixer: the mixer's state for the parameters and the gradient estimates together.
     """
 
     round: jax.Array
@@ -33,24 +33,25 @@ def gradient_tracking(population: Population, mixer: Mixer) -> Algorithm:
     """D-SGD with gradient tracking: `θ_n ← Σ_m W[n, m] (θ_m − η y_m)`, `y_n ← Σ_m W[n, m] y_m + g_n^new − g_n^old`.
 
     The algorithm was published as DSGT (Pu and Nedić, Mathematical Programming 2021) and GT-DSGD (Koloskova, Lin,
-    Stich, NeurIPS 2021). The mean of `y` always equals the mean of the last gradients. Let
-    `c_n = Σ_m W[n, m] y_m − g_n^old`, which is initially 0. A device steps along `y_n = g_n + c_n` and sends both `θ`
-    and `y`, which are mixed in the same way. With several local steps, `c_n` is the same in all steps, and `g_n` is the
-    mean gradient over these steps. The optimizer receives `y` as the gradient; optimizer state is not sent. All devices
-    start from common parameters. A message contains the parameters and `y`, so it is twice as large as in D-SGD. A
-    compressor treats the two as one vector.
+    Stich, NeurIPS 2021). `y_n` is device `n`'s estimate of the mean gradient, and `g_n` is its own gradient. The mean
+    of `y` over devices always equals the mean of the latest gradients. Let `c_n = Σ_m W[n, m] y_m − g_n^old`, which is
+    initially 0. A device steps along `y_n = g_n + c_n` and sends both `θ` and `y`, which are mixed in the same way.
+    With several local steps, `c_n` is the same in all steps, and `g_n` is the mean gradient over these steps. The
+    optimizer receives `y` as the gradient; optimizer state is not sent. All devices start from common parameters. A
+    message contains the parameters and `y`, so it is twice as large as in D-SGD. A compressor treats the two as one
+    vector.
 
-    Every mixer that preserves the mean works. This includes `choco` and `push_sum`: they need a value that is carried
-    from round to round, as `y` is. Among the mixers that compress, only `choco` sends the compression error later; with
-    the other mixers, `y` drifts.
+    The mixer must preserve the mean. `choco` and `push_sum` work, because `y` is carried from round to round, as they
+    require. To compress messages, use `choco`, which sends the compression error later. Other mixers that compress are
+    rejected, because `y` would drift.
 
     Args:
       population: devices of one architecture.
       mixer: operation that mixes parameters and `y`.
 
     Raises:
-      InputError: the devices have several architectures, or the mixer never sends its compression errors or does not
-        preserve the mean. `check` raises this error if messages can be lost.
+      InputError: the devices have several architectures, or the mixer is unsuitable. `Algorithm.check` raises this
+        error if messages can be lost.
 
     Examples:
       >>> algorithm = ddjax.gradient_tracking(population, ddjax.weighted_average())

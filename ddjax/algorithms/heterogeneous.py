@@ -1,4 +1,4 @@
-"""The round of model-heterogeneous federated learning: devices keep their models, and a server combines summaries."""
+"""Common code of model-heterogeneous algorithms, in which devices keep their own models and talk to a server."""
 
 from collections.abc import Callable
 from functools import partial
@@ -69,8 +69,8 @@ def build_heterogeneous(
     Args:
       population: the devices, which start from different random parameters.
       init: `(key, devices, problem) → (devices, server)`.
-      step: `(turn, devices, server) → (devices, server, Phase, message counts)`, one round. It must itself leave out
-        the devices that do not take part.
+      step: `(turn, devices, server) → (devices, server, Phase, message counts)`, which runs one round. This function is
+        responsible for leaving out the devices that do not take part.
       message_bytes: as in `Algorithm`.
     """
 

@@ -84,9 +84,9 @@ def idkd(
 
     After `homogenize_after` rounds of `dsgd`, and only once, every device sends its soft decisions on the reference
     examples about which it is confident. Ideally, these examples come from the distribution of its own data. A device
-    labels an example with the mean soft decision of those devices, among its neighbours and itself, that are confident
-    about the example. From then on, the device draws its minibatches from its own examples and the labelled examples
-    together. A label is sent as `K` numbers and the index of its example (4 bytes).
+    labels an example with the mean of the confident soft decisions that it has for the example, from its neighbours and
+    from itself. From then on, the device draws its minibatches from its own examples and the labelled examples
+    together. A label is sent as one number per class and the index of its example (4 bytes).
 
     The `detector` selects the examples about which a device is confident:
 
@@ -96,8 +96,8 @@ def idkd(
     - `energy_roc`: like `msp_roc`, but with the score `log Σ_k exp f_n(x)_k`, where `f_n` are the logits.
       This score has no fixed scale, and hence no fixed threshold. The authors' code does not have this detector.
 
-    The authors' code uses `msp` with the threshold 0.98. That code has a function to calibrate the threshold, which is
-    never called. If several devices label an example, the authors take the soft decision of the neighbour with the most
+    The authors' code uses `msp` with the threshold 0.98. That code has a function to calibrate the threshold, but never
+    calls it. If several devices label an example, the authors take the soft decision of the neighbour with the most
     examples of the labelled class. They renew the labels every five epochs during the last 60 of 300 epochs, and they
     run D-SGD with quasi-global momentum.
 
@@ -189,7 +189,7 @@ def idkd(
 
 
 def roc_threshold(private: jax.Array, count: jax.Array, public: jax.Array) -> jax.Array:
-    """Find the `t` that maximizes Youden's index, the fraction of private scores `≥ t` minus that of public ones.
+    """Find the `t` that maximizes Youden's index, `P(private score ≥ t) − P(public score ≥ t)`.
 
     Args:
       private: `[n_max]` scores of the private examples, padded on the right.

@@ -42,14 +42,14 @@ def kt_pfl(
     """KT-pFL, parameterized knowledge transfer (Zhang et al., NeurIPS 2021, algorithm 1).
 
     In a round, devices take their local steps and send their soft decisions `s_n` on `b` public examples. The server
-    then takes one gradient step on its knowledge coefficients. For each device, the objective is
-    `mean_b ‖s_n − Σ_m c[n, m] s_m‖² + ρ Σ_m (c[n, m] − 1 / N)²`. The server sets negative coefficients to 0 and divides
-    the coefficients of each device by their sum. It sends device `n` the mixture `z_n = Σ_m c[n, m] s_m`. The devices
-    make passes over the public examples to minimize the cross-entropy `−Σ z_n log s_n`. Soft decisions are
-    computed at temperature 1.
+    then takes one gradient step on the knowledge coefficients `c[n, m]`, the weights with which device `n` learns from
+    device `m`. For each device, the objective is `mean_b ‖s_n − Σ_m c[n, m] s_m‖² + ρ Σ_m (c[n, m] − 1 / N)²`. The
+    server sets negative coefficients to 0 and divides the coefficients of each device by their sum. It sends device `n`
+    the mixture `z_n = Σ_m c[n, m] s_m`. The devices make passes over the public examples to minimize the cross-entropy
+    `−Σ z_n log s_n`. Soft decisions are computed at temperature 1.
 
     In the authors' code, the distances are means over classes, the server's step size adapts from round to round, and
-    the new coefficients are `softmax(5 c)`. Distillation precedes the local steps and uses a temperature.
+    the new coefficients are `softmax(5 c)`. That code also distills before the local steps, and uses a temperature.
 
     Args:
       population: the devices; their architectures may differ.

@@ -19,16 +19,17 @@ def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -
     `fedavg`. A device predicts with the averaged last layer. Features are average-pooled to the feature width of the
     narrowest model.
 
-    This is the model-heterogeneous variant that HtFLlib implements. The authors share the last two or three layers of
-    one architecture, and first train the whole model by `fedavg`; to do the same, start from the model of a `fedavg`
-    run with `--weights`.
+    This is the model-heterogeneous variant that the benchmark library HtFLlib implements. The authors share the last
+    two or three layers of one architecture, and first train the whole model by `fedavg`. To pretrain in the same way,
+    pass the model from a `fedavg` run to `--weights`.
 
     Args:
       population: the devices; their architectures may differ.
       compressor: compression of messages, as in `ServerLink`.
 
     Raises:
-      InputError: a simulation raises this error if a last layer is not a dense layer with a bias.
+      InputError: a simulation raises this error if a last layer is not a dense layer with a bias, or has as many inputs
+        as outputs.
 
     Examples:
       >>> ddjax.lg_fedavg(population).message_bytes(problem).up

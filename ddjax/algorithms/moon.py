@@ -24,13 +24,13 @@ def moon(
     """MOON (Li, He, Song, CVPR 2021, algorithm 1): `fedavg` with a model-contrastive loss.
 
     The loss of an example has the additional term `−μ log(e^(s/τ) / (e^(s/τ) + e^(s'/τ)))`. Here, `s` is the cosine
-    similarity between the features of the device's model and of the server's model, and `s'` is the similarity between
-    the features of the device's current model and of its model from the last round in which it took part. As in the
-    authors' code, that previous model is initially a separate, randomly initialized model. A step costs two more
-    forward passes, and each device stores a model.
+    similarity between the features of the device's model and of the server's model, and `s'` is the same similarity
+    with the device's previous model in place of the server's. The previous model comes from the last round in which the
+    device took part. As in the authors' code, it is initially a separate, randomly initialized model. A step costs two
+    more forward passes, and each device stores a model.
 
     The features are the inputs of the last layer. The paper's models have a projection head of two dense layers before
-    it; ddjax adds no layers, so include such a head in your model to match the paper.
+    the last layer. ddjax adds no layers, so include such a head in your model to match the paper.
 
     Args:
       population: devices of one architecture.
@@ -40,8 +40,8 @@ def moon(
       compressor: compression of messages, as in `ServerLink`.
 
     Raises:
-      InputError: the devices have several architectures, or a number is out of bounds. `check` raises this error if the
-        last layer is not dense.
+      InputError: the devices have several architectures, or a number is out of bounds. `Algorithm.check` raises this
+        error if the last layer is not dense.
 
     Examples:
       >>> ddjax.moon(population).message_bytes(problem).up

@@ -37,12 +37,12 @@ class ParameterExchange(NamedTuple):
 
 
 def parameter_exchange(population: Population, mixer: Mixer, every: int) -> ParameterExchange:
-    """Mix parameters after every `every` rounds, over the links between devices of one architecture.
+    """Mix parameters periodically, over the links between devices of one architecture.
 
     Groups with the same learner have the same architecture. The devices of an architecture form a subgraph (see
     `networks.parts.induced_subgraph`), in which a device without a neighbour keeps its parameters. Optimizer state is
-    not sent. If the topology cycles through several graphs, each exchange uses the next one. If an exchange used the
-    graph of its round, a period such as 64 could select the same graph every time.
+    not sent. If the topology cycles through several graphs, the cycle advances once per exchange instead of once per
+    round. Otherwise, all exchanges would use the same graph whenever `every` is a multiple of the cycle's length.
 
     Args:
       population: the devices.
@@ -151,7 +151,7 @@ def _format_ranges(numbers: np.ndarray) -> str:
 
 
 def _check_members(members: list[np.ndarray], network: Network, mixer: Mixer) -> None:
-    """Reject architectures that would exchange no parameters, or whose weights are not doubly stochastic."""
+    """Reject a graph if no device can exchange parameters, or if a subgraph lacks needed doubly stochastic weights."""
     submatrices = [matrix[numbers][:, numbers] for matrix in network.sample_matrices() for numbers in members]
     if not mixer.traits & {"central", "relayed"} and not network.draws:
         linked = any(matrix.nnz > np.count_nonzero(matrix.diagonal()) for matrix in submatrices)

@@ -28,7 +28,8 @@ class State(NamedTuple):
     Attributes:
       round: `[]` number of rounds done.
       devices: the stacked personalized models, as a `Device` for the only group.
-      common: the shared parameters: the server's, unstacked, or with a mixer those of all devices, stacked.
+      common: the shared parameters. With a server, they are unstacked; with a mixer, each device has its own copy, and
+        the copies are stacked.
       mixer: the mixer's state; with a server, the residuals of error feedback, as in `ServerLink`.
     """
 
@@ -61,7 +62,7 @@ def build_personalized(
       compressor: compression of messages to and from the server, as in `ServerLink`.
 
     Raises:
-      InputError: `C` is outside (0, 1], or not 1 although there is a mixer.
+      InputError: `C` is outside (0, 1], or a mixer is given and `C` is not 1.
     """
     size, num_clients = population.size, clients_per_round(population, fraction)
     if mixer and fraction != 1:
@@ -139,7 +140,7 @@ def keep_local_layers(
     fraction: float,
     compressor: Compressor | None,
 ) -> Algorithm:
-    """Make `fedavg` without the parameters that `stays` marks, as a pytree of bool; these stay on each device."""
+    """Make `fedavg` in which some parameters stay on each device; `stays(problem)` marks them in a pytree of bool."""
     group = population.groups[0]
 
     def part(params: PyTree, problem: Problem) -> PyTree:

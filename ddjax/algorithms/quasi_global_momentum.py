@@ -36,23 +36,25 @@ def quasi_global_momentum(
 ) -> Algorithm:
     """QG-DSGDm (Lin, Karimireddy, Stich, Jaggi, ICML 2021, algorithm 1): D-SGD with quasi-global momentum.
 
-    Local steps follow `g_n + β m̂_n`, and then the parameters are mixed. The momentum follows the change of the
-    parameters over the round, `m̂_n ← β m̂_n + (1 − β) (θ_n^before − θ_n^after) / (η τ)`, where `τ` is the number of
-    local steps of the device (1 in the paper). The momentum is the same in all these steps; it is initially 0 and is
-    not sent. As in the paper's experiments, both formulas use the same `β` (`μ = β` in the paper). All devices start
-    from common parameters. A message contains the parameters. Any mixer works.
+    Local steps follow `g_n + β m̂_n`, where `g_n` is the gradient and `m̂_n` the momentum of device `n`. Then the
+    parameters `θ_n` are mixed. The momentum follows the change of the parameters over the round,
+    `m̂_n ← β m̂_n + (1 − β) (θ_n^before − θ_n^after) / (η τ)`, where `τ` is the number of local steps of the device (1
+    in the paper). The momentum is the same in all these steps; it is initially 0 and is not sent. As in the paper's
+    experiments, both formulas use the same `β` (`μ = β` in the paper). All devices start from common parameters. A
+    message contains the parameters. Any mixer works.
 
-    The authors' code also has Nesterov's form of the momentum, and can follow the change over several rounds.
+    The authors' code also has Nesterov's form of the momentum, and can measure the change of the parameters over
+    several rounds.
 
     Args:
       population: devices of one architecture, which take plain SGD steps.
-      mixer: operation that replaces `Σ_m W[n, m] ·`.
+      mixer: operation that mixes the parameters.
       learning_rate: `η`, the learning rate of the devices' SGD steps: a positive number, or a schedule over rounds.
       momentum: `β` in [0, 1].
 
     Raises:
-      InputError: the devices have several architectures, `η` is not positive, or `β` is outside [0, 1]. `check` raises
-        this error if the devices do not take plain SGD steps with learning rate `η`.
+      InputError: the devices have several architectures, `η` is not positive, or `β` is outside [0, 1].
+        `Algorithm.check` raises this error if the devices do not take plain SGD steps with learning rate `η`.
 
     Examples:
       >>> algorithm = ddjax.quasi_global_momentum(population, ddjax.weighted_average(), learning_rate=0.1)

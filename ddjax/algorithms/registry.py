@@ -62,24 +62,25 @@ class AlgorithmEntry(ConfiguredEntry):
       weights: `(mixer, settings) → str`, the stochasticity that the mixing matrix needs, as a key of
         `networks.checks.STOCHASTIC`.
       fixed: settings that this algorithm fixes, with their values; for example, `choco` fixes `mixing`.
-      contents: kind of message → its content in words, for the description of a run. The kind `value` is what the mixer
-        receives; its content is `mixes`, if no other text is given. In a text, `{batch}` stands for the number of
-        reference examples per round, `{reference}` for the size of the reference set, `{outputs}` for the number of
-        classes, `{decisions}` for `soft decisions of 10 classes`, and `{logits}` for `logits of 10 classes`; in
-        regression, the last two stand for `predictions`.
+      contents: a text for each kind of message, used in the description of a run. The mixer's messages have the kind
+        `value`, whose text is `mixes` by default. In a text, `{batch}` stands for the number of reference examples per
+        round, `{reference}` for the size of the reference set, `{outputs}` for the number of classes, `{decisions}` for
+        `soft decisions of 10 classes`, and `{logits}` for `logits of 10 classes`; in regression, the last two stand for
+        `predictions`.
       measure: function in `theory.convergence` that computes the `Quantities` of a state; `None` if the algorithm has
         no such function.
-      parameter_mixer: name of the argument of `build` that takes a second mixer, for parameters, if the setting
-        `parameters_every` is not 0; empty if there is none. Mixers have defaults of their own for each quantity.
+      parameter_mixer: name of the argument of `build` that takes a second mixer, for parameters; empty if there is no
+        such argument. The second mixer is passed if the setting `parameters_every` is not 0. It is separate because
+        mixers have different defaults for parameters and soft decisions.
       sends: quantity that passes through `Population.heard`, where Byzantine devices can corrupt it: `parameters`,
         `logits` or `soft_decisions`; empty if there is none.
       offers: what a new device that joins after the last round receives from the trained devices: `parameters`,
         `soft_decisions` or `nothing`; empty if the algorithm does not support new devices. By default, the quantity
         that is mixed or sent.
       traits: further properties of the algorithm, as in `TRAITS`.
-      refuses: setting → the reason why the algorithm rejects it, as a clause that follows `because`.
-      defaults: setting → the default that this algorithm uses if the setting is 0 or empty, or a function of the
-        settings that returns this value.
+      refuses: settings that the algorithm rejects, each with the reason as a clause that follows `because`.
+      defaults: this algorithm's own defaults, by setting, which apply if the setting is 0 or empty. Each default is a
+        value, or a function of the settings that returns the value.
       family: heading under which the help lists the algorithm; by default, the quantity that it sends.
     """
 

@@ -55,12 +55,13 @@ def scaffold(
 ) -> Algorithm:
     """SCAFFOLD (Karimireddy et al., ICML 2020, algorithm 1, option II of the control variates).
 
-    In each round, the server draws `m = max(⌊C · N⌋, 1)` devices and sends them `x` and `c`. A device starts at
-    `y_n = x` with a fresh optimizer and takes its `K` local steps along `g_n(y_n) − c_n + c`. Then it sets
-    `c_n⁺ ← c_n − c + (x − y_n) / (K η)` and sends `y_n − x` and `c_n⁺ − c_n`. The server adds `η_g` times the mean of
-    `y_n − x` to `x`, and `m/N` times the mean of `c_n⁺ − c_n` to `c`. Devices have equal weights. Control variates are
-    initially zero. A message in either direction contains parameters and a control variate. Every device predicts with
-    `x`.
+    In each round, the server draws `m = max(⌊C · N⌋, 1)` devices and sends them its parameters `x` and its control
+    variate `c`. Device `n` has the gradient `g_n` and its own control variate `c_n`. It starts at `y_n = x` with a
+    fresh optimizer and takes its `K` local steps along `g_n(y_n) − c_n + c`. Then it sets
+    `c_n⁺ ← c_n − c + (x − y_n) / (K η)`, where `η` is the local step size, and sends `y_n − x` and `c_n⁺ − c_n`. The
+    server adds `η_g` times the mean of `y_n − x` to `x`, and `m/N` times the mean of `c_n⁺ − c_n` to `c`. Devices have
+    equal weights. Control variates are initially zero. A message in either direction contains parameters and a control
+    variate. Every device predicts with `x`.
 
     With SGD at a constant step size, `c_n⁺` is the mean of the local gradients `g_n` over the steps. ddjax always
     computes `c_n⁺` as this mean, which is also defined for other optimizers and schedules. We know of no code by the

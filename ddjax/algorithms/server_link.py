@@ -18,9 +18,9 @@ class ServerLink(NamedTuple):
     """Link between each device and a server.
 
     With a compressor, each device sends the difference between its new value and the value that it received. The server
-    sends the difference from its previous answer, or the full value if a device may have missed that answer. Both
-    directions use error feedback, as in DoubleSqueeze (Tang et al., ICML 2019): the compression error, or residual, is
-    added to the next message.
+    sends the difference from its previous broadcast. Under partial participation, a device may have missed that
+    broadcast, so the server sends its whole value, uncompressed. Both directions use error feedback, as in
+    DoubleSqueeze (Tang et al., ICML 2019): the compression error, or residual, is added to the next message.
 
     Attributes:
       compressor: compression of one message; `None` for none.
@@ -39,7 +39,7 @@ class ServerLink(NamedTuple):
         ids: jax.Array | slice,
         reached: jax.Array | None,
     ) -> tuple[PyTree, Residuals]:
-        """Send `x` `[m, …]` from the devices `ids`, which received `last`; return it decoded, and the residuals."""
+        """Upload `x` `[m, …]` from devices `ids` as a change from `last`; return the decoded `x` and the residuals."""
         if not self.compressor:
             return x, lost
         devices, server = lost
@@ -51,7 +51,7 @@ class ServerLink(NamedTuple):
         return jax.tree.map(jnp.add, last, sent), (devices, server)
 
     def down(self, key: jax.Array, last: PyTree, x: PyTree, lost: Residuals) -> tuple[PyTree, Residuals]:
-        """Send the server's unstacked `x` after its previous answer `last`; return it decoded, and the residuals."""
+        """Broadcast the unstacked `x` as a change from `last`; return the decoded `x` and the residuals."""
         if not self.compressor or self.partial:
             return x, lost
         devices, server = lost
@@ -66,7 +66,7 @@ class ServerLink(NamedTuple):
 
 
 def server_link(compressor: Compressor | None, problem: Problem, taking: int) -> ServerLink:
-    """Make the link for a problem in which a server draws `taking` devices in each round."""
+    """Make the `ServerLink` for a problem; `taking` is the number of devices that the server draws in a round."""
     return ServerLink(compressor, taking < len(problem.private_indices) or isinstance(problem.network, Faulty))
 
 

@@ -1,4 +1,4 @@
-"""Learning: the loss that one device minimizes, and stacked devices that learn from their own examples."""
+"""Learning: the loss that one device minimizes, and the vectorized local training of all devices."""
 
 from ddjax.learning.accountant import calibrate_dp_noise
 from ddjax.learning.augmentation import AUGMENTATIONS, with_augmentation

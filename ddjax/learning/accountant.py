@@ -30,27 +30,28 @@ def calibrate_dp_noise(
 ) -> Problem:
     """Calibrate the noise of DP-SGD, so that all steps of a device together are `(ε, δ)`-differentially private.
 
-    The learners must be `protected`. In each step, a device draws each of its examples with probability `B / n`, where
-    `B` is the batch size and `n` the device's number of examples. It clips the gradients of their private losses to the
-    norm `C`, adds Gaussian noise with standard deviation `σ C` to the sum, and divides by the expected number of drawn
-    examples (DP-SGD; Abadi et al., CCS 2016). Google's library `dp-accounting` finds `σ` for each device. Two datasets
-    are adjacent if they differ in one example, which one of them replaces by a null example with gradient 0 (zero-out
-    adjacency). Both have the same number of examples, which is public, because sampling, noise and steps depend on it.
-    `other_epsilons` computes `ε` for other notions of adjacency.
+    The learners must have been made with `protected=True`. In each step, a device draws each of its examples with
+    probability `B / n`, where `B` is the batch size and `n` the device's number of examples. The device clips the
+    gradient of each drawn example to the norm `C`, adds Gaussian noise with standard deviation `σ C` to the sum, and
+    divides by the expected number of drawn examples (DP-SGD; Abadi et al., CCS 2016). Google's library `dp-accounting`
+    finds `σ` for each device. Two datasets are adjacent if one results from the other by replacing a single example
+    with a null example whose gradient is 0 (zero-out adjacency). Both datasets have the same number of examples, which
+    is public, because sampling, noise and steps depend on it. `other_epsilons` computes `ε` for other notions of
+    adjacency.
 
     By post-processing, everything that is computed from these steps, from public examples, and from what other devices
-    send has the same guarantee. The gradient of the divergence from targets therefore needs no noise.
+    send has the same guarantee. The gradient of the distillation loss therefore needs no noise.
 
     Args:
       problem: the problem.
-      population: the devices, with `local_steps`, not `local_epochs`.
+      population: the devices, which must use `local_steps` instead of `local_epochs`.
       rounds: number of rounds of the run, each with one local phase.
       epsilon: `ε` in (0, 100].
       delta: `δ`, below 1 divided by the largest number of examples of a device.
       clipping_norm: `C > 0`.
 
     Returns:
-      The problem with its `protection`.
+      The problem, with the parameters of DP-SGD in its field `protection`.
 
     Raises:
       InputError: a number is out of bounds, the devices have `local_epochs`, or `dp-accounting` is not installed.
@@ -112,8 +113,8 @@ def other_epsilons(protection: Protection, steps: int, delta: float) -> tuple[fl
       delta: `δ`.
 
     Returns:
-      The `ε` if an example is replaced by an arbitrary one, and a mapping `k` → `ε` if `k` examples, such as all
-      examples of one person on a device, are replaced by empty ones.
+      The `ε` under replace-one adjacency, and a mapping from the group size `k` to the `ε` of group privacy. Group
+      privacy covers replacing `k` examples, such as all examples of one person on a device, by null examples.
     """
     rates, noise, spent = map(to_host, (protection.rate, protection.noise_multiplier, protection.epsilon))
     device = rates.argmax()

@@ -20,7 +20,7 @@ _STREAM = 0x1A6E  # so that no other draw of a step has the same key
 
 
 def random_crop(padding: int) -> Augmentation:
-    """Make the augmentation that pads an image with `padding` black pixels and crops it randomly to its size."""
+    """Make the augmentation that adds `padding` black pixels on each side, then randomly crops to the old size."""
 
     def apply(key: jax.Array, image: jax.Array, black: Any) -> jax.Array:
         margins = [(padding, padding)] * 2 + [(0, 0)] * (image.ndim - 2)
@@ -39,8 +39,8 @@ def random_flip() -> Augmentation:
 def with_augmentation(learner: Learner, spec: str, black: Any = 0.0) -> Learner:
     """Wrap a learner so that it augments each private image of a minibatch, with new randomness in each step.
 
-    Reference examples are not augmented, because devices compare their soft decisions on them. Neither are the examples
-    on which a device is evaluated.
+    Reference examples are not augmented, because devices compare their soft decisions on them. Test examples are not
+    augmented either.
 
     Args:
       learner: learner of images `[H, W]` or `[H, W, C]`.

@@ -1,4 +1,4 @@
-"""Means per class, which devices send in place of parameters: prototypes of features, or outputs."""
+"""Per-class means of features (prototypes) or of outputs, which devices send in place of parameters."""
 
 from collections.abc import Callable
 from functools import partial
@@ -22,7 +22,7 @@ _BLOCK = 64  # examples in one forward pass over a device's data
 
 
 class ClassMeans(NamedTuple):
-    """Means `[…, K, d]` of each class, and whether each class has one, `present` `[…, K]`; the other means are 0."""
+    """Per-class `means` `[…, K, d]`, and a mask `present` `[…, K]`; the mean of an absent class is 0."""
 
     means: jax.Array
     present: jax.Array
@@ -47,7 +47,7 @@ def to_class_means(sums: jax.Array, counts: jax.Array) -> ClassMeans:
 
 
 def average_class_means(sent: ClassMeans, former: ClassMeans) -> ClassMeans:
-    """Average each class over the devices that sent it, with equal weights; keep `former` where none did."""
+    """Average the received means of each class with equal weights; a class without any keeps its `former` mean."""
     means, present = to_class_means(sent.means.sum(0), sent.present.sum(0))
     return ClassMeans(jnp.where(present[:, None], means, former.means), present | former.present)
 
@@ -55,7 +55,7 @@ def average_class_means(sent: ClassMeans, former: ClassMeans) -> ClassMeans:
 def compute_prototypes(
     population: Population, devices: tuple[Device, ...], problem: Problem, active: jax.Array, width: int
 ) -> ClassMeans:
-    """Average the pooled features over all examples of each class, on each `active` `[N]` device, `[N, K, d]`."""
+    """Compute each device's mean pooled features per class, `[N, K, d]`; skip devices where `active` `[N]` is 0."""
     classes = population.outputs_count(problem)
     block = min(_BLOCK, most := problem.private_indices.shape[1])
 
@@ -98,7 +98,7 @@ def fit_to_class_means(
 
 
 def count_class_means(kind: str, active: jax.Array, sent: ClassMeans, received: ClassMeans) -> Traffic:
-    """Count one message for each mean that a device sent, and for each that an `active` `[N]` device received."""
+    """Count one message per class mean sent or received; only the devices marked in `active` `[N]` receive."""
     return Traffic(
         up={kind: sent.present.sum(1, jnp.int32)}, down={kind: active * received.present.sum(dtype=jnp.int32)}
     )

@@ -17,8 +17,8 @@ class Sample(NamedTuple):
     """Poisson sample of ONE device for one step: each example is drawn independently, so the size varies.
 
     Attributes:
-      part: `(start []) → (x [S, …], y [S, …], weight [S])`, the drawn examples from position `start` on; padding has
-        the weight 0.
+      part: `(start []) → (x [S, …], y [S, …], weight [S])`, a fixed-size slice of the drawn examples that begins at
+        position `start`. Padding has the weight 0.
       drawn: `[]` number of examples drawn.
       size: `[]` expected number of examples, by which the sum of the gradients is divided. Dividing by `drawn` would
         leak information.
@@ -42,7 +42,8 @@ def make_poisson_sampler(
 ) -> Callable[[jax.Array], tuple[jax.Array, Sample]]:
     """Make the function that maps the number of a step to its key and its sample, for ONE device in one round.
 
-    The arguments are those of `draws.make_minibatch_sampler`, with the private examples of all devices, `x` and `y`.
+    `x` and `y` are the pooled private examples of all devices, and `protection` contains this device's parameters of
+    DP-SGD. The other arguments are as in `draws.make_minibatch_sampler`.
     """
     n_max = indices.shape[0]
     batch = batch_size or n_max
@@ -70,8 +71,8 @@ def noisy_gradient(
 
     Args:
       key: key of the noise.
-      add_up: `(params, x, y, weight) → ((loss, None), gradient)`, sums over the examples of a part, with clipped
-        gradients.
+      add_up: `(params, x, y, weight) → ((loss, None), gradient)`, which sums the losses and the clipped gradients over
+        one slice of the sample.
       params: parameters of the device.
       sample: the sample.
     """
@@ -131,7 +132,7 @@ def _supports_fast_clipping(model: nnx.Module) -> bool:
     """Return whether `Dense` layers hold all parameters of a model, and each is applied exactly once per example.
 
     In this case, the norm of an example's gradient follows from the inputs of the layers and the gradients of their
-    outputs, which takes a tenth of the time of computing per-example gradients. Every module of the model must declare
+    outputs. This method is ten times as fast as computing per-example gradients. Every module of the model must declare
     `applies_dense_once` (see `Dense`).
     """
     modules = [module for _, module in nnx.iter_modules(model)]

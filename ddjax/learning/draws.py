@@ -57,8 +57,9 @@ def count_from_fraction(fraction: float, size: int) -> int:
 def argsort_uniform(draws: jax.Array) -> jax.Array:
     """Return `argsort(draws)` along the last axis, for draws of `jax.random.uniform` in [0, 1).
 
-    On a CPU, XLA sorts single integers five times as fast as pairs of a number and its position. So a digit of each
-    number and its position share one integer, and the function sorts by the lowest digit first.
+    On a CPU, XLA sorts single integers five times as fast as pairs of a number and its position. The function therefore
+    uses a radix sort, lowest digit first. Each pass packs one digit of a number and the number's position into a single
+    integer.
     """
     size, bits = draws.shape[-1], jnp.finfo(draws.dtype).nmant
     width = (size - 1).bit_length()  # of a position
@@ -129,7 +130,7 @@ def take_steps(
     """Repeat a step of ONE device, `(carry, index) → (carry, values to sum)`, for the indices 0, 1, ….
 
     On a CPU, a device that takes fewer steps than others finishes sooner. On accelerators, where loops have a fixed
-    length, it computes as many steps as the others and discards the extra results.
+    length, every device computes `most` steps and discards the extra results.
 
     Args:
       step: function that takes one step.

@@ -20,8 +20,8 @@ def call_with_features(
 ) -> tuple[tuple[jax.Array, PyTree], jax.Array | None]:
     """Call a model `(params, x [B, …]) → (outputs [B, K], anything)`, and also return its features `[B, D]`.
 
-    The features are what the matrix of the last layer multiplies. They are found in the program of the model, so
-    neither its library nor the names of its layers matter. They are `None` if the last layer is not dense.
+    The features are the inputs of the last layer. They are found by tracing the model to a jaxpr, so the model's
+    library and the names of its layers do not matter. The features are `None` if the last layer is not dense.
     """
     traced, shapes = jax.make_jaxpr(model, return_shape=True)(params, x)
     program, named = traced.jaxpr, by_name(params)
@@ -64,7 +64,7 @@ def pooling_matrix(size: int, width: int) -> np.ndarray:
 
 
 def feature_width(learner: Learner, problem: Problem, algorithm: str) -> int:
-    """Count the features of a learner's model; raise `InputError`, which names the algorithm, if it has none."""
+    """Count the inputs of a model's last layer; raise `InputError`, naming `algorithm`, if that layer is not dense."""
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
     features = jax.eval_shape(lambda x: learner.features(learner.init(jax.random.key(0)).params, x), example)
     if features is None:

@@ -1,4 +1,4 @@
-"""Stacked devices of one architecture; no other module depends on how they are executed."""
+"""Groups of devices of one architecture; only this module decides how the devices are vectorized and chunked."""
 
 import math
 from collections.abc import Callable
@@ -21,8 +21,8 @@ class Group(NamedTuple):
     Attributes:
       learner: learner of each device.
       size: number of devices.
-      chunk: number of devices that are vectorized at a time on one shard; `None` for as many as fit in memory or, on a
-        CPU, for all devices.
+      chunk: number of devices that are vectorized at a time on one shard. `None` means all devices on a CPU, and as
+        many as fit in memory on an accelerator.
 
     Examples:
       >>> group = ddjax.Group(learner, size=8)

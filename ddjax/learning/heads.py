@@ -1,4 +1,4 @@
-"""The last layers of models of any architectures, as heads on features of a common width."""
+"""Last layers (heads) that different architectures can share, because features are pooled to a common width."""
 
 import dataclasses
 from collections.abc import Callable
@@ -38,7 +38,7 @@ class _HeadAccess:
       algorithm: name of the algorithm, for error messages.
 
     Attributes:
-      learner: a learner whose steps are those of the model with pooling before its last layer.
+      learner: a learner that trains the model as if it had a pooling layer before its last layer.
 
     Raises:
       InputError: the last layer is not a dense layer with a bias, or it is square.
@@ -67,7 +67,7 @@ class _HeadAccess:
         self.learner = learner if size == width else learner._replace(update=update)
 
     def read(self, params: PyTree) -> Head:
-        """Return the head that is closest to the last layer in `params`."""
+        """Return the head that best approximates the last layer in `params`, by least squares."""
         return self._read(params, np.linalg.pinv)
 
     def _read(self, params: PyTree, invert: Callable[[Any], np.ndarray]) -> Head:
@@ -89,14 +89,15 @@ class _HeadAccess:
 class Heads:
     """The last layers of all devices, on features that are pooled to the width of the narrowest model.
 
-    HtFLlib pools features in the same way, but to a width of 512.
+    The benchmark library HtFLlib pools features in the same way, but to a width of 512.
 
     Attributes:
       width: `d`, the common number of features.
       population: the devices, whose last layers read the pooled features.
 
     Raises:
-      InputError: a last layer is not a dense layer with a bias; the message names `algorithm`.
+      InputError: a last layer is not a dense layer with a bias, or has as many inputs as outputs. The message names
+        `algorithm`.
     """
 
     def __init__(self, population: Population, problem: Problem, algorithm: str):
@@ -111,7 +112,7 @@ class Heads:
         return jax.tree.map(lambda *parts: jnp.concatenate(parts), *heads)
 
     def write(self, devices: Devices, heads: Head) -> Devices:
-        """Write one of the stacked `heads` into each device, or a single head into all devices."""
+        """Replace the last layer of each device by its entry in `heads`; an unstacked head goes to all devices."""
         written = []
         for access, stacked, (_, members) in zip(self._access, devices, self.population.members(), strict=True):
             common = heads.bias.ndim == 1

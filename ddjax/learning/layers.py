@@ -31,8 +31,8 @@ def find_normalization_layers(module: nnx.Module) -> frozenset[str]:
 def mark_last_layer(learner: Learner, problem: Problem) -> PyTree:
     """Mark the parameters of the layer that computes the outputs.
 
-    This is the layer whose parameters the model uses last. It is found in the program of the model, so the names of the
-    layers do not matter.
+    This is the layer whose parameters the model uses last. The layer is found by tracing the model to a jaxpr, so the
+    names of the layers do not matter.
 
     Returns:
       A pytree of bool, like the parameters.
@@ -44,7 +44,7 @@ def mark_last_layer(learner: Learner, problem: Problem) -> PyTree:
 
 
 def find_last_layer(program: Jaxpr, names: Sequence[str]) -> list[str]:
-    """Return those `names` of parameters that belong to the layer that a program `(*parameters, x)` uses last."""
+    """Return the parameter names of the last layer that `program`, a jaxpr with inputs `(*parameters, x)`, uses."""
     last_use = {id(variable): place for place, step in enumerate(program.eqns) for variable in step.invars}
     _, last = max((last_use.get(id(variable), -1), number) for number, variable in enumerate(program.invars[:-1]))
     return [name for name in names if name.rpartition(".")[0] == names[last].rpartition(".")[0]]

@@ -1,8 +1,8 @@
 """Private losses, and divergences between the soft decision `s` of a device and its target `z`.
 
 A divergence between class probabilities is a function `(log_s [b, K], z [b, K]) → [b]`. It takes `log s`, which stays
-exact if `s` underflows. The gradient treats targets as constants. Targets need not sum to one; for example, a
-`tracking` target is clipped to [0, 1].
+exact if `s` underflows. The gradient treats targets as constants. Targets need not sum to one; for example, the
+consensus rule `tracking` gives targets whose entries are only clipped to [0, 1].
 """
 
 from collections.abc import Callable
@@ -47,7 +47,7 @@ def squared_error(outputs: jax.Array, targets: jax.Array) -> jax.Array:
 
 
 def squared_euclidean(log_s: jax.Array, z: jax.Array) -> jax.Array:
-    """Compute `‖s − z‖²`, the divergence of the paper."""
+    """Compute `‖s − z‖²`, the divergence that Bistritz, Mann, Bambos (NeurIPS 2020) use."""
     return jnp.sum((jnp.exp(log_s) - z) ** 2, axis=-1)
 
 

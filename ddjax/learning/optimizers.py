@@ -30,8 +30,8 @@ for _name, _factory in vars(optax).items():
 def build_optimizer(name: str, learning_rate: optax.Schedule, weight_decay: Any = None) -> optax.GradientTransformation:
     """Build an optimizer by name.
 
-    As in PyTorch, `adamw` and others with their own weight decay use decoupled weight decay. For all other optimizers,
-    `λ θ` is added to the gradient, before momentum.
+    As in PyTorch, optimizers with built-in weight decay, such as `adamw`, use decoupled weight decay. For all other
+    optimizers, `λ` times the parameters is added to the gradient, before momentum.
 
     Args:
       name: name in `OPTIMIZERS`.
@@ -85,7 +85,8 @@ def default_weight_decay(name: str) -> float:
 def set_schedule_count(optimizer: Any, count: jax.Array) -> Any:
     """Set the step count that learning rate schedules read.
 
-    Schedules thus count rounds, even if a device takes fewer steps or restarts its optimizer.
+    Setting this count in each round makes a schedule follow the rounds, even if a device takes fewer steps or restarts
+    its optimizer.
     """
 
     def is_schedule(node: Any) -> bool:

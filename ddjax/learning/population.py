@@ -30,8 +30,8 @@ class LossTerm(NamedTuple):
     """Additional term in the private loss of ONE device; neither function may close over a traced array.
 
     Attributes:
-      loss: `(Activations, arrays) → [B]`, the term for each example of a minibatch. `arrays` are the device's part of
-        the argument of that name in `Population.train`.
+      loss: `(Activations, arrays) → [B]`, the term for each example of a minibatch. `arrays` is this device's slice of
+        the `arrays` that were passed to `Population.train`.
       collect: `(Activations, weights [B]) →` a pytree that is summed over the steps, for `Phase.collected`; `None` to
         collect nothing. A weight is 0 for padding, and otherwise 1.
 
@@ -49,11 +49,11 @@ class LossTerm(NamedTuple):
 
 
 class Phase(NamedTuple):
-    """Metrics of a local phase; all are zero for devices that did not participate.
+    """Metrics of a local phase (the local training of one round); all are zero for devices that did not participate.
 
     Attributes:
       loss: `[N]` private losses before each step, summed over the steps.
-      distillation_loss: `[N]` divergences from the targets, summed in the same way.
+      distillation_loss: `[N]` divergences from the distillation targets, summed in the same way.
       steps: `[N]` int32, number of optimizer steps taken.
       soft_decisions: `[N, b, K]` soft decisions on the reference minibatch in the last step; `None` without targets.
       gradients: a stacked pytree for each group: the gradients before correction, averaged over the steps; `None`
@@ -98,8 +98,8 @@ class Population:
       local_epochs: if not 0, passes per round over the device's own examples, instead of `local_steps`. Each pass
         shuffles the examples anew and divides them into minibatches, of which the last may be smaller. Devices with
         more examples therefore take more steps.
-      heard: function that applies Byzantine attacks and robust aggregation to the messages `x` that a server receives
-        (see `mixing.server.make_server_receiver`); by default, the function returns `x`.
+      heard: function that applies Byzantine attacks and robust aggregation to the messages that a server receives (see
+        `mixing.server.make_server_receiver`). By default, the messages stay unchanged.
 
     Examples:
       >>> population = ddjax.Population([ddjax.Group(learner, 8)], batch_size=16, local_epochs=2)
@@ -147,7 +147,8 @@ class Population:
     def init(self, key: jax.Array, common: bool = False) -> tuple[Device, ...]:
         """Initialize the stacked devices, one `Device` for each group.
 
-        If `common` is true, all devices start from `key`; otherwise, device `n` starts from `fold_in(key, n)`.
+        If `common` is true, all devices get the same parameters, drawn with `key`. Otherwise, device `n` draws its
+        parameters with `fold_in(key, n)`.
         """
 
         def start(learner: Learner, key: jax.Array, carry: tuple, device: jax.Array):
@@ -177,7 +178,7 @@ class Population:
         """Run the local phase of one round.
 
         Args:
-          key: device `n` draws only from `fold_in(key, n)`, so its draws do not depend on the other devices.
+          key: random key. Device `n` uses only `fold_in(key, n)`, so its draws do not depend on the other devices.
           round: number of rounds done, which learning rate schedules read: `[]`, or `[N]` per device.
           devices: a stacked `Device` for each group.
           problem: problem with the private data.
@@ -237,7 +238,7 @@ class Population:
         """Run the local phase of some devices of one group.
 
         The devices have the indices `ids` `[M]`, and are stacked in this order. The other arguments are as in `train`,
-        but the values for each device are only those for these devices, and `round` is `[]` or `[M]`.
+        except that per-device arguments have `M` entries instead of `N`.
         """
         steps = self.steps_per_round(problem.private_indices.shape[1])
         learner, network = group.learner, problem.network
@@ -352,9 +353,8 @@ class Population:
         """Reject a problem from which these devices cannot learn.
 
         Raises:
-          InputError: the problem has a different number of devices, the targets belong to another task, the models have
-            no output for a label or a regression target, or DP-SGD is set up in the learners but not in the problem, or
-            the reverse.
+          InputError: the problem and the population differ in the number of devices, in the task, or in whether they
+            use DP-SGD; or the models have no output for a label or a regression target.
         """
         counts = {"private examples": len(problem.private_indices), "a graph": problem.network.devices}
         for source, count in counts.items():

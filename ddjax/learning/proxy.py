@@ -18,11 +18,11 @@ class Pair(NamedTuple):
 
 
 def with_proxy(learner: Learner, proxy: Learner) -> Learner:
-    """Wrap a learner so that each device also trains a proxy model, which represents it to the other devices.
+    """Wrap a learner so that each device also trains a proxy model, which it uses for all communication.
 
-    Model and proxy take every step on the same examples and with the same targets. The other devices receive the soft
-    decisions of the proxy and, with `parameters_every`, its parameters. The model learns from other devices through the
-    distillation targets. Only the model is evaluated.
+    Model and proxy take every step on the same examples and with the same targets. The other devices receive the
+    proxy's soft decisions. If the setting `parameters_every` is used, they also receive the proxy's parameters. The
+    model learns from other devices through the distillation targets. Only the model is evaluated.
 
     The idea of a proxy comes from ProxyFL (Kalra et al., Nature Communications 2023), which has no reference set: model
     and proxy learn from each other on the private examples, and in every round each device passes its proxy on to
@@ -95,12 +95,12 @@ def proxy_population(population: Population) -> Population:
 
 
 def get_proxies(devices: tuple[Device, ...]) -> tuple[Device, ...]:
-    """Return the proxies of stacked devices; a device without a proxy represents itself."""
+    """Return the proxies of stacked devices; a device without a proxy is returned unchanged."""
     return tuple(_get_proxy(device) if isinstance(device.params, Pair) else device for device in devices)
 
 
 def set_proxies(devices: tuple[Device, ...], new: tuple[Device, ...]) -> tuple[Device, ...]:
-    """Replace what `get_proxies` returns."""
+    """Replace the proxies of stacked devices by `new`; a device without a proxy is replaced as a whole."""
     return tuple(
         Device(*(part._replace(proxy=value) for part, value in zip(device, proxy, strict=True)))
         if isinstance(device.params, Pair)

@@ -23,9 +23,9 @@ _RNG_STREAM = 2**31 - 1
 class PureModel:
     """Functions of ONE device's model.
 
-    `params` is a dictionary of the module's parameters and running statistics (`nnx.BatchStat`, as in BatchNorm), so
-    code that averages, sends or stores parameters treats the statistics in the same way; only compression skips them
-    (see `stacked.mark_statistics`). In a gradient, the entry of a statistic is its change, `old − new`. The keys of
+    `params` is a dictionary of the module's parameters and running statistics (`nnx.BatchStat`, as in BatchNorm). The
+    statistics are therefore averaged, sent and stored like parameters, but they are not compressed (see
+    `stacked.mark_statistics`). In a gradient, the entry of a statistic is its change, `old − new`. The random keys of
     layers such as Dropout are not part of `params`, because they are derived from the key of a step.
 
     Args:
@@ -35,7 +35,7 @@ class PureModel:
       definition: graph definition of the module in evaluation mode.
       has_statistics: whether the module has running statistics.
       is_random: whether the module draws random numbers in training.
-      frozen: digest of the module's frozen parameters, which are not part of `params`; empty if there are none.
+      frozen: hash of the module's frozen parameters, which are not part of `params`; empty if there are none.
       normalization: names of the module's normalization layers.
       is_causal: whether the module predicts the token after each token (see `models.registry.ModelEntry.causal`).
 
@@ -111,12 +111,12 @@ class PureModel:
           x: `[B, …]` inputs.
           key: key of the step; a fixed key if `None`.
           weight: `[B]` weights with which examples count in statistics; `None` if all are equal.
-          stream: number of this pass, if a step has several.
+          stream: index of this forward pass within the step, so that each pass gets its own random numbers.
           at_each_token: whether to return the outputs after each token, `[B, L, K]`, of a causal module.
 
         Raises:
-          InputError: examples have weights, but no layer of a model with running statistics reads them; or the model
-            normalizes over the minibatch without running statistics.
+          InputError: `weight` is given, but the layers that keep running statistics ignore it; or the model has a
+            BatchNorm layer without running statistics.
         """
         module: Any = self._module(self._in_training, params, key, stream)
         with weighted_examples(weight) as readers, allow_kernels(self._allows_kernels):
@@ -153,7 +153,7 @@ class PureModel:
 def optimizer_steps(
     optimizer: optax.GradientTransformation, trained: Callable[[PyTree], PyTree]
 ) -> tuple[Callable[[PyTree], Device], Callable[[Device, PyTree], Device]]:
-    """Make `restart` and `update` of a `Learner`, whose `trained` hides running statistics from the optimizer."""
+    """Make `Learner.restart` and `Learner.update`; the function `trained` hides running statistics from `optimizer`."""
 
     def restart(params: PyTree) -> Device:
         return Device(params, optimizer.init(trained(params)))

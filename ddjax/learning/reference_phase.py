@@ -1,4 +1,4 @@
-"""Local phases on the reference set: devices learn from reference examples, whose targets depend on other devices."""
+"""Local training on the reference set, with targets that come from other devices."""
 
 import math
 from collections.abc import Callable
@@ -60,7 +60,7 @@ def check_reference_training(
       name: name of the algorithm, for error messages.
       reference_batch_size: number of reference examples drawn in a round.
       classes: whether the task must be classification.
-      joins: the devices, if they learn from private and reference examples with one loss; otherwise `None`.
+      joins: the population, if the algorithm mixes private and reference examples in one loss; otherwise `None`.
 
     Raises:
       InputError: the problem does not meet a requirement, or a learner in `joins` modifies the private loss.
@@ -74,7 +74,7 @@ def check_reference_training(
 
 
 def check_reference_batch(problem: Problem, name: str, reference_batch_size: int) -> None:
-    """Raise `InputError` unless all devices of the algorithm `name` can draw the same reference minibatch."""
+    """Raise `InputError` unless all devices can draw the same reference minibatch; `name` is the algorithm's name."""
     size = problem.reference.shape[0]
     if not 1 <= reference_batch_size <= size:
         raise InputError(
@@ -104,7 +104,7 @@ def distill_on_reference(
       key: device `n` draws from `fold_in(key, n)`.
       round: `[]` number of rounds done, which learning rate schedules read.
       devices: a stacked `Device` for each group.
-      problem: the problem; its private examples determine the number of steps that schedules count per round.
+      problem: the problem, which is needed only to convert `round` into the step count of learning rate schedules.
       reference: `[b, …]` reference examples.
       targets: `[N, b, K]`, the targets of each device on these examples.
       compare: function that computes the loss of each example; it must not close over a traced array.
@@ -148,8 +148,8 @@ def train_on_union(
     """Run the local phase of a round on minibatches that are drawn from private and reference examples together.
 
     The loss is the cross-entropy with the labels of private examples and the soft labels of reference examples. A
-    device that learns from no reference example is trained as by `population.train`; with `local_steps` instead of
-    `local_epochs`, even its minibatches are the same.
+    device whose `mask` is all false trains as in `population.train`. If the population uses `local_steps`, such a
+    device even draws the same minibatches as in `population.train`.
 
     Args:
       population: the devices, with the number of steps or passes.
@@ -267,7 +267,7 @@ def _make_descent_step(
 def map_devices(
     population: Population, function: Callable, shared: tuple, devices: tuple[Device, ...], *arguments: jax.Array
 ) -> tuple[tuple[Device, ...], PyTree]:
-    """Map a function over all devices; the devices stay in their groups, and all other outputs are concatenated.
+    """Map a function over all devices; return the new devices by group, and the other outputs as arrays `[N, …]`.
 
     Args:
       population: the devices.

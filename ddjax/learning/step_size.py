@@ -1,4 +1,4 @@
-"""Step size that the curvature of squared losses allows."""
+"""Estimate of a stable SGD step size from the curvature of squared losses."""
 
 import jax
 import jax.numpy as jnp
@@ -13,14 +13,15 @@ _ENTRIES, _EXAMPLES = 2**25, 256
 def stable_step_size(
     learner: Learner, problem: Problem, distillation_weight: float, batch_size: int, reference_batch_size: int
 ) -> float:
-    """Estimate, for squared losses and distances, half the largest stable step size of SGD at the start of training.
+    """Estimate half the largest stable step size of SGD at initialization, for squared loss and squared divergence.
 
-    `J_i` are the Jacobians of the outputs at the initial parameters, `λ` is the largest eigenvalue of `mean_i J_iᵀJ_i`,
-    and `R² = Σ‖J_i‖⁴ / Σ‖J_i‖²`. With minibatches of `B` private and `b` reference examples, step sizes are stable up
-    to about `1 / (λ + R²/B + 4 ρ (λ + R²/b))` (Défossez and Bach, AISTATS 2015). The factor 4 allows for targets that
-    follow the soft decisions: with `z ← W z + ζ (s − z)`, the largest stable `ρ` is the one for fixed targets times
-    `1 − ζ / (1 + λ_min(W))`. This factor is at least a quarter for the usual `ζ`. For linear models, the limit on the
-    step size is exact except for `R²`; for other models, the curvature changes during training.
+    `J_i` is the Jacobian of the outputs on example `i` at the initial parameters, `λ` is the largest eigenvalue of
+    `mean_i J_iᵀJ_i`, and `R² = Σ‖J_i‖⁴ / Σ‖J_i‖²`. With minibatches of `B` private and `b` reference examples, step
+    sizes are stable up to about `1 / (λ + R²/B + 4 ρ (λ + R²/b))` (Défossez and Bach, AISTATS 2015). The factor 4 is
+    needed because the targets `z` follow the soft decisions `s` by `z ← W z + ζ (s − z)`, where `W` is the mixing
+    matrix and `ζ` the consensus step size. Compared with fixed targets, this update multiplies the largest stable `ρ`
+    by `1 − ζ / (1 + λ_min(W))`, which is at least 1/4 for the usual `ζ`. For linear models, the limit on the step size
+    is exact except for `R²`; for other models, the curvature changes during training.
 
     Args:
       learner: learner of a regression model.

@@ -43,9 +43,10 @@ def supervised_learner(
 
     `L_n(θ_n; z_n) = E_{(x, y) ~ D_n} loss(f(θ_n, x), y) + ρ · mean_{x ∈ X_r} D(s_n(x), z_n(x))`.
 
-    In classification the loss is `−log softmax(f)_y` and `s_n(x) = softmax(f(θ_n, x) / T)`; in regression it is
-    `‖f − y‖²` and `s_n(x) = f(θ_n, x)`. A model that predicts next tokens (see `models.registry.ModelEntry.causal`)
-    also learns from all tokens within `x`, and the loss is the mean over tokens.
+    Here, `D_n` is the private data of device `n`, `X_r` the reference set, `s_n` the device's soft decision, and `z_n`
+    its distillation target. In classification the loss is `−log softmax(f)_y` and `s_n(x) = softmax(f(θ_n, x) / T)`; in
+    regression it is `‖f − y‖²` and `s_n(x) = f(θ_n, x)`. A model that predicts next tokens (see
+    `models.registry.ModelEntry.causal`) also learns from all tokens within `x`, and the loss is the mean over tokens.
 
     Args:
       model: constructor of an NNX module `[B, …] → [B, K]`, which may have layers such as `nnx.BatchNorm` and
@@ -54,12 +55,12 @@ def supervised_learner(
       task: `CLASSIFICATION` or `REGRESSION`; `infer_task(problem.y)` finds it.
       distillation_weight: `ρ`, without the factor `T²` that Hinton, Vinyals, Dean (2015) advise.
       divergence: `D`, such as `task.divergence("kl")`; the squared distance by default.
-      temperature: `T`, for the soft decisions that are sent and for those that are compared with a target; only for
-        classification.
+      temperature: `T`, the softmax temperature of the soft decisions, both in `predict` and in the distillation loss.
+        Only for classification.
       prior_adjustment: `τ` of logit adjustment. The private loss uses the outputs `f + τ log π_n`, where `π_n` are the
-        class frequencies among the examples of device `n` (Menon et al., ICLR 2021, equation 10; with `τ = 1` the
-        balanced softmax of Ren et al., NeurIPS 2020). This keeps a device from learning that the classes it lacks are
-        rare. Only for classification.
+        class frequencies among the examples of device `n` (Menon et al., ICLR 2021, equation 10). `τ = 1` gives the
+        balanced softmax of Ren et al. (NeurIPS 2020). The adjustment keeps a model from becoming biased against the
+        classes that its device lacks. Only for classification.
       micro_batch: largest number of examples in one forward and backward pass, so that the activations of a deep model
         stay in cache; 0 for all examples. The gradient is the sum over all passes. Models with BatchNorm or Dropout
         take all examples at once.
@@ -241,7 +242,7 @@ def accumulate_gradients(loss: Callable, size: int, params: PyTree, *examples: j
 
 
 def sum_micro_batches(differentiate: Callable, size: int, params: PyTree, *examples: jax.Array):
-    """Sum what `differentiate` returns for `size` examples at a time, as `accumulate_gradients` does."""
+    """Call `differentiate` on micro-batches of at most `size` examples, and sum the losses and the gradients."""
     count = examples[0].shape[0]
     if not 0 < size < count:
         return differentiate(params, *examples)

@@ -25,12 +25,15 @@ class Task(NamedTuple):
       partition: name of the default partition of examples over devices.
       loss: `(f [B, K], y [B, …]) → [B]`, the private loss.
       decision: `(f [B, K], T) → [B, K]`, the soft decisions `s` that devices send, at temperature `T`.
-      compared: `(f, T) → (input of a divergence, s)`.
+      compared: `(f, T) → (first argument of a divergence, s)`. That argument is `log s` in classification, and `f` in
+        regression.
       divergence: `(specification) → losses.Divergence`; raises `InputError` for an unknown divergence.
-      start: `(K) → float`, the entries of `z` and `s^prev` before anything has been sent.
+      start: `(K) → float`, the initial value of every entry of the distillation targets and of the stored soft
+        decisions.
       bounds: the smallest and the largest entry that a target may have; targets are clipped to these bounds.
       measure: `(s […, B, K], y [B, …]) → […, B]`, a measure for each example; the metric is the mean over examples.
-      targets: `(y [M, …], K) → [M, K]`, the NumPy arrays with which a squared loss compares outputs.
+      targets: `(y [M, …], K) → [M, K]`, the targets for a squared loss, as a NumPy array; labels become one-hot
+        vectors.
     """
 
     metric: str

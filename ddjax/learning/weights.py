@@ -50,7 +50,7 @@ def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem)
 def find_unmatched_weights(
     learner: Learner, weights: Mapping[str, Any], problem: Problem
 ) -> tuple[list[str], list[str]]:
-    """List the parameters that `with_weights` draws, and the weights that it does not use; see there for errors."""
+    """List the parameters that `with_weights` initializes randomly, and the unused weights; raise the same errors."""
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
     shapes = {name: leaf.shape for name, leaf in by_name(params).items()}
     used = {id(weights[name]) for name in shapes.keys() & weights.keys()}  # a tied weight has several names
@@ -79,7 +79,7 @@ def find_unmatched_weights(
 
 
 def _differ_only_in_outputs(outputs: int, shape: tuple[int, ...], stored: tuple[int, ...]) -> bool:
-    """Return whether two shapes differ in one axis only, that of the outputs."""
+    """Return whether two shapes differ only along the output axis."""
     differing = [size for size, former in zip(shape, stored, strict=False) if size != former]
     return len(shape) == len(stored) and differing == [outputs]
 

@@ -31,13 +31,13 @@ def one_message_per_link(network: NetworkRound) -> Traffic:
 
 
 def payload_shape(x: PyTree) -> tuple[int, ...]:
-    """Return the shape of one device's message as a compressor receives it, without running statistics."""
+    """Return the shape of the array that a compressor gets from one device; running statistics are left out."""
     leaves = jax.tree.leaves(without_statistics(x))
     return leaves[0].shape[1:] if len(leaves) == 1 else (sum(math.prod(leaf.shape[1:]) for leaf in leaves),)
 
 
 def compressed_bytes(compressor: Compressor | None, x: PyTree) -> int:
-    """Count the bytes of one device's message `x` `[N, …]` after `compress`; `None` stands for no compression."""
+    """Count the bytes of one device's message `x` `[N, …]` after compression; `compressor` may be `None`."""
     if not compressor:
         return stacked_bytes(x)
     statistics = stacked_bytes(x) - stacked_bytes(without_statistics(x))

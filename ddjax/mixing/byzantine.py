@@ -23,7 +23,7 @@ class HonestStatistics(NamedTuple):
     Attributes:
       mean: their mean, an array of the shape that one device sends.
       std: their coordinate-wise standard deviation.
-      round: `[]` number of earlier messages.
+      round: `[]` number of earlier rounds in which messages were sent.
       senders: number of devices that send a message, honest or not.
       liars: `[]` number of Byzantine devices among the senders.
     """
@@ -61,8 +61,8 @@ class AttackEntry(Entry):
     Attributes:
       certain: whether the message is instead replaced by a one-hot vector, with all mass on the class of its largest
         entry.
-      relabel: `(labels [M], K) → labels`, for a data poisoning attack. Its devices follow the algorithm with these
-        labels, and `build` returns `None`.
+      relabel: `(labels [M], K) → labels`, for a data poisoning attack. The Byzantine devices then follow the algorithm,
+        but train on the new labels. For such an attack, `build` returns `None`.
     """
 
     arguments: tuple[Argument, ...] = (Argument("SHARE", number_in_range(0, 0.49)),)
@@ -95,9 +95,9 @@ def constant_attack(share: float) -> Attack:
 def little_is_enough_attack(share: float) -> Attack:
     """Collude to send one value within the spread of the honest devices: "A Little Is Enough".
 
-    The value is `mean − z std`. As in Baruch et al. (NeurIPS 2019), `m` Byzantine devices among `n` senders need
-    `s = ⌊n/2 + 1⌋ − m` honest devices beyond them for a majority, so `Φ(z) = (n − m − s) / (n − m)`, where `Φ` is the
-    standard normal distribution function.
+    The value is `mean − z · std`, with the mean and standard deviation of the honest values. To form a majority of `n`
+    senders, `m` Byzantine devices need the support of `s = ⌊n/2 + 1⌋ − m` honest devices. As in Baruch et al. (NeurIPS
+    2019), `z` therefore solves `Φ(z) = (n − m − s) / (n − m)`, where `Φ` is the standard normal distribution function.
     """
 
     def attack(key: jax.Array, honest: HonestStatistics) -> jax.Array:
@@ -110,7 +110,7 @@ def little_is_enough_attack(share: float) -> Attack:
 
 
 def drift_attack(share: float) -> Attack:
-    """Begin with the mean of the honest devices, and turn it into its negative over 200 messages."""
+    """Send the mean of the honest devices, times a factor that falls linearly from 1 to −1 over 200 messages."""
     return lambda key, honest: honest.mean * jnp.maximum(1 - honest.round / 100, -1)
 
 
@@ -118,7 +118,8 @@ def dissensus_attack(share: float, epsilon: float = 1.5) -> Attack:
     """Keep each device from reaching consensus with its honest neighbours (He, Karimireddy, Jaggi 2022).
 
     Device `n` receives `x_n − ε Σ_h W[n, h] (x_h − x_n) / Σ_l W[n, l]`, where `h` are honest neighbours and `l` are
-    Byzantine neighbours. In an average with `ε = 1`, the device then keeps its value. The authors' code uses 1.5.
+    Byzantine neighbours. With `ε = 1`, these messages cancel the honest ones in a weighted average, so the device keeps
+    its value. The authors' code uses `ε = 1.5`.
     """
 
     def tell(x: jax.Array, liars: jax.Array, matrix: MixingMatrix) -> jax.Array:
@@ -144,7 +145,7 @@ def adapt_to_soft_decisions(lie: Attack, certain: bool) -> Attack:
 
 
 def apply_attack(lie: Attack, liars: jax.Array, key: jax.Array, x: PyTree, round: jax.Array) -> PyTree:
-    """Replace the messages `x` `[m, …]` of the Byzantine senders, `liars` `[m]` bool, by those of the attack `lie`.
+    """Apply the attack `lie` to the messages `x` `[m, …]`; the mask `liars` `[m]` marks the Byzantine senders.
 
     If no sender is honest, the attack uses the statistics of the Byzantine devices' own values.
 

@@ -1,4 +1,4 @@
-"""Checks of a graph against the requirements of a mixer, and the consensus step sizes that both allow."""
+"""Checks of a graph against the requirements of a mixer, and the limit on the consensus step size."""
 
 from collections.abc import Sequence
 
@@ -16,7 +16,8 @@ def check_mixing(mixer: Mixer, network: Network, weights: str = "", lossless: st
     Args:
       mixer: the mixer, whose attributes state its requirements.
       network: `Problem.network`.
-      weights: stochasticity that `W` needs, as in `Mixer.weights`; if empty, `mixer.weights` applies.
+      weights: kind of stochastic matrix that the graph must have, as in `Mixer.weights`. If empty, `mixer.weights`
+        applies.
       lossless: name of the algorithm if the algorithm itself needs every message to arrive; otherwise empty.
 
     Raises:
@@ -42,7 +43,7 @@ def check_mixing(mixer: Mixer, network: Network, weights: str = "", lossless: st
 
 
 def largest_step_size(mixer: Mixer, network: Network, matrices: Sequence[scipy.sparse.csr_array]) -> float:
-    """Compute the `ζ` below which consensus by `gradient` is stable with this mixer.
+    """Compute the consensus step size `ζ` below which the consensus rule `gradient` is stable with this mixer.
 
     Args:
       mixer: the mixer.

@@ -134,10 +134,10 @@ def random_subset(key: jax.Array, shape: tuple[int, ...], k: int) -> jax.Array:
 
 
 def top_k_mask(x: jax.Array, k: int) -> jax.Array:
-    """Find the mask of the `k` largest entries of a non-negative `x` `[P]`; of equal entries, the first ones win.
+    """Find the mask of the `k` largest entries of a non-negative `x` `[P]`; ties go to the lower index.
 
-    XLA's `top_k` sorts the whole array, except on CPUs. On a CPU, its time grows with `k`, so `top_k_mask_by_bits` is
-    faster for large `k`.
+    XLA's `top_k` sorts the whole array, except on CPUs. On a CPU, the time of `top_k` grows with `k`, so
+    `top_k_mask_by_bits` is faster for large `k`.
     """
     if sharding.mesh_platform() == "cpu" and k < 1000:
         _, indices = jax.lax.top_k(x, k)

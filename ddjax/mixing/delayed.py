@@ -12,17 +12,17 @@ from ddjax.types import Mixer, MixerState, PyTree
 def delayed(inner: Mixer, delay: int) -> Mixer:
     """Let the messages of another mixer arrive late: `x_n ← W[n, n] x_n + Σ_{m≠n} W[n, m] x_m^{t − d_m}`.
 
-    In each round `t`, the neighbours of device `m` receive the value that it had `d_m` rounds ago, or its initial value
-    if `t < d_m`; `d_m` is drawn uniformly from `0 … delay`. A row of soft decisions changes only in
-    rounds in which its reference example is drawn, so an old message often still has the current value. Mixing does not
-    preserve the mean over devices. The state has `delay` copies of `x`.
+    In each round `t`, a delay `d_m` is drawn uniformly from `0 … delay` for each device `m`. The neighbours of `m`
+    receive the value that `m` had `d_m` rounds ago, or its initial value if `t < d_m`. In distillation, the value for a
+    reference example changes only when that example is drawn, so a delayed message is often still up to date. Mixing
+    does not preserve the mean over devices. The state has `delay` copies of `x`.
 
     Args:
       inner: mixer that multiplies by a matrix whose rows sum to 1, such as `weighted_average()`.
       delay: longest delay, in rounds.
 
     Raises:
-      InputError: the delay is below 1, or the mixer is of another kind.
+      InputError: the delay is below 1, or `inner` is not a weighted average.
 
     Examples:
       >>> mixer = ddjax.mixing.delayed.delayed(ddjax.weighted_average(), delay=1)

@@ -21,8 +21,9 @@ def mixer_from_rule(rule: Callable[[jax.Array, jax.Array], jax.Array], **truths:
 
     Args:
       rule: `(values [d, P], weights [d]) → [P]`, the new value of a device. It must not close over a traced array. Row
-        0 is the device's own value, and each other row a neighbour's, with its weight in `W`; a weight of 0 means that
-        there is no such neighbour, or that its message is lost. Each message is flattened into one vector.
+        0 of `values` is the device's own value, and the other rows are the values of its neighbours. `weights` contains
+        the corresponding entries of the mixing matrix. A weight of 0 means that there is no such neighbour, or that its
+        message is lost. Each message is flattened into one vector.
       truths: `name`, `weights` and `needs` of the `Mixer`.
 
     Examples:

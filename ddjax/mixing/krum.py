@@ -16,12 +16,12 @@ def krum(byzantine: int = 1, count: int = 1) -> Mixer:
 
     A device has `n` values: its own and those that it receives. The score of a value is the sum of its squared
     distances to the `n − f − 2` nearest other values. The result is the mean of the `m` values with the lowest scores:
-    Krum for `m = 1`, and otherwise Multi-Krum. The paper's guarantee needs `n > 2 f + 2`; with fewer values, a score
-    still includes the distance to the nearest value.
+    Krum for `m = 1`, and otherwise Multi-Krum. The paper's guarantee needs `n > 2 f + 2`; if `n − f − 2 < 1`, the score
+    is the squared distance to the nearest other value.
 
     Args:
       byzantine: `f`, the number of Byzantine senders to tolerate.
-      count: `m`.
+      count: `m`, the number of values to average.
 
     Examples:
       >>> mixer = ddjax.mixing.krum.krum(1)
@@ -33,7 +33,7 @@ def krum(byzantine: int = 1, count: int = 1) -> Mixer:
 
 
 def select_by_krum(byzantine: int, count: int, values: jax.Array, weights: jax.Array) -> jax.Array:
-    """Average `count` of `values` `[d, P]` with the lowest scores; see `mixer_from_rule` for `weights`."""
+    """Average the `count` rows of `values` `[d, P]` with the lowest scores; see `mixer_from_rule` for `weights`."""
     received, rank = (weights != 0).at[0].set(True), jnp.arange(len(values))
     # Differences, because in a Gram matrix one huge value would round away the distances between the others.
     distances = jax.lax.map(lambda value: jnp.square(values - value).sum(1), values)

@@ -18,10 +18,10 @@ def push_sum() -> Mixer:
     a column-stochastic matrix; the device's value is `x_n = u_n / w_n`. Changes of `x` since the last mixing are added
     to the numerator. Within `dsgd` these changes are gradient steps, and the result is stochastic gradient push (Assran
     et al., ICML 2019, algorithm 1). A message contains the numerator and the weight. The weight is one number for
-    parameters, and one number per row for soft decisions.
+    parameters, and one number per reference example for soft decisions.
 
-    With the consensus rule `gradient`, a change `δ` of an estimate counts in the next round as `u / w + δ`
-    instead of `(u + δ) / w`. The mean over devices stays exact.
+    In `distillation` with the consensus rule `gradient`, a change `δ` is made after mixing. The next round therefore
+    trains on the estimate `u / w + δ` instead of `(u + δ) / w`. The mean over devices is still preserved.
 
     Examples:
       >>> mixer = ddjax.push_sum()

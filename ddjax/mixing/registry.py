@@ -26,10 +26,10 @@ class MixerEntry(ConfiguredEntry):
     `build` is `(*arguments, **settings) → Mixer`.
 
     Attributes:
-      contents: kind of message → its content in words, where `{value}` stands for what a device mixes.
-      usual: default values of settings for each mixed quantity: `parameters` or `soft_decisions` → setting → value.
-      rule: `(*arguments) → rule`, the aggregation rule for `inboxes.mixer_from_rule`, if it treats all senders equally,
-        so that a server can use it in place of the mean; otherwise `None`.
+      contents: description of each kind of message, in which `{value}` stands for what a device mixes.
+      usual: default settings, as `usual[quantity][setting]`, where the quantity is `parameters` or `soft_decisions`.
+      rule: `(*arguments) → rule`, which builds an aggregation rule (see `inboxes.mixer_from_rule`) that a server can
+        use in place of the mean. `None` unless the mixer has such a rule and treats all senders equally.
       fewest: `(*arguments) →` the smallest number of devices per round with which a server can apply this rule.
     """
 

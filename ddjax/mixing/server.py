@@ -18,11 +18,11 @@ from ddjax.types import Mixer, MixerState, PyTree, Traffic
 def server(compressor: Compressor | None = None) -> Mixer:
     """Average at a server: all devices send `x`, and the server sends back the mean.
 
-    This equals mixing with the uniform `W`. The graph is not used. A device that the server does not reach keeps its
-    value.
+    The result equals mixing with a matrix whose entries are all `1 / N`. The graph is not used. A device that the
+    server does not reach keeps its value.
 
-    With a compressor, the devices and the server send either soft decisions, or the difference between the parameters
-    and the last mean that the device received. Both directions use error feedback, as in DoubleSqueeze (Tang et al.,
+    With a compressor, soft decisions are compressed directly, whereas parameters are compressed as their difference
+    from the last mean that the device received. Both directions use error feedback, as in DoubleSqueeze (Tang et al.,
     ICML 2019): the compression error is added to the next message. All devices must start with the same parameters.
 
     Args:
@@ -77,7 +77,7 @@ def server_mean(x: jax.Array, reached: jax.Array | None) -> jax.Array:
 
     Args:
       x: a value of each device.
-      reached: `NetworkRound.reached`.
+      reached: `[N]` bool, the devices that the server reaches; `None` for all.
     """
     if reached is None:
         return x.mean(0)
@@ -88,8 +88,8 @@ def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Call
     """Make `Population.heard`, which applies an attack and a robust aggregation rule to the messages to a server.
 
     The function is `(key, round, x, reached, senders=slice(None)) → x`. Its argument `x` contains the messages `[m, …]`
-    that the devices `senders` would send if all were honest, and `reached` is `NetworkRound.reached`. The server then
-    averages the result.
+    that the devices `senders` would send if all were honest, and `reached` marks the devices that the server reaches.
+    The server then averages the result.
 
     Args:
       lie: the attack, as in `byzantine.AttackEntry`.

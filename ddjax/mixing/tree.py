@@ -24,9 +24,10 @@ def tree(compressor: Compressor | None = None, members: np.ndarray | None = None
     result toward the root. The mean travels back on the same links. If only some devices mix, the others relay
     messages.
 
-    With a compressor, devices send either soft decisions, or the difference between their parameters and the last mean,
-    which all devices know. The compression error is added to the device's next message (error feedback: Seide et al.,
-    Interspeech 2014; in both directions as in Tang et al., ICML 2019). All devices must start with the same parameters.
+    With a compressor, soft decisions are compressed directly, whereas parameters are compressed as their difference
+    from the last mean, which all devices know. The compression error is added to the device's next message (error
+    feedback: Seide et al., Interspeech 2014; in both directions as in Tang et al., ICML 2019). All devices must start
+    with the same parameters.
 
     Args:
       compressor: compression of one message; `None` for none.

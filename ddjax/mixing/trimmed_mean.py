@@ -16,9 +16,9 @@ _MAX_SORTING_NETWORK = 64  # largest input of the sorting network, which takes a
 def trimmed_mean(trimmed: int) -> Mixer:
     """Take the coordinate-wise trimmed mean (Yin et al., ICML 2018), which tolerates `trimmed` Byzantine neighbours.
 
-    In each coordinate, a device leaves out the `trimmed` largest and the `trimmed` smallest of its own value and the
-    values that it receives, and averages the others equally. If no value would remain, the device trims fewer values,
-    as in the code of He, Karimireddy, Jaggi (2022); the result is then the median.
+    In each coordinate, a device sorts its own value together with the values that it receives. It drops the `trimmed`
+    largest and the `trimmed` smallest values, and averages the rest with equal weights. If no value would remain, the
+    device trims fewer values, as in the code of He, Karimireddy, Jaggi (2022); the result is then the median.
 
     Args:
       trimmed: number of values to leave out at each end.
@@ -35,7 +35,7 @@ def trimmed_mean(trimmed: int) -> Mixer:
 def coordinate_trimmed_mean(values: jax.Array, weights: jax.Array, trimmed: int = 2**31 - 1) -> jax.Array:
     """Average `values` `[d, P]` coordinate-wise, without the extremes; by default, the result is the median.
 
-    See `mixer_from_rule` for the other arguments.
+    `trimmed` values are dropped at each end. See `mixer_from_rule` for `weights`.
     """
     received = (weights != 0).at[0].set(True)
     count = received.sum()
