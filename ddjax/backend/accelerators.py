@@ -7,15 +7,16 @@ import jax
 
 
 def free_accelerator_memory(accelerator: Any) -> int | None:
-    """Return the bytes that JAX can still allocate on an accelerator; `None` for a CPU, which shares the host's."""
+    """Return the bytes that JAX can still allocate on an accelerator; `None` for a CPU, which uses host memory."""
     stats = accelerator.memory_stats() or {}
     return stats["bytes_limit"] - stats["bytes_in_use"] if "bytes_limit" in stats else None
 
 
 def plannable_memory() -> int | None:
-    """Return the bytes per accelerator with which a program that is traced now may plan; `None` for a CPU.
+    """Return the memory budget, in bytes per accelerator, for a program that is traced now; `None` for a CPU.
 
-    Several processes must trace the same program, so they plan with the whole memory instead of the free part.
+    The budget is the free memory. With several processes, it is the total memory, because all processes must trace the
+    same program.
     """
     config: Any = jax.config
     default = config.jax_default_device  # each thread of a sweep has its own

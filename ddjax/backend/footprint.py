@@ -32,9 +32,9 @@ def byte_counter_for(platform: str) -> Callable[[Any], int]:
 def peak_bytes(jaxpr: Any, shards: int = 1, size: Callable[[Any], int] = unpadded_bytes) -> int:
     """Estimate the peak memory of a program in bytes, without its inputs, summed over all shards.
 
-    Each array takes memory from the operation that creates it to the operation that last uses it. The estimate exceeds
-    what the arrays need, because a compiler fuses much of the program and updates arrays in place. The estimate leaves
-    out memory that the compiler itself needs.
+    Each array takes memory from the operation that creates it to the operation that last uses it. The arrays really
+    need less than this estimate, because a compiler fuses much of the program and updates arrays in place. The estimate
+    leaves out memory that the compiler itself needs.
 
     Args:
       jaxpr: the program.

@@ -22,15 +22,15 @@ from ddjax.types import Problem
 class Examples:
     """Examples `[M, …]`, each stored as a flat row, because a TPU would pad each row of pixels to whole tiles.
 
-    They can be used like an array `[M, …]`, with operators, methods, indices and functions of `jax.numpy`. Within
-    `sharding.map_device_shards`, sharded examples contain only the rows of the current shard, but are still indexed by
-    global row numbers.
+    An instance can be used like an array `[M, …]`, with operators, methods, indices and functions of `jax.numpy`.
+    Within `sharding.map_device_shards`, sharded examples contain only the rows of the current shard, but are still
+    indexed by global row numbers.
 
     Attributes:
       rows: the flat examples, `[M, D]`, or labels, `[M]`.
       example_shape: shape of one example.
-      layout: if the rows are sharded (with equally many rows on each shard), the number of devices of each
-        architecture, in order; empty if the rows are replicated.
+      layout: number of devices of each architecture, in order, for which the rows are sharded; empty if the rows are
+        replicated. Every shard has the same number of rows.
     """
 
     rows: Any
@@ -93,7 +93,7 @@ class Examples:
 
 
 def _forward_operator(name: str) -> Callable[..., jax.Array]:
-    """Make an operator of `Examples` from that of an array; Python does not look for operators in `__getattr__`."""
+    """Make a method that forwards the operator `name` to the array; Python skips `__getattr__` for operators."""
     return lambda examples, *operands: getattr(examples.__jax_array__(), name)(*operands)
 
 
@@ -122,7 +122,7 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
     ascending order.
 
     Args:
-      indices: `[C, n_max]` row numbers of the examples that these devices hold.
+      indices: `[C, n_max]` row numbers of the examples that each of the `C` devices holds.
       data: sharded `Examples` `[M, …]`, from which the rows are taken.
 
     Returns:

@@ -10,7 +10,7 @@ from ddjax.errors import InputError
 
 
 def max_over_processes(number: float) -> float:
-    """Return the largest of the numbers that the processes pass, in float32 if there are several processes."""
+    """Return the largest of the numbers that the processes pass; with several processes, it is rounded to float32."""
     if jax.process_count() == 1:
         return number
     return float(multihost_utils.process_allgather(np.float32(number)).max())

@@ -2,8 +2,8 @@
 
 Sharding changes no result, apart from the order in which a few sums over devices are computed. Everything
 that belongs to one device is computed on one shard. If the number of devices is not a multiple of the number of shards,
-devices are added as padding, and are removed before any other code sees them. The mesh is ambient (`jax.set_mesh`,
-called by `Simulation`); without a mesh, everything runs on one accelerator.
+devices are added as padding, and are removed before any other code sees them. The functions use the *ambient mesh*,
+which `Simulation` sets with `jax.set_mesh`. Without a mesh, everything runs on one accelerator.
 """
 
 from collections.abc import Callable, Sequence
@@ -56,7 +56,7 @@ def leading_axis_sharding(mesh: Mesh) -> NamedSharding:
 
 
 def stacked_shardings(mesh: Mesh, tree: PyTree) -> PyTree:
-    """Return the sharding of each leaf (an array or its shape) between compiled calls: split along the leading axis.
+    """Return shardings that split each leaf (an array or its shape) along its leading axis between compiled calls.
 
     A leaf whose leading axis does not divide evenly is replicated between calls, and sharded only inside a call.
     """
@@ -144,8 +144,8 @@ def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
 
     Args:
       x: rows of this shard; every shard has the same number of rows.
-      before: number of rows to put before these rows, at most the number of rows on all shards.
-      after: number of rows to put after these rows, with the same limit.
+      before: number of rows to put before `x`, at most the total number of rows on all shards.
+      after: number of rows to put after `x`, with the same limit.
     """
     shards, rows = shard_count(), len(x)
 
@@ -165,8 +165,9 @@ def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
 def map_column_shards(function: Callable[[PyTree, jax.Array], jax.Array], shared: PyTree, x: jax.Array) -> jax.Array:
     """Call `function(shared, x)` for `x` `[N, …]` on every shard, with all rows and a slice of the columns.
 
-    The shards exchange `x`, and then the result. Gathering `x` would move several times as many bytes, and would keep
-    all of `x` on every accelerator. On a CPU, the exchanges are done in place, one block of columns at a time.
+    An all-to-all exchange reshards `x` from rows to columns, and a second exchange reshards the result back. An
+    all-gather of `x` would move several times as many bytes, and would keep all of `x` on every accelerator. On a CPU,
+    the exchanges are done in place, one block of columns at a time.
 
     Args:
       function: function that treats each column independently and returns `[N, …]`. It must not close over a traced

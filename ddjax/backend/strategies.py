@@ -74,8 +74,8 @@ def choose_mixing_strategy(
 def choose_convolution_strategy(platform: str) -> str:
     """Choose how to convolve: by ddjax's CPU `kernels`, by `products` (matrix multiplications), or `native`.
 
-    On a CPU, native convolutions take 10 to 60 times as long as matrix multiplications. On a GPU, they are those of
-    cuDNN, as in PyTorch; `products` would move twice as many bytes, and be bound by the memory. On a TPU, matrix
+    On a CPU, native convolutions take 10 to 60 times as long as matrix multiplications. On a GPU, native convolutions
+    use cuDNN, as in PyTorch; `products` would move twice as many bytes, and be memory-bound. On a TPU, matrix
     multiplications take twice as long as native convolutions. With 16 or 32 channels, either strategy fills at most a
     quarter of a TPU's matrix unit.
     """
@@ -114,7 +114,7 @@ def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int
 
 
 def chunk_size_that_fits(platform: str, count: int, bytes_each: float) -> int:
-    """Find how many of `count` devices or examples, each of `bytes_each` bytes, an accelerator processes at a time.
+    """Choose a chunk size for processing `count` devices or examples that need `bytes_each` bytes each.
 
     A chunk takes at most an eighth of the free memory, which leaves room for the state and its messages. The limit is
     rounded down to a power of two, so that small changes of the free memory seldom change the program.
@@ -135,7 +135,7 @@ _LOOP_IN_GRAPH: ContextVar[bool] = ContextVar("cuda_graph", default=False)
 
 @contextlib.contextmanager
 def loop_in_cuda_graph(enabled: bool) -> Iterator[None]:
-    """Decide whether the simulations that are made within a block put their loop over rounds into one CUDA graph."""
+    """Set whether simulations created in this `with` block capture their loop over rounds in one CUDA graph."""
     token = _LOOP_IN_GRAPH.set(enabled)
     try:
         yield
@@ -146,11 +146,11 @@ def loop_in_cuda_graph(enabled: bool) -> Iterator[None]:
 def loop_compiler_options(platform: str, operations: int) -> dict[str, str]:
     """Return compiler options for the loop over rounds, given the number of primitive operations in one round.
 
-    On a CPU, a long program is compiled at LLVM's level 1. It then compiles faster and runs no slower, because most of
-    its time goes into matrix multiplications.
+    On a CPU, a long program is compiled at LLVM's optimization level 1. It then compiles faster and runs no slower,
+    because most of its time goes into matrix multiplications.
 
-    On a GPU, XLA's defaults apply, so the host waits for the loop condition in each round. `loop_in_cuda_graph` spares
-    this wait, but loops in graphs have crashed processes (openxla/xla 35760 and 46952).
+    On a GPU, XLA's defaults apply, so the host waits for the loop condition in each round. `loop_in_cuda_graph` avoids
+    this wait, but loops in CUDA graphs have crashed processes (openxla/xla 35760 and 46952).
     """
     if platform == "cpu" and operations > _LONG_PROGRAM:
         return {"xla_backend_optimization_level": "1"}
@@ -162,8 +162,8 @@ def loop_compiler_options(platform: str, operations: int) -> dict[str, str]:
 def one_shot_compiler_options(platform: str) -> dict[str, str]:
     """Return compiler options for programs that run only once, such as the one that draws the initial state.
 
-    At LLVM's level 1, such a program compiles on a CPU in a fraction of the time, and the initial state is bitwise
-    identical.
+    At LLVM's optimization level 1, such a program compiles on a CPU in a fraction of the time, and the initial state is
+    bitwise identical.
     """
     return {"xla_backend_optimization_level": "1"} if platform == "cpu" else {}
 

@@ -1,4 +1,4 @@
-"""Steps that may take long, such as a compilation, named for whoever displays progress."""
+"""Labels for slow steps, such as compilation, which a progress display can show."""
 
 import contextlib
 import gc
@@ -12,7 +12,7 @@ _YOUNG_OBJECTS = 100_000  # allocations between two garbage collections; Python'
 
 @contextlib.contextmanager
 def observe_waits(observer: Observer) -> Iterator[None]:
-    """Enter the context `observer(activity)` for each `waiting_for(activity)` within a block."""
+    """Enter the context `observer(activity)` for each `waiting_for(activity)` inside this `with` block."""
     token = _OBSERVER.set(observer)
     try:
         yield
@@ -22,9 +22,10 @@ def observe_waits(observer: Observer) -> Iterator[None]:
 
 @contextlib.contextmanager
 def waiting_for(activity: str) -> Iterator[None]:
-    """Name what a block does, as in `compiling the rounds`.
+    """Tell the progress display what this `with` block does, for example `compiling the rounds`.
 
-    Garbage is collected less often meanwhile, because tracing makes millions of objects, and little garbage in cycles.
+    Inside the block, the garbage collector runs less often, because tracing creates millions of objects but few
+    unreachable reference cycles.
     """
     young, *older = gc.get_threshold()
     gc.set_threshold(young and max(young, _YOUNG_OBJECTS), *older)

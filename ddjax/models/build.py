@@ -44,14 +44,14 @@ def build_model(
       input_shape: shape of one example, without a batch axis.
       outputs: number `K` of classes, or of numbers to predict.
       activation: name in `ACTIVATIONS`; GELU by default, because the convergence proof needs smooth models.
-      convolution: key in `CONVOLUTIONS`; empty for the key that `strategies.choose_convolution_strategy` chooses for
-        the backend.
+      convolution: key in `CONVOLUTIONS`; if empty, `strategies.choose_convolution_strategy` chooses one for the
+        backend.
       tokens: whether inputs are token ids, `[L]` integers.
-      view: pair `(number, views)`: the columns are divided into `views` parts, and the model sees only the part
+      view: pair `(number, views)`: the input columns are divided into `views` parts, and the model sees only the part
         `number`, counted from 0 (see `views.OnView`).
-      adapters: specification in `ADAPTERS`, such as `lora:8`: devices share a pretrained model in PyTorch, and train
-        only the adapters. Empty for none.
-      next_token: whether the outputs are for the token that follows the inputs; see `ModelEntry.causal`.
+      adapters: specification in `ADAPTERS`, such as `lora:8`; empty for none. With adapters, the devices share a frozen
+        pretrained PyTorch model, and train only the adapters.
+      next_token: whether the model predicts the next token; see `ModelEntry.causal`.
 
     Raises:
       InputError: a name is unknown, or the model cannot take inputs of this kind or shape.
@@ -108,7 +108,7 @@ def build_model(
 
 
 def resolve_convolution(requested: str = "") -> str:
-    """Return the key in `CONVOLUTIONS` that is requested, or else the fastest for the backend of the ambient mesh.
+    """Return the `requested` key of `CONVOLUTIONS` or, by default, the fastest key for the current backend.
 
     Raises:
       InputError: the kernels are requested, but cannot run here.
@@ -123,7 +123,7 @@ def resolve_convolution(requested: str = "") -> str:
 
 
 def micro_batch_for(name: str, convolution: str = "") -> int:
-    """Return the number of examples that a model processes at a time on the backend of the ambient mesh; 0 for all.
+    """Return the number of examples that a model processes at a time on the current backend; 0 for the whole batch.
 
     Pass this number to a learner as `micro_batch`.
 

@@ -82,7 +82,7 @@ class WideCNN(nnx.Module):
     """Two convolutions of 32 and 64 channels, each followed by max pooling, and one hidden dense layer.
 
     Args:
-      size: side of the kernels.
+      size: height and width of the kernels.
       padding: `SAME` or `VALID`.
       width: number of units of the hidden dense layer.
     """

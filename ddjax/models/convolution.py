@@ -4,9 +4,9 @@ On a CPU, XLA runs a convolution 10 to 60 times slower than necessary if the con
 turns it into a grouped convolution; matrix multiplications keep their speed in both cases. Here, a convolution is `fold
 ∘ matmul ∘ spread`. *Spread* collects the pixels in a window and stacks them as channels. *Fold*, the transpose of
 *spread*, adds each channel back to the pixel from which *spread* takes this channel. For each kernel axis, the
-convolution uses either *spread* or *fold*. Spreading along both axes is im2col. *Row-out* spreads only along the
-columns of the kernel, computes the results of all kernel rows in one matrix multiplication, and folds these results
-along the rows. *Row-out* moves less memory than im2col if there are many input channels.
+convolution uses either *spread* or *fold*. Spreading along both axes is im2col. The alternative, *row-out*, spreads
+only along the columns of the kernel, computes the results of all kernel rows in one matrix multiplication, and folds
+these results along the rows. *Row-out* moves less memory than im2col if there are many input channels.
 """
 
 import functools
@@ -137,7 +137,7 @@ def _unfold_windows(x: jax.Array, window: _Window) -> jax.Array:
 
 
 def _window_slices(x: jax.Array, window: _Window) -> list[jax.Array]:
-    """For each entry of the window, return the slice of the padded inputs that it covers over all positions."""
+    """For each entry of the window, return the slice of the padded `x` that the entry visits as the window slides."""
     starts = [number * window.step for number in range(window.size)]
     return [lax.slice_in_dim(x, start, start + window.span, window.stride, window.axis) for start in starts]
 

@@ -46,16 +46,17 @@ class Dense(nnx.Module):
     """Dense layer, `x [B, in] → [B, out]`.
 
     DP-SGD has a fast path, which clips per-example gradients about ten times as fast. It requires that `Dense` layers
-    hold all parameters of a model, and that each layer is applied exactly once to each example. A module declares this
-    with the class attribute `applies_dense_once = True`: it calls each of its submodules exactly once, on one row per
-    example, and uses their parameters in no other way. All modules of the model must declare it. The declaration is not
-    inherited, because a subclass may use the layers differently, and wrong norms would void the privacy guarantee.
+    hold all parameters of a model, and that each layer is applied exactly once to each example. By setting the class
+    attribute `applies_dense_once = True`, a module declares that it calls each of its submodules exactly once, on one
+    row per example, and uses their parameters in no other way. All modules of the model must set the attribute. The
+    declaration is not inherited, because a subclass may use the layers differently, and wrong norms would void the
+    privacy guarantee.
 
     Attributes:
       kernel: weights `[out, in]`.
       bias: biases `[out]`.
-      squares: `[B]` zeros, whose gradient is the squared norm of the gradient of each example, if the loss is a sum
-        over examples; `None` to measure nothing.
+      squares: `[B]` dummy zeros that measure per-example gradient norms; `None` to measure nothing. If the loss is a
+        sum over examples, its gradient with respect to `squares` holds each example's squared gradient norm.
     """
 
     applies_dense_once = True

@@ -33,7 +33,7 @@ def is_pretrained(name: str) -> bool:
 
 @contextlib.contextmanager
 def _report_load_errors(name: str) -> Iterator[None]:
-    """Turn the errors with which a model cannot be loaded into an `InputError`, and silence reports on its weights."""
+    """Turn errors raised while loading a model into `InputError`, and silence log messages about its weights."""
     level = logging.root.manager.disable
     logging.disable(logging.WARNING)
     try:
@@ -62,7 +62,7 @@ def _load_once(name: str, origin: Origin) -> "Pretrained":
 
 
 def _load_model(files: ModelFiles, loader: Any) -> tuple[Any, dict[str, Any]]:
-    """Load a model in single precision, with the report on its weights."""
+    """Load a model in float32; also return the loading report, which lists missing weights."""
     import torch
 
     # A configuration could otherwise name an implementation of attention on the hub, which is code.
@@ -90,10 +90,10 @@ def load_language_model(name: str) -> Any:
 class Pretrained:
     """Pretrained model that turns texts, images or audio into features, as its authors recommend.
 
-    - Texts: the pooling that a model of sentence-transformers states, and otherwise the mean over the tokens. A
-      text gets the prefix that the model asks for.
-    - Images: the model's own pooling if it has one, and otherwise its first token.
-    - Audio: the mean of the encoder over the time that the audio clip lasts. A model with a limited window, such as
+    - Texts: tokens are pooled as the sentence-transformers configuration specifies, or else averaged. Each text gets
+      the prompt prefix that the model expects.
+    - Images: the features are the model's pooled output if it has one, and otherwise its first token.
+    - Audio: the encoder's outputs are averaged over the duration of the clip. A model with a limited window, such as
       Whisper, processes a longer audio clip window by window.
 
     Args:
@@ -108,7 +108,7 @@ class Pretrained:
       origin: location, revision and digests of the files that were loaded.
 
     Raises:
-      InputError: the model cannot be loaded, takes no examples of this kind, or differs from its pinned origin.
+      InputError: the model cannot be loaded, takes no examples of this kind, or has changed since the run began.
     """
 
     def __init__(self, name: str, kind: str = ""):
@@ -192,9 +192,9 @@ class Pretrained:
         return tuple(self.tokenizer.batch_decode([[token] for token in range(self.network.config.vocab_size)]))
 
     def token_ids(self, texts: Sequence[str], longest: int, ends: bool = False) -> np.ndarray:
-        """Return the ids of at most `longest` tokens of each text, plus 1, `[M, L]` int32; 0 is padding.
+        """Tokenize texts into `[M, L]` int32 ids, which are shifted up by 1 so that 0 means padding.
 
-        These are the first tokens or, for `ends`, the last ones.
+        Each text keeps at most `longest` tokens: the first ones or, if `ends` is true, the last ones.
         """
         self.tokenizer.truncation_side = "left" if ends else "right"
         ids = self._tokenize(texts, truncation=True, max_length=min(longest, self.longest))["input_ids"]

@@ -36,7 +36,7 @@ _pinned: contextvars.ContextVar[Mapping[str, Origin]] = contextvars.ContextVar("
 
 @contextlib.contextmanager
 def pin_origins(origins: Mapping[str, Origin]) -> Iterator[None]:
-    """Load the models with these names from their origins within a block."""
+    """Inside this `with` block, load each model named in `origins` from the location and version recorded there."""
     token = _pinned.set(origins)
     try:
         yield
@@ -45,7 +45,7 @@ def pin_origins(origins: Mapping[str, Origin]) -> Iterator[None]:
 
 
 def find_origin(name: str) -> Origin:
-    """Return the origin that is pinned for a name, or else the folder or the model from the Hub that it names."""
+    """Return the origin that `pin_origins` set for `name`, or else the folder or Hub model that `name` denotes."""
     return _pinned.get({}).get(name) or Origin(resolve_place(name))
 
 
@@ -60,7 +60,7 @@ class ModelFiles:
     """Files of a pretrained model in a folder, or at one commit on the hub.
 
     Args:
-      name: name of the model in messages.
+      name: name of the model in error messages.
       origin: where the files are.
 
     Attributes:
@@ -112,10 +112,10 @@ class ModelFiles:
         return json.loads(path.read_bytes()) if path.is_file() else default
 
     def verify(self, files: Iterable[str]) -> tuple[tuple[str, str], ...]:
-        """Return the digests of `files` and of the files read so far, as far as they exist.
+        """Return the digests of `files` and of the files read so far, skipping those that do not exist.
 
         Raises:
-          InputError: the origin has other digests.
+          InputError: the digests differ from those recorded in the origin.
         """
         if self._origin.revision and self._origin.digests:  # a commit never changes
             return self._origin.digests
@@ -130,7 +130,7 @@ class ModelFiles:
         return tuple(digests.items())
 
     def _download(self, file: str) -> Path | None:
-        """Return the path of a file from the Hub in the cache; `None` if the Hub has no such file."""
+        """Download a file from the Hub unless it is cached, and return its path; `None` if the Hub has no such file."""
         import huggingface_hub
         from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
 

@@ -17,7 +17,7 @@ def require_numeric(x: jax.Array) -> jax.Array:
     """Check that the inputs `x` are numbers, as some models require, and return `x`.
 
     Raises:
-      InputError: the inputs are token ids, which are names, not quantities.
+      InputError: the inputs are token ids, which are categories, not quantities.
 
     Examples:
       >>> import jax
@@ -127,7 +127,7 @@ def normalize_groups(
 ) -> jax.Array:
     """Normalize each group of channels of each example `[B, …, C]`, then scale and shift each channel.
 
-    Sums over the whole image come first, because they vectorize; sums over the channels of a group do not.
+    The sums over pixels are computed first, because they vectorize, unlike the sums over the channels of a group.
     """
     axes = tuple(range(1, x.ndim - 1))
 

@@ -59,11 +59,11 @@ class NetworkEntry(ModelEntry):
 
     @convolutional.setter
     def convolutional(self, value: bool) -> None:
-        """Ignore the default of other entries."""
+        """Ignore the value that `ModelEntry.__init__` assigns."""
 
 
 class _Layout(NamedTuple):
-    """How a model takes an example.
+    """Input layout in which a model expects one example.
 
     Attributes:
       shape: shape in PyTorch, which begins with the channels if it has several axes.
@@ -77,7 +77,7 @@ class _Layout(NamedTuple):
 
 
 def _candidate_layouts(input_shape: tuple[int, ...], tokens: bool = False) -> list[_Layout]:
-    """List the ways in which a PyTorch model may take examples; the first that works is used."""
+    """List the input layouts that a PyTorch model might expect; the first layout that works is used."""
     stored, one_channel = _Layout(input_shape, tokens=tokens), _Layout((1, *input_shape))
     if tokens:
         return [stored]
@@ -90,7 +90,7 @@ def _candidate_layouts(input_shape: tuple[int, ...], tokens: bool = False) -> li
 
 
 class Source:
-    """Constructor of a model, or a PyTorch module.
+    """Source of a user-defined model: either its constructor, or an already constructed PyTorch module.
 
     Attributes:
       ambiguous: whether several included files define a model with this name.
@@ -149,7 +149,7 @@ class Source:
 
 @functools.cache
 def _channel_arguments(source: Source, input_shape: tuple[int, ...], layout: _Layout, outputs: int) -> dict[str, int]:
-    """Return the arguments that tell a constructor the channels of the inputs, or the columns of a table.
+    """Return the arguments that tell a constructor the number of input channels, or of columns in a table.
 
     If the model accepts the inputs with a different value of `num_channels` or `n_channels`, that argument is a layer
     width, and is not set.
@@ -181,7 +181,7 @@ def _takes_inputs(
 
 
 def _signature_parameters(source: Any) -> dict[str, inspect.Parameter]:
-    """Return the parameters of a function, or of a class's `__init__`, which the signature of a Flax class hides."""
+    """Return the parameters of a function or of a class's `__init__`; a Flax class's own signature hides them."""
     if isinstance(source, type):
         return dict([*inspect.signature(source.__init__).parameters.items()][1:])  # type: ignore[misc]
     return dict(inspect.signature(source).parameters)
@@ -199,13 +199,14 @@ def module_entry(source: Any, name: str = "", causal: Callable | None = None) ->
     """Make the entry of a model that a user wrote.
 
     Args:
-      source: class of PyTorch or Flax NNX modules, function that returns such a module, or PyTorch module, whose
-        parameters initialize all devices. A constructor gets the number of classes as `num_classes` or `n_classes`, the
-        number of channels as `in_channels`, `num_channels`, `n_channels` or `in_chans`, and random keys as `rngs`, if
-        it has these arguments; all others need defaults. `num_channels` or `n_channels` keeps its default if it is a
-        width.
+      source: a PyTorch or Flax NNX module class, a function that returns such a module, or a PyTorch module whose
+        parameters initialize all devices. ddjax fills in these constructor arguments if they exist: the number of
+        classes (`num_classes`, `n_classes`), the number of input channels (`in_channels`, `in_chans`, `num_channels`,
+        `n_channels`) and random keys (`rngs`). All other arguments need defaults. If `num_channels` or `n_channels`
+        turns out to be a layer width, it keeps its default.
       name: name of the model; by default that of the class or function.
-      causal: `ModelEntry.causal`; by default, it expects that the module of `source` maps `[B, L]` to `[B, L, K]`.
+      causal: constructor for next-token prediction (see `ModelEntry.causal`). By default, `source` is used, and its
+        module must map `[B, L]` to `[B, L, K]`.
     """
     name = name or getattr(source, "__name__", type(source).__name__)
     build = functools.partial(_build_module, Source(source, name))
@@ -240,7 +241,7 @@ def _pretrained_entry(name: str, pretrained: Pretrained) -> ModelEntry:
 
 
 def _find_unregistered_entry(name: str) -> ModelEntry:
-    """Return the entry of a pretrained model or of an `mlp_…`; an unknown name may lack its owner or its `./`."""
+    """Return the entry of a pretrained model or of an MLP such as `mlp_32_16`; raise `InputError` for other names."""
     if entry := _pretrained_entry(name, load_pretrained(name)) if is_pretrained(name) else mlp_entry(name):
         return entry
     raise InputError(
@@ -271,7 +272,7 @@ def add_networks(module: ModuleType) -> None:
 def module_features(
     name: str, kind: str, input_shape: tuple[int, ...], outputs: int
 ) -> Callable[[Sequence[Any]], np.ndarray]:
-    """Return a function that computes features `[B, D]` with a PyTorch model of an included file.
+    """Return a function that computes features `[B, D]` with a PyTorch model from an `--include` file.
 
     The model gets texts as a list, images `[B, C, H, W]` from 0 to 1, audio clips `[B, S]` from −1 to 1, token ids
     `[B, L]`, or rows of numbers `[B, P]`. It returns a tensor `[B, …]`.
@@ -331,10 +332,10 @@ def _build_module(
 
 
 def check_embeddings(name: str, largest: int, length: int, outputs: int, adapters: str, causal: bool) -> None:
-    """Raise `InputError` if the token id `largest` lies beyond an embedding of a user's PyTorch model.
+    """Raise `InputError` if the token id `largest` is out of range for an embedding in a user's PyTorch model.
 
     Args:
-      name: name of a model in `MODELS`; other kinds of models pass.
+      name: name of a model in `MODELS`; only user-defined PyTorch models are checked.
       largest: largest token id of the data.
       length: number `L` of tokens of an example.
       outputs: number `K` of outputs.

@@ -1,4 +1,4 @@
-"""Counts of hashed n-grams, which let models of numeric features take token ids."""
+"""Counts of hashed n-grams, which turn token ids into inputs for models that need numeric features."""
 
 from collections.abc import Callable
 
@@ -32,7 +32,7 @@ def hashed_ngrams(x: jax.Array) -> jax.Array:
 
 
 class OnNgrams(nnx.Module):
-    """Model of numeric features `[B, 4096]`, applied to counts of hashed n-grams."""
+    """Wrapper that turns token ids into hashed n-gram counts `[B, 4096]`, and applies a model to these counts."""
 
     applies_dense_once = True  # see `Dense`
 
@@ -45,5 +45,5 @@ class OnNgrams(nnx.Module):
 
 
 def on_ngrams(model: Callable) -> Callable:
-    """Turn the constructor of a model of numeric features into the constructor of a model of token ids."""
+    """Wrap a model's constructor so that the model takes token ids instead of numeric features; see `OnNgrams`."""
     return lambda input_shape, outputs, activation, rngs: OnNgrams(model, outputs, activation, rngs)

@@ -20,10 +20,10 @@ _WEIGHTS: ContextVar[tuple[jax.Array | None, list[None]]] = ContextVar("weights"
 
 @contextmanager
 def weighted_examples(weight: jax.Array | None) -> Iterator[list[None]]:
-    """Let `batch_norm` count the examples of a minibatch by `weight` `[B]`, which is 0 for padding.
+    """Make `batch_norm` weight the examples of a minibatch by `weight` `[B]`, which is 0 for padding.
 
-    This holds for models that are called, or traced, inside the `with` statement. `None` gives all examples the same
-    weight. The `with` statement returns a list, which stays empty if no layer reads the weights.
+    The weights apply to models that are called, or traced, inside the `with` statement. `None` gives all examples the
+    same weight. The `with` statement returns a list, which stays empty if no layer reads the weights.
     """
     readers: list[None] = []
     token = _WEIGHTS.set((weight, readers))
@@ -58,10 +58,9 @@ def batch_norm(
       momentum: weight of this minibatch in the running statistics, as in PyTorch. Flax's `momentum` is 1 minus this
         number.
       epsilon: number that is added to the variance of the minibatch.
-      correction: what is subtracted from the count of values in the running variance: 1 in PyTorch, 0 in Flax. A
-        channel with no more values than this leaves its running variance as it is. A channel without any value also
-        keeps its running mean.
-      where: array that broadcasts to `x`, the weights of values besides those of `weighted_examples`.
+      correction: degrees-of-freedom correction for the running variance: 1 in PyTorch, 0 in Flax. A channel with at
+        most `correction` values keeps its running variance. A channel without any value also keeps its running mean.
+      where: additional weights that broadcast to `x`; they multiply the weights of `weighted_examples`.
 
     Returns:
       The normalized `x`, the new running mean and the new running variance.
@@ -146,12 +145,12 @@ def weight_of_values(x: jax.Array, where: jax.Array | None) -> jax.Array | None:
 
 
 class BatchNorm(nnx.BatchNorm):
-    """Flax's BatchNorm, changed to count examples by their weight."""
+    """Flax's BatchNorm, changed to use the example weights of `weighted_examples`."""
 
     def __call__(
         self, x: jax.Array, use_running_average: bool | None = None, *, mask: jax.Array | None = None
     ) -> jax.Array:
-        """Normalize `x` `[B, …]`, and update the running statistics unless they are used."""
+        """Normalize `x` `[B, …]`, either with the running statistics or with batch statistics that update them."""
         scale, bias = (None if part is None else part[...] for part in (self.scale, self.bias))
         options: dict[str, Any] = {"axis": self.axis, "epsilon": self.epsilon}
         if self.use_running_average if use_running_average is None else use_running_average:

@@ -30,7 +30,7 @@ def by_name(params: PyTree) -> dict[str, Any]:
 
 
 def from_names(named: Mapping[str, Any], like: PyTree) -> PyTree:
-    """Return parameters in the structure of `like`, with the leaves that `by_name` named.
+    """Invert `by_name`: arrange the `named` leaves in the pytree structure of `like`.
 
     Examples:
       >>> from ddjax.models import from_names
@@ -48,8 +48,8 @@ def load_weights(path: str) -> dict[str, np.ndarray]:
     """Read name → array from a `.safetensors` file.
 
     PyTorch's counts of minibatches (`num_batches_tracked`) are left out, because no prediction depends on them. The
-    file may also hold the one model that a run with a server has trained. A tied weight, which
-    `safetensors.torch.save_model` stores once, has all its names.
+    file may also be the server's model that a ddjax run has saved. A tied weight, which `safetensors.torch.save_model`
+    stores only once, is returned under each of its names.
 
     Raises:
       InputError: the file is missing, is not a `.safetensors` file, or holds the models of several devices.

@@ -27,8 +27,8 @@ class ModelEntry(Entry):
       on_tokens: function that replaces `build` if the inputs are token ids, for a model that takes both token ids and
         numbers; `None` for other models.
       causal: function that replaces `build` if the model predicts next tokens. The module then also has the method
-        `at_each_token`, `[B, L] → [B, L, K]`, whose outputs are for the token after each token. `None` for a model that
-        does not read from left to right.
+        `at_each_token`, `[B, L] → [B, L, K]`, which predicts the next token at each position. `None` for a model that
+        is not causal.
     """
 
     check: Callable[[tuple[int, ...]], object] = tuple
@@ -53,7 +53,7 @@ ADAPTERS: Registry[Entry] = Registry("adapter")
 def _by_feature(function: Activation) -> Activation:
     """Apply an elementwise function to the transpose of a matrix `[B, features]`.
 
-    `Dense` layers compute transposes `[features, B]`, so XLA then has nothing to transpose between two of them.
+    `Dense` layers work in the layout `[features, B]`. Keeping this layout saves XLA a transpose between two layers.
     """
     return functools.wraps(function, updated=())(lambda x: function(x.T).T if x.ndim == 2 else function(x))
 

@@ -65,7 +65,7 @@ class ResNet(nnx.Module):
 
     Each stage after the first halves the sides of the image. With `blocks` blocks in each of three stages, the depth is
     2 + 6 · `blocks`; the paper on distributed distillation uses a depth of 14. `resnet18` has four stages and is the
-    variant for 32×32 images that most papers use, without a 7×7 convolution and max pooling.
+    usual variant for 32×32 images, which omits the initial 7×7 convolution and max pooling.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Models of token ids."""
+"""Models that take token ids as inputs."""
 
 import math
 from functools import partial
@@ -106,7 +106,7 @@ class CausalTransformer(Transformer):
         return self.out((features * last).sum(1))
 
     def at_each_token(self, x: jax.Array) -> jax.Array:
-        """Map token ids `[B, L]` to outputs `[B, L, K]` for the token after each token."""
+        """Map token ids `[B, L]` to next-token outputs `[B, L, K]`, one per position."""
         features, _ = self._features(x)
         return self.out(features)
 

@@ -59,11 +59,11 @@ def hyper_hypercube(nodes: Sequence[int], k: int) -> list[Links]:
 def simple_base(nodes: Sequence[int], k: int) -> list[Links]:
     """Build the rounds of the simple base-(k + 1) graph on any number of nodes.
 
-    Each digit other than 0 of the number of nodes, written in base `k + 1`, defines a part of the nodes; the part of
-    the most significant digit is the first. The part of a digit `a` at position `p` has `a` sections of `(k + 1)^p`
-    nodes. First, the nodes of each part average their values. Then each part in turn links every node of the later
-    parts to one node in each of its own sections, so that the mean over each section is the overall mean. Finally, the
-    nodes of each section average their values.
+    Write the number of nodes in base `k + 1`. Each nonzero digit, starting with the most significant, defines a part of
+    the nodes. The part of a digit `a` at position `p` has `a` sections of `(k + 1)^p` nodes. First, the nodes of each
+    part average their values. Then each part in turn links every node of the later parts to one node in each of its own
+    sections, so that the mean over each section is the overall mean. Finally, the nodes of each section average their
+    values.
     """
     if _fewest_factors(len(nodes), k + 1) is not None:
         return hyper_hypercube(nodes, k)
@@ -107,7 +107,7 @@ def _partition_nodes(nodes: Sequence[int], k: int) -> tuple[list[Sequence[int]],
 
 
 def _link_later_parts(parts: Sequence[Sequence[int]], sections: list[Sequence[int]], k: int) -> Links:
-    """Link each node of the later parts to a node in each section of the first part; other nodes average in groups."""
+    """Link each node of the later parts to a node in each section of the first part; idle nodes average in groups."""
     share = len(parts[0]) / sum(map(len, parts)) / len(sections)
     receivers = [node for part in reversed(parts[1:]) for node in part]
     links = [(node, section[-1 - place], share) for section in sections for place, node in enumerate(receivers)]

@@ -19,10 +19,10 @@ def check_network(network: Network, stochastic: str = "doubly", *, fixed: str = 
 
     Args:
       network: topology, as in `Problem.network`.
-      stochastic: key of `STOCHASTIC`: the sums that must be 1.
+      stochastic: which sums of the matrix must be 1: `row`, `column`, both (`doubly`) or neither (`links`).
       fixed: name of the algorithm or mixer that needs the same graph in every round; empty if there is none.
-      lossless: name of the algorithm or mixer that needs every message to arrive, unless mixing preserves the mean
-        despite lost messages; empty if there is none.
+      lossless: name of the algorithm or mixer that needs every message to arrive; empty if there is none. Message loss
+        is still accepted if mixing preserves the mean.
 
     Raises:
       InputError: if the topology fails a check; the message says what is wrong, and where.

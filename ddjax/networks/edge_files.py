@@ -22,12 +22,12 @@ _DEVICE = re.compile(r"[0-9]{1,10}")
 def read_edges(path: str, devices: int, directed: bool) -> nx.Graph:
     """Read a graph from a text file with one link `i j` per line, or with the neighbours of each device.
 
-    Spaces, tabs, commas or semicolons separate the two numbers. Blank lines and comments after `#` or `%` are skipped,
-    and so is a first line with names of two columns or with the number of devices. The file may also be a NetworkX
+    Spaces, tabs, commas or semicolons separate the two numbers. Blank lines and comments after `#` or `%` are skipped.
+    A header line with two column names or with the number of devices is skipped too. The file may also be a NetworkX
     adjacency list or a METIS file.
 
-    Devices are numbered from 0. If the number `devices` occurs and 0 does not, they are numbered from 1.
-    `graph.graph["note"]` says what the user should know about the numbering and about links that were dropped.
+    Devices are numbered from 0, unless the file mentions a device with the number `devices` and no device 0; then they
+    are numbered from 1. `graph.graph["note"]` holds a note for the user about the numbering and about dropped links.
 
     Raises:
       InputError: if the file cannot be read, a line is not a link between two of the devices, or the file has no links.
@@ -88,8 +88,9 @@ def _parse_links(path: str, devices: int) -> list[tuple[tuple[int, int], int]]:
 def _parse_adjacency_list(lines: list[tuple[int, str]], devices: int) -> list[tuple[tuple[int, int], int]] | None:
     """Return the links of a file that lists the neighbours of each device; `None` for a file in another format.
 
-    The lines of a NetworkX adjacency list begin with different devices. The first line of a METIS file counts the
-    devices and the links, and line `i` of the others lists the neighbours of device `i`, counted from 1.
+    In a NetworkX adjacency list, each line has a device, followed by its neighbours. In a METIS file, the first line
+    has the numbers of devices and links, and the `i`-th line after it lists the neighbours of device `i`. METIS numbers
+    the devices from 1.
     """
     lines = [(number, line.split("#")[0]) for number, line in lines if not line.lstrip().startswith(("#", "%"))]
     while lines and not lines[-1][1].strip():

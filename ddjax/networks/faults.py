@@ -16,12 +16,12 @@ _RATES = 4  # number of the random stream of a run from which rates are drawn
 
 
 class FaultyRound(NetworkRound):
-    """Topology of one round in which the server may not reach all devices; a pytree with one additional leaf."""
+    """`NetworkRound` in which the server may not reach all devices; `reached` is an additional pytree leaf."""
 
     _reached: jax.Array
 
     def __new__(cls, sent: MixingMatrix, received: MixingMatrix, reached: jax.Array) -> "FaultyRound":
-        """Make a round; `reached` is the property of `NetworkRound`."""
+        """Make a round in which a server reaches only the devices that `reached` `[N]` marks."""
         network_round = super().__new__(cls, sent, received)
         network_round._reached = reached
         return network_round
@@ -40,7 +40,7 @@ jax.tree_util.register_pytree_node(
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Faulty(Network):
-    """Wrapper that adds faults to a topology. `Simulation` applies them to every algorithm.
+    """Wrapper that adds faults to a topology. `Simulation` applies the faults to any algorithm.
 
     In a round, a link between two devices, or between a device and a server, fails with the probability
     `message_loss`. Then the messages in both directions are sent, but do not arrive. Devices that are offline or not
@@ -48,7 +48,7 @@ class Faulty(Network):
 
     A receiver adds the weight of each message that it misses to its own weight, so rows of `W` still sum to 1. As links
     fail in both directions, a symmetric matrix stays doubly stochastic, and mixing preserves the mean. On a directed
-    graph, mixing then changes the mean. `by_sender` is for column-stochastic matrices, as in push-sum: a sender that
+    graph, lost messages change the mean. `by_sender` is for column-stochastic matrices, as in push-sum: a sender that
     gets no acknowledgement takes the weight back, so columns still sum to 1, and no mass is lost.
 
     Attributes:
@@ -56,16 +56,15 @@ class Faulty(Network):
       message_loss: probability with which a link fails in a round, in [0, 1].
       churn: mean lengths, in rounds and at least 1, of the periods in which a device is online and offline; the lengths
         are geometrically distributed. `None` if all devices are always online.
-      participation: fraction in (0, 1] of the devices that take part in a round (partial participation);
-        `max(⌊participation · N⌋, 1)` devices are sampled in each round, and the sampled devices that are online are
-        present.
+      participation: fraction in (0, 1] of the devices that are sampled in each round, rounded down to at least one
+        device. A device is *present* if it is both sampled and online.
       by_sender: whether the sender of a lost message keeps its weight.
       present: `[N]` bool, the devices that are present in this round, which `Simulation` draws; `None` for all.
-      training_rates: `[N]` probabilities with which present devices take steps in a round. The others still send and
-        mix. `None` if all take steps.
+      training_rates: `[N]` probability that a present device trains in a round. A device that does not train still
+        sends and mixes. `None` if all devices train.
       link_rates: for each link between two devices, the probability that it is used in a round, equal in both
-        directions. A link that is not used carries no message. `None` if all links are used. With both rates, D-SGD is
-        sporadic (Zehtabi et al., ICLR 2025).
+        directions. A link that is not used carries no message. `None` if all links are used. With both `training_rates`
+        and `link_rates`, D-SGD becomes sporadic D-SGD (Zehtabi et al., ICLR 2025).
       training: `[N]` bool, the devices that take steps in this round, which `Simulation` draws; `None` for all.
 
     Examples:
@@ -115,7 +114,7 @@ class Faulty(Network):
         return self.by_sender or all_symmetric(self.sample_matrices())
 
     def at_round(self, key: jax.Array, round: jax.Array) -> NetworkRound:
-        """Return the links between present devices, and those of them that work in this round."""
+        """Return this round's links between present devices (`sent`), and those that do not fail (`received`)."""
         sent, received = self.inner.at_round(key, round)
         works, reached = self.arrivals(key, round)
         receivers, senders = sent.pairs()
@@ -134,7 +133,7 @@ class Faulty(Network):
         return FaultyRound(sent, received.thinned(works, self.by_sender) if self.message_loss else received, reached)
 
     def arrivals(self, key: jax.Array, round: jax.Array) -> tuple[jax.Array, jax.Array]:
-        """Draw the links that work in a round: between devices (by link), and between each device and a server `[N]`.
+        """Draw which links work in a round: a mask over the links between devices, and a mask `[N]` for server links.
 
         A draw depends on the two ends of a link and on `key`, but not on the graph.
         """
@@ -169,7 +168,7 @@ def _link_keys(key: jax.Array, receivers: jax.Array, senders: jax.Array) -> jax.
 def draw_rates(network: Network, alpha: float, beta: float, seed: int = 0, by_link: bool = False) -> np.ndarray:
     """Draw a probability for each device, `[N]`, or for each link if `by_link` is set, from a Beta distribution.
 
-    A draw depends on the seed and on the device, or the two ends of the link, but not on the graph.
+    Each probability depends only on the seed and on the device (or the two ends of the link), not on the graph.
 
     Raises:
       InputError: a parameter of the distribution is not positive.
@@ -208,7 +207,7 @@ def check_faultless(network: Network, reason: str) -> None:
 
 
 def check_no_training_rates(network: Network) -> None:
-    """Reject training rates, for algorithms that need more from a device's steps than the resulting parameters.
+    """Reject a topology with `training_rates`, for algorithms in which every device that sends must also train.
 
     Raises:
       InputError: the topology has training rates.

@@ -131,7 +131,7 @@ def edges(n: int, seed: int, path: str) -> nx.Graph:
 
 
 def directed_edges(n: int, seed: int, path: str) -> nx.Graph:
-    """Read links from a file, each from `i` to `j`."""
+    """Read directed links from a file; a line `i j` means that `i` sends to `j`."""
     return read_edges(path, n, directed=True)
 
 

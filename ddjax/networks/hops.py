@@ -43,7 +43,7 @@ def circulant_product(hops: tuple[int, ...], diagonal: jax.Array, weights: jax.A
     before, after = max(0, *(-hop for hop in hops)), max(0, *hops)
 
     def hop_sum(extended: jax.Array, x: jax.Array, diagonal: jax.Array, weights: jax.Array) -> jax.Array:
-        """Multiply each row of `x` by its own weight, and add the weighted rows of `extended` that its hops reach."""
+        """Compute `diagonal · x` plus one weighted, shifted slice of `extended` (`x` with halo rows) per hop."""
         total = expand_like(diagonal, x) * x
         for hop, weight in zip(hops, weights.T, strict=True):
             total = total + expand_like(weight, x) * extended[before + hop : before + hop + len(x)]

@@ -1,4 +1,4 @@
-"""Sparse mixing matrices, stored by the links of the graph."""
+"""Sparse mixing matrices, stored as lists of weighted links."""
 
 import dataclasses
 import math
@@ -26,7 +26,7 @@ _UNROLLED = 32
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Links(MixingMatrix):
-    """Mixing matrix stored by its `E` directed links, sorted by receiver, then sender; see `from_matrices`.
+    """Sparse mixing matrix: a list of `E` directed links, sorted by receiver, then sender; see `from_matrices`.
 
     A multiplication sums the values that each device receives, slot by slot (slot `j` contains the `j`-th link to each
     device), so its cost grows with the number of links. Devices are grouped by in-degree, so that a hub (as in a star)
@@ -34,12 +34,13 @@ class Links(MixingMatrix):
 
     Attributes:
       own: `[N]` weights that devices give themselves; `[T, N]` for a stacked cycle.
-      weights: `[E]` weights of the links. For a cycle, `[T, E]`, where the links are those of all its graphs; the
-        weight is 0 in a round without the link.
+      weights: `[E]` weights of the links. For a cycle of `T` graphs, the shape is `[T, E]` over the union of their
+        links, and a link has weight 0 in the rounds that lack it.
       senders: `[E]` int32, the sender of each link.
       receivers: `[E]` int32, the receiver of each link.
       by_sender: `[E]` int32, the permutation that sorts the links by sender, then receiver.
-      slots: for each group of devices, the indices of their links, `[n, d]` int32, padded with `E`.
+      slots: for each group of `n` devices, the indices of their at most `d` incoming links, `[n, d]` int32, padded with
+        `E`.
       place: `[N]` int32, position of each device in the concatenated groups; `None` if there is only one group.
       by_hop: `[N, H]` int32; for each device `n` and each hop `h`, the index of the link from device `n + h` to
         device `n`; `None` if the graph is not circulant.
@@ -82,7 +83,7 @@ class Links(MixingMatrix):
         return hop_product(self.hops, self.own, self.weights[self.by_hop], x)
 
     def picked(self, leaf: Any) -> str:
-        """Return the execution strategy for multiplying by an array like `leaf`, `[N, …]`, on the ambient mesh."""
+        """Return the execution strategy for multiplying by an array like `leaf`, `[N, …]`, on the current mesh."""
         return self.form or strategies.choose_mixing_strategy(
             sharding.mesh_platform(),
             self.devices,
@@ -152,7 +153,7 @@ class Links(MixingMatrix):
 
     @renamed_parameters(kept="mask")
     def thinned(self, mask: jax.Array, by_sender: bool = False) -> "Links":
-        """Remove the links where `mask` is 0; receivers, or senders, add the lost weight to their own."""
+        """Remove the links where `mask` is 0, and add their weights to the diagonal; see `MixingMatrix.thinned`."""
         lost_weights = jnp.where(mask.astype(bool), 0, self.weights)
         sums = jax.ops.segment_sum(lost_weights, self.senders, self.devices) if by_sender else self._sums(lost_weights)
         return dataclasses.replace(self, own=self.own + sums, weights=self.weights - lost_weights)
@@ -166,7 +167,7 @@ class Links(MixingMatrix):
         return jnp.diag(self.own).at[self.receivers, self.senders].set(self.weights)
 
     def inboxes(self) -> list[Inboxes]:
-        """Return the senders and weights of each device, in groups of devices with similar in-degrees."""
+        """Return each device's senders and their weights, grouping devices with similar in-degrees."""
         number, groups = jnp.arange(self.devices), []
         order, start = number if self.place is None else jnp.argsort(self.place), 0
         for slots in self.slots:
@@ -214,7 +215,7 @@ class Links(MixingMatrix):
 
 
 def from_matrices(*matrices: Any, form: str = "") -> Links:
-    """Store a mixing matrix, or the matrices of a cycle, by links.
+    """Convert a mixing matrix, or the matrices of a cycle, to the sparse format `Links`.
 
     Args:
       *matrices: arrays or sparse arrays `[N, N]`; several for a cycle.

@@ -48,7 +48,7 @@ class Dense(MixingMatrix):
 
     @property
     def picked(self) -> str:
-        """Execution strategy on the ambient mesh: `dense` or `shift`, as in `strategies.choose_mixing_strategy`."""
+        """Execution strategy on the current mesh: `dense` or `shift`, as in `strategies.choose_mixing_strategy`."""
         return "shift" if self.hops and sharding.mesh_platform() == "cpu" else "dense"
 
     def multiply(self, x: jax.Array) -> jax.Array:
@@ -89,7 +89,7 @@ class Dense(MixingMatrix):
 
     @renamed_parameters(kept="mask")
     def thinned(self, mask: jax.Array, by_sender: bool = False) -> "Dense":
-        """Remove the links where `mask` is 0; receivers, or senders, add the lost weight to their own."""
+        """Remove the links where `mask` is 0, and add their weights to the diagonal; see `MixingMatrix.thinned`."""
         lost_weights = jnp.where(mask.astype(bool) | jnp.eye(self.devices, dtype=bool), 0, self.weights)
         return Dense(self.weights - lost_weights + jnp.diag(lost_weights.sum(0 if by_sender else 1)))
 

@@ -15,11 +15,12 @@ _LINK = re.compile(r"""\s*(\d{1,10})[\s,;]+(\d{1,10})[\s,;]+(?:\{'weight':\s*)?(
 
 
 def read_matrices(path: str, devices: int) -> list[scipy.sparse.csr_array]:
-    """Read a mixing matrix `[N, N]` from a file, or the matrices `[T, N, N]` of a cycle from a `.npy`.
+    """Read a mixing matrix `[N, N]` from a file, or the matrices `[T, N, N]` of a cycle from a `.npy` file.
 
     A text file has a line for each row of the matrix, or a line `n m weight` for each link: the weight that device `n`
     gives to what it receives from device `m`. Devices are numbered from 0. If no link is listed in both directions,
-    each weight holds for both. If no device has a weight for itself, the diagonal is filled so that each row sums to 1.
+    each weight applies to both directions. If no device has a weight for itself, the diagonal is filled so that each
+    row sums to 1.
 
     Args:
       path: path of the file.

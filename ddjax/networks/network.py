@@ -1,8 +1,8 @@
 """Interfaces of a communication topology, which may be time-varying, and of the mixing matrix of one round.
 
 `W[n, m]` is the weight that device `n` gives to what it receives from `m`. A matrix is stored as an array
-(`matrices.py`) or by the links of the graph (`links.py`). An array *by link* has one entry per directed link:
-`[N, N]`, like `W`, for a dense matrix, and `[E]` for a sparse one.
+(`matrices.py`) or by the links of the graph (`links.py`). A *per-link* array (an array *by link*) has one entry per
+directed link: `[N, N]`, like `W`, for a dense matrix, and `[E]` for a sparse one.
 """
 
 import abc
@@ -33,23 +33,23 @@ class NetworkRound(NamedTuple):
         return None
 
     def delivered(self, pushed: jax.Array) -> jax.Array:
-        """Select the messages of `pushed` (by link) that arrive."""
+        """Return the per-link message counts `pushed`, with 0 for the links whose messages are lost."""
         return pushed if self.sent is self.received else pushed * self.received.links()
 
     def arriving(self, targets: jax.Array) -> jax.Array:
-        """Replace the targets `[N]` of lost pushes by `N`."""
+        """Return the device `[N]` to which each device sends, with `N` (no target) where the message is lost."""
         if self.sent is self.received:
             return targets
         return jax.numpy.where(self.received.reaches(targets), targets, self.received.devices)
 
 
 class Inboxes(NamedTuple):
-    """Senders and weights of the at most `d` values that each device of a group receives, its own value first.
+    """Senders and weights of the values that a group of `n` devices mix: at most `d` each, the device's own first.
 
     Attributes:
       devices: `[n]` numbers of these devices.
       senders: `[n, d]` senders of the values; column 0 is `devices`.
-      weights: `[n, d]` weights of the values; 0 if a value is missing, except in column 0.
+      weights: `[n, d]` weights of the values. A weight of 0 marks a missing value, except in column 0.
     """
 
     devices: jax.Array
@@ -83,7 +83,7 @@ class Network(abc.ABC):
 
     @abc.abstractmethod
     def at_round(self, key: jax.Array, round: jax.Array) -> NetworkRound:
-        """Return the graph of round `round` (`[]`, counted from 0); `key` belongs to this round."""
+        """Return the graph of round `round` (a scalar, counted from 0); `key` is the random key of this round."""
 
     @abc.abstractmethod
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:
@@ -101,7 +101,7 @@ class Network(abc.ABC):
         return counts.sum(1)
 
     def ends(self, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the receivers and senders of the links in `counts[counts != 0]`, in the same order, on the host."""
+        """Return the receivers and senders of the links with nonzero `counts`, ordered like `counts[counts != 0]`."""
         receivers, senders = np.nonzero(counts)
         return receivers, senders
 
@@ -120,7 +120,7 @@ class MixingMatrix(Network):
 
     @abc.abstractmethod
     def links(self) -> jax.Array:
-        """Mark with 1 the links whose weight is not 0, by link, int32; no device has a link to itself."""
+        """Return a per-link int32 mask of the links whose weight is not 0; no device has a link to itself."""
 
     @abc.abstractmethod
     def endpoints(self, count: int) -> tuple[jax.Array, jax.Array]:
@@ -128,10 +128,10 @@ class MixingMatrix(Network):
 
     @abc.abstractmethod
     def pushes(self, targets: jax.Array) -> jax.Array:
-        """Mark with 1 the links on which devices send to their targets, by link, int32.
+        """Return a per-link int32 mask of the links on which devices send to their targets.
 
         Args:
-          targets: `[N]` target of each device; `N` for a device without a target.
+          targets: `[N]` the out-neighbour to which each device sends; `N` for a device without a target.
         """
 
     @abc.abstractmethod
@@ -148,14 +148,14 @@ class MixingMatrix(Network):
 
     @abc.abstractmethod
     def thinned(self, mask: jax.Array, by_sender: bool = False) -> "MixingMatrix":
-        """Return the matrix without the links for which `mask` (by link) is 0.
+        """Return the matrix without the links for which the per-link `mask` is 0.
 
         A receiver adds the weights of these links to its own weight, so rows still sum to 1. With `by_sender`, the
         sender does so, and columns still sum to 1.
         """
 
     def pairs(self) -> tuple[jax.Array, jax.Array]:
-        """Return the receivers and the senders of all links, two arrays by link, int32."""
+        """Return the receivers and the senders of all links, as two per-link int32 arrays."""
         receivers, senders = jax.numpy.indices((self.devices, self.devices))
         return receivers, senders
 
@@ -164,7 +164,7 @@ class MixingMatrix(Network):
         """Return `W` as an array `[N, N]`."""
 
     def inboxes(self) -> list[Inboxes]:
-        """Return the senders and weights of each device, in groups of devices with similar in-degrees."""
+        """Return each device's senders and their weights, grouping devices with similar in-degrees."""
         number = jax.numpy.arange(self.devices)
         senders = (number[:, None] + number) % self.devices
         return [Inboxes(number, senders, jax.numpy.take_along_axis(self.dense(), senders, 1))]
@@ -174,7 +174,7 @@ class MixingMatrix(Network):
         """Take matrix number `turn` of a stacked cycle."""
 
     def product(self, x: PyTree) -> PyTree:
-        """Multiply `W` by a stacked pytree."""
+        """Multiply `W` by every leaf `[N, …]` of a pytree."""
         return jax.tree.map(self.product_with, x)
 
     def product_with(self, leaf: jax.Array) -> jax.Array:

@@ -19,8 +19,8 @@ def induced_subgraph(network: NetworkRound, members: np.ndarray, stochastic: str
     Args:
       network: graph of one round.
       members: `[n]` numbers of the devices to keep.
-      stochastic: `column` if the columns of the matrices sum to 1, so that the sender of a removed link keeps its
-        weight; otherwise, the receiver keeps it.
+      stochastic: `column` if the matrices are column-stochastic; then the weight of a removed link goes to its sender.
+        With any other value, the weight goes to the receiver.
 
     Returns:
       The subgraph of these `n` devices.
@@ -51,7 +51,7 @@ def induced_subgraph(network: NetworkRound, members: np.ndarray, stochastic: str
 
 
 def traffic_in_full_graph(messages: Traffic, members: np.ndarray, matrix: MixingMatrix) -> Traffic:
-    """Convert the message counts of a subgraph to those of the full graph, with the mixing `matrix`."""
+    """Map the message counts of the subgraph of `members` to the full graph, whose mixing matrix is `matrix`."""
 
     def extend(counts: jax.Array) -> jax.Array:
         full_counts = jnp.zeros([matrix.devices] * counts.ndim, counts.dtype)

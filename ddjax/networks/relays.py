@@ -10,17 +10,17 @@ from ddjax.networks.network import MixingMatrix
 
 
 class Relays(NamedTuple):
-    """Paths between a subset of the devices, the members, and the first member, the root.
+    """Relay paths between a subset of the devices (the *members*) and the first member (the *root*).
 
-    A message goes up to the next member on the way to the root. On the way down, a device passes one message on to
-    several others.
+    On the way up, a member's message is relayed to the next member on the path to the root. On the way down, a device
+    receives one copy of the root's message and may forward it to several others.
 
     Attributes:
       parents: `[n]` for each member, the index among the members of its parent, which receives its message; 0 for the
         root.
       order: `[n]` indices of the members, farthest from the root first, and the root last.
-      up: messages toward the root, by link, int32.
-      down: messages from the root, by link, int32.
+      up: number of messages toward the root on each link, int32.
+      down: number of messages from the root on each link, int32.
     """
 
     parents: jax.Array
@@ -30,7 +30,7 @@ class Relays(NamedTuple):
 
 
 def find_relay_paths(matrix: MixingMatrix, members: np.ndarray) -> Relays:
-    """Find shortest paths between the `members` `[n]` and the first of them, along the links of a connected graph.
+    """Find shortest paths in a connected graph between each of the `members` `[n]` and the root, `members[0]`.
 
     If several neighbours of a device are equally near to the root, the one with the smallest number is on its path.
 
@@ -50,7 +50,7 @@ def find_relay_paths(matrix: MixingMatrix, members: np.ndarray) -> Relays:
     member[members] = True
 
     def paths(near: jax.Array, far: jax.Array) -> tuple[jax.Array, jax.Array]:
-        """Return the distance to the root `[N]`, and the next device on the way, for links with these ends."""
+        """Return each device's distance and next hop to the root, `[N]`; `near` is the link end nearer the root."""
 
         def best(values: jax.Array) -> jax.Array:
             return jax.ops.segment_min(jnp.where(linked, values, devices).ravel(), far.ravel(), devices)

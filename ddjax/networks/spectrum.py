@@ -45,14 +45,15 @@ def spectral_gap(matrices: Matrices, drawn: bool = False) -> float | None:
 
 
 def largest_consensus_step_size(matrices: Matrices) -> float:
-    """Compute the `ζ` below which `z ← W z + ζ (s − z)` is stable.
+    """Compute the step size `ζ` below which the update `z ← W z + ζ (s − z)` of targets `z` toward `s` is stable.
 
     The step is stable if every eigenvalue of `W − ζ I` lies inside the unit circle: `|λ − ζ| < 1`, or `ζ < Re λ + √(1 −
     (Im λ)²)`. The limit is the smallest of these bounds over the eigenvalues: 2/3 on a large ring, but 2/(d + 1) on a
-    `d`-dimensional hypercube. For several matrices, the result is the smallest of their limits, which suffices if the
-    matrices are normal. Push-sum uses column-stochastic matrices. Push-sum weights far below 1 amplify the added term
-    `ζ (s − z)`, so the limit for such a matrix is found by bisection. If the eigenvalues of a matrix for thousands of
-    devices cannot be found, the limit is `2 min_n W_nn`, below which every step is stable by Gershgorin's theorem.
+    `d`-dimensional hypercube. For several matrices, the result is the smallest of their limits, which guarantees
+    stability if they are normal matrices. For a column-stochastic matrix, as in push-sum, the limit is found by
+    bisection, because push-sum weights far below 1 amplify the term `ζ (s − z)`. If the eigenvalues of a matrix for
+    thousands of devices cannot be found, the limit is `2 min_n W_nn`, below which every step is stable by Gershgorin's
+    theorem.
 
     Args:
       matrices: float64 arrays `[N, N]`: one matrix, the matrices of a cycle, or a few samples.
@@ -68,7 +69,7 @@ def largest_consensus_step_size(matrices: Matrices) -> float:
 
 
 def gershgorin_step_size(matrices: Matrices) -> float:
-    """Compute a bound below which every `ζ` is stable, for row-stochastic matrices with these or larger diagonals."""
+    """Compute `2 min_n W_nn`; any smaller `ζ` is stable for row-stochastic matrices, even if their diagonals grow."""
     return float(min(2 * matrix.diagonal().min() for matrix in matrices))
 
 

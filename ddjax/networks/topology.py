@@ -69,7 +69,7 @@ class Topology(NamedTuple):
 
 
 def largest_consensus_step_size(network: Network, matrices: Sequence[scipy.sparse.csr_array] | None = None) -> float:
-    """Compute the `ζ` below which consensus by `gradient` is stable; see `spectrum.largest_consensus_step_size`.
+    """Compute the largest stable step size `ζ` of the rule `gradient`; see `spectrum.largest_consensus_step_size`.
 
     Args:
       network: topology, as in `Problem.network`.
@@ -98,7 +98,7 @@ def largest_consensus_step_size(network: Network, matrices: Sequence[scipy.spars
 
 
 class Request(NamedTuple):
-    """Settings of a topology besides the arguments in its specification.
+    """Settings for building a topology, other than the arguments in its name (such as 4 in `random_regular:4`).
 
     Attributes:
       devices: number of devices `N`.
@@ -138,8 +138,8 @@ def build_topology(
 ) -> Topology:
     """Build and validate the topology that `spec` names.
 
-    The seed determines a random graph. In a cycle, the union of the graphs must be connected; a single graph need not
-    be.
+    The seed determines a random graph. The graph must be connected. For a cycle of graphs, only their union must be
+    connected.
 
     Args:
       spec: name in `TOPOLOGIES` with its arguments, such as `ring`, `erdos_renyi:0.2` or `edges:FILE`.
@@ -235,9 +235,9 @@ def topology_from_matrices(matrices: Sequence[scipy.sparse.csr_array], request: 
 
 
 def is_sparse(matrix: scipy.sparse.csr_array) -> bool:
-    """Decide whether a mixing matrix is stored by its links.
+    """Decide whether to store a mixing matrix in the sparse format `Links`.
 
-    It is stored by its links if there are at least 64 devices, and each receives from at most an eighth of the others
+    The sparse format is used if there are at least 64 devices, and each receives from at most an eighth of the others
     on average. Then, as measured on a CPU, a sum over the links is faster than a dense matrix multiplication.
     """
     devices = matrix.shape[0]
@@ -272,8 +272,7 @@ def one_peer_exponential(request: Request) -> Topology:
 def base_k_plus_one(request: Request, k: int) -> Topology:
     """Make a cycle of sparse graphs with their own weights; after one cycle, all devices have the exact average.
 
-    This works for any number of devices. A device has at most `K` neighbours in a round (Takezawa et al., NeurIPS
-    2023).
+    The number of devices is arbitrary. A device has at most `k` neighbours in a round (Takezawa et al., NeurIPS 2023).
     """
     if request.weights:
         raise InputError(f"this topology has its own mixing weights; leave out {request.weights!r}")
@@ -298,7 +297,7 @@ def fresh_random_regular(request: Request, degree: int) -> Topology:
 
 
 def fresh_erdos_renyi(request: Request, probability: float) -> Topology:
-    """Sample a new Erdős-Rényi graph in each round; each link exists with probability `P`."""
+    """Sample a new Erdős-Rényi graph in each round; each link exists with the given `probability`."""
     weights = _drawn_weights(request)
     network = ErdosRenyi(np.float64(probability), request.devices)
     return Topology("", weights, network, network.sample_matrices(request.seed))

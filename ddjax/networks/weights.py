@@ -37,8 +37,8 @@ MIXING_WEIGHTS: Registry[Entry] = Registry("mixing weights")
 def default_weights(graph: "nx.Graph", stochastic: str = "doubly") -> str:
     """Name the default weights of a graph.
 
-    The default is `metropolis_hastings` on an undirected graph and `uniform` on a directed graph. If `uniform` weights
-    are not doubly stochastic on a directed graph, and `stochastic` is not `doubly`, the default is `column_uniform` or
+    The default is `metropolis_hastings` on an undirected graph and `uniform` on a directed graph. If a directed graph
+    is not regular and `stochastic` is not `doubly`, the default is instead `column_uniform` (for `column`) or
     `row_uniform`.
     """
     if not graph.is_directed():

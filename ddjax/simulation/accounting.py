@@ -21,7 +21,7 @@ class Bytes(NamedTuple):
     """Bytes that were communicated.
 
     Attributes:
-      sent: bytes that each device sent, to others or to the server; `N` integers.
+      sent: bytes that each device sent, to other devices or to the server; `N` integers.
       received: bytes that each device received; `N` integers.
       server: bytes that the server sent.
       busiest_link: bytes on the directed link (or on the way to or from the server) with the most traffic.
@@ -102,7 +102,7 @@ def count_bytes(messages: Traffic, message_bytes: Traffic, network: Network) -> 
 def traffic_by_link(messages: Traffic, message_bytes: Traffic, network: Network) -> Iterator[dict[str, str | int]]:
     """Yield a row for each directed link and kind of message with traffic; see `count_bytes`.
 
-    The server is called `server`.
+    In these rows, the sender or receiver `"server"` stands for the server.
     """
     for direction, kinds in messages._asdict().items():
         for kind, counts in kinds.items():

@@ -162,7 +162,7 @@ class Checkpoints:
         return snapshot, evaluation
 
     def _progress(self, step: int) -> dict[str, Any]:
-        """Read what a checkpoint holds besides arrays.
+        """Read the metadata of a checkpoint: its format, training time, array shapes and last evaluation.
 
         Checkpoints of format 1 (commit 442a648) hold only the evaluation; the shapes come from the arrays.
         """
@@ -201,7 +201,7 @@ def _arrays_by_path(snapshot: Snapshot) -> dict[str, Any]:
 
 
 def _ignore_closed_loop_errors(hook: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return a hook that suppresses the errors of concurrent readers that fail only because another one has failed."""
+    """Wrap `hook` to drop the "Event loop is closed" errors that concurrent readers raise after one reader fails."""
 
     def filtered(report: Any) -> None:
         if str(report.exc_value) != "Event loop is closed":

@@ -17,10 +17,10 @@ _EXAMPLES = 16  # private examples, from all devices, on which the models are ev
 class DivergenceMonitor(NamedTuple):
     """Divergence monitor, which compares moving averages of the devices' private losses with their initial losses.
 
-    A device has diverged if `level > 30 · start`. `start` is the larger of two losses: the loss of the device's model
-    before the first round, on private examples of all devices; and the loss of an uninformed model (uniform
-    probabilities, or zeros), on the device's own examples. Neither loss depends on the length of a run, or on where the
-    run is interrupted.
+    A device has diverged if `level > 30 · start`. `start` is the larger of two losses. The first is the loss of the
+    device's initial model on a sample of all devices' private examples. The second is the loss of a trivial prediction
+    (uniform probabilities, or zeros in regression) on the device's own examples. Neither loss depends on the length of
+    a run, or on where the run is interrupted.
 
     Attributes:
       level: `[N]` private loss, smoothed over about twenty optimizer steps; it begins at `start`.

@@ -16,7 +16,7 @@ from ddjax.types import Algorithm, Info, Problem, PyTree, Traffic
 
 
 class ChurnState(NamedTuple):
-    """State of an algorithm whose devices go online and offline; it also has the attributes of `state`.
+    """State of an algorithm whose devices go online and offline; other attributes are looked up in `state`.
 
     Attributes:
       state: state of the algorithm.

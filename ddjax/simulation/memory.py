@@ -8,7 +8,7 @@ from ddjax.simulation.simulation import Simulation
 
 
 def estimate_run_memory(simulation: Simulation) -> tuple[int, int]:
-    """Estimate the minimum and the peak memory of a run, in bytes: of the host on a CPU, otherwise of each accelerator.
+    """Estimate the minimum and the peak memory of a run, in bytes per accelerator (on a CPU, per host).
 
     The minimum consists of the problem and the state, which are replicated or sharded over the accelerators. The
     peak adds the arrays that a round creates; see `footprint.peak_bytes`. The estimate is rough: a CPU process needs

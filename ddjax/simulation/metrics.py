@@ -36,9 +36,9 @@ class Measures(NamedTuple):
       private_score: `[N]` metric of each device on its local test set (`Problem.private_test`), NaN for a Byzantine
         device and for a device without such examples; `None` if no device has any.
       average_score: `[]` metric of the average model on the test set; `None` if there is no such model.
-      private_measures: `[P]` score of each `Problem.private_test` example, whose mean over a device's examples is the
-        `private_score`; `None` without such examples.
-      balanced_score: `[N]` metric of each device on the test set with the weights of `class_weights`, NaN for a
+      private_measures: `[P]` score of each example in `Problem.private_test`; `None` without such examples. The mean
+        over a device's examples is its `private_score`.
+      balanced_score: `[N]` metric of each device on the test set, with all classes weighted equally; NaN for a
         Byzantine device; `None` in regression.
       extra_score: `[N]` metric of each device on `Problem.extra_test`, NaN for a Byzantine device; `None` without such
         examples.
@@ -147,7 +147,7 @@ def score_local_test_sets(
       holders: `[P]` device that holds each example.
 
     Returns:
-      The sum of each device's scores and their number, `[N]` each, and the score of each example, `[P]`.
+      Each device's sum of scores `[N]`, each device's number of examples `[N]`, and each example's score `[P]`.
     """
     measure = infer_task(y).measure
 
@@ -160,7 +160,7 @@ def score_local_test_sets(
 
 
 def decisions_per_example(predict: Callable[[jax.Array], jax.Array], x: jax.Array) -> int:
-    """Count the soft decisions of all devices for one example; one with thousands of classes counts as several."""
+    """Count the soft decisions of all devices for one example; a decision over many classes counts several times."""
     s = jax.eval_shape(predict, jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype))
     return s.shape[0] * max(1, s.shape[-1] // _CLASSES)
 
@@ -169,8 +169,8 @@ def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
     """Apply `function` to blocks of examples, and join its results (`[…, block]`) into `[…, examples]`.
 
     Args:
-      function: function of a block of each of `examples`.
-      devices: number of devices whose soft decisions it computes, or `decisions_per_example`.
+      function: function that takes one block from each array in `examples`.
+      devices: number of soft decisions that `function` computes per example; see `decisions_per_example`.
       examples: arrays `[M, …]`.
     """
     size = examples[0].shape[0]

@@ -15,7 +15,7 @@ _copies: WeakValueDictionary[tuple[int, Mesh], jax.Array] = WeakValueDictionary(
 
 
 class Program:
-    """Function that is compiled as by `jax.jit`, except that large arrays over which it closes become arguments.
+    """Compiled function like that of `jax.jit`, except that large arrays in its closure are passed as arguments.
 
     As a constant, such an array would be copied into every compiled function, and XLA would constant-fold it during
     compilation. As an argument, it is stored once per accelerator.
@@ -48,7 +48,7 @@ class Program:
         self._with_constants: Any = jax.jit(run, static_argnums=(0, 1), donate_argnums=donated, **options)
 
     def _prepared(self, arguments: tuple) -> tuple[Any, tuple]:
-        """Return the function to call or lower, with its arguments; JAX traces once for all arguments of one shape."""
+        """Return the function to call or lower, and its arguments; JAX traces only once per set of argument shapes."""
         traced = self._jitted.trace(*arguments)
         program = traced.jaxpr
         if not any(constant.nbytes >= _LARGE for constant in program.consts):

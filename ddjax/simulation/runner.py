@@ -44,7 +44,7 @@ class Evaluation(NamedTuple):
         a `Timing`.
       joules: for each hardware profile, the simulated energy since round 0, averaged over devices.
       private_score: `[N]` metric of each device on its local test set, NaN for a Byzantine device and for a device
-        without one; `None` without `Problem.private_test`.
+        without a local test set; `None` without `Problem.private_test`.
       average_score: metric of the average model on the test set; `None` if devices do not average their parameters.
       measured: results, by name, of the measurements that an `Experiment` takes after its last round (see
         `experiments.options.measurements`).
@@ -98,14 +98,14 @@ def iterate(
 ) -> Iterator[tuple[Snapshot, Evaluation]]:
     """Yield a snapshot and an evaluation at the start, after every `eval_every` rounds, and after the last round.
 
-    The arrays of a snapshot are consumed when the iteration continues; use or copy them before that.
+    The arrays of a snapshot are donated to the next rounds, so use or copy them before the iteration continues.
 
     Args:
       simulation: simulation to run.
       key: key of the run; see `Simulation.advance`.
       rounds: number of rounds of the whole run.
       eval_every: number of rounds between two evaluations.
-      resume: snapshot and last evaluation from which to continue instead of round 0; they are yielded first.
+      resume: snapshot and last evaluation of a run to resume; this pair is yielded first.
       progress: function that is called with the `Progress` about every half second of training.
       interrupted: function that is called as often as `progress`. If it returns true in any process, the iteration
         yields one more snapshot, with the latest evaluation, and ends.
@@ -202,7 +202,7 @@ def _evaluate_state(
     last: Evaluation | None,
     seconds: float,
 ) -> Evaluation:
-    """Evaluate a state; `totals` are those of the rounds since the last evaluation, `None` in round 0."""
+    """Evaluate a state; `totals` covers the rounds since the last evaluation, and is `None` in round 0."""
     with waiting_for(f"evaluating round {round:,}"):
         measures, info = simulation.measure(state), totals and totals.info
     steps = int(np.asarray(info.steps, np.int64).sum()) if info else 0
@@ -237,7 +237,7 @@ def run(
       eval_every: number of rounds between two evaluations.
 
     Returns:
-      The last state, and the evaluations: the first before round 1, the last after the last round.
+      The last state, and the evaluations: one before training, one every `eval_every` rounds, and one at the end.
 
     Raises:
       InputError: if a number is out of bounds, as in `iterate`, or if the algorithm rejects the problem.

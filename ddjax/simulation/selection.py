@@ -39,7 +39,8 @@ class SelectionRule(NamedTuple):
     Attributes:
       priority: `(key, Candidates) → [N]`; the server selects the `m` devices with the highest priorities.
       reads_loss: whether devices report their training loss, which adds one number to each answer.
-      equal_weights: whether the server gives the selected devices equal weights, instead of weights by their examples.
+      equal_weights: whether the server gives the selected devices equal weights, instead of weights proportional to
+        their numbers of examples.
     """
 
     priority: Callable[[jax.Array, Candidates], jax.Array]
@@ -52,15 +53,15 @@ SELECTIONS: Registry[Entry] = Registry("client selection")
 
 
 def _draw_by_examples(key: jax.Array, devices: Candidates) -> jax.Array:
-    """Make priorities whose largest are draws without replacement, in proportion to the numbers of examples."""
+    """Draw Gumbel priorities, so that top-k samples devices without replacement in proportion to their data size."""
     return jnp.log(devices.examples) + jax.random.gumbel(key, devices.examples.shape)
 
 
 def select_by_loss(factor: float = 2) -> SelectionRule:
     """Make Power-of-Choice with reported losses (`rpow-d` of Cho, Wang, Joshi, AISTATS 2022).
 
-    The server draws `factor · m` candidates in proportion to their numbers of examples, and selects those whose last
-    reported loss is highest. Devices that have not reported yet come first.
+    To select `m` devices, the server draws `factor · m` candidates in proportion to their numbers of examples, and
+    keeps the `m` whose last reported loss is highest. Devices that have not reported yet come first.
     """
 
     def priority(key: jax.Array, devices: Candidates) -> jax.Array:
@@ -73,15 +74,16 @@ def select_by_loss(factor: float = 2) -> SelectionRule:
 
 
 def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: float) -> Algorithm:
-    """Wrap an algorithm whose server draws devices by `fedavg.draw_clients`, so that a rule selects them.
+    """Wrap an algorithm so that `rule` selects its clients, in place of the sampling in `fedavg.draw_clients`.
 
     Args:
       algorithm: the algorithm; its state gets the additional field `reports`.
       rule: the rule.
-      fraction: the fraction of the devices that the algorithm takes in a round, below 1.
+      fraction: the fraction of the devices that take part in a round; must be below 1.
 
     Raises:
-      InputError: all devices take part. `check` raises this error if a rule reads losses under DP-SGD.
+      InputError: if `fraction` is not below 1. The returned algorithm's `check` also raises this error if the rule
+        reads losses under DP-SGD.
 
     Examples:
       >>> fedavg = ddjax.fedavg(ddjax.Population([ddjax.Group(learner, 4)], batch_size=16), fraction=0.5)
@@ -131,7 +133,7 @@ def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: f
 
 
 def _with_reports(state: Any, reports: tuple[jax.Array, jax.Array]) -> Any:
-    """Add a field to a state; faults and stored models look for the other fields at its top level."""
+    """Add the field `reports` to a state without nesting it, as faults and model saving expect top-level fields."""
     fields = state._asdict() | {"reports": reports}
     return _state_type(tuple(fields))(**fields)
 

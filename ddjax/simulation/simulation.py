@@ -34,8 +34,8 @@ class Totals(NamedTuple):
       info: sum of `Info`.
       watch: divergence monitor, which follows the private losses over the whole run.
       failed: `[N]` whether each device had diverged after the last round.
-      times: `[N, P]` simulated times of the devices, counted from the last device's time at the last evaluation; `None`
-        if the simulation has no `Timing`.
+      times: `[N, P]` simulated times of the devices under `P` hardware profiles, relative to the slowest device's time
+        at the last evaluation; `None` if the simulation has no `Timing`.
       trained: `[N]` number of rounds in which each device took steps; `None` without a `Timing`.
     """
 
@@ -74,7 +74,7 @@ class Snapshot(NamedTuple):
 
 @with_legacy_fields(numbers="hyperparameters")
 class Simulation:
-    """Algorithm that is compiled for a problem, once for any number of rounds and runs.
+    """Algorithm compiled for a problem; one compilation serves any number of rounds and runs.
 
     The device axis is sharded over a mesh, which may span several hosts. Every process must make the same calls with
     the same arguments.
@@ -230,13 +230,13 @@ class Simulation:
         """Apply the same compiled programs to another problem, with other hyperparameters.
 
         Args:
-          problem: problem that `fits`.
+          problem: problem for which `fits` returns true.
           hyperparameters: pytree with the structure of the current hyperparameters. On one shard, its values may differ
             from the current values; on several shards, they must be the same.
-          timing: speeds of the devices, with the shapes of the current ones.
+          timing: speeds of the devices, with the same shapes as the current `timing`.
 
         Raises:
-          ValueError: if the problem does not fit, or if hyperparameters that are constants differ.
+          ValueError: if the problem does not fit, or if the hyperparameters change on a mesh of several shards.
           InputError: if the algorithm rejects the problem.
         """
         placed = place_problem(problem, self.mesh, self._groups)
@@ -252,7 +252,7 @@ class Simulation:
         return clone
 
     def with_algorithm(self, algorithm: Algorithm, state: Any) -> "Simulation":
-        """Compile another algorithm, whose states have the shapes `state`, for the same problem and messages."""
+        """Compile another algorithm for the same problem and messages; `state` gives the shapes of its state."""
         clone = copy.copy(self)
         clone._algorithm, clone._faulty = algorithm, False
         clone.shapes, clone.layout = self.shapes._replace(state=state), sharding.stacked_shardings(self.mesh, state)
@@ -321,7 +321,7 @@ class Simulation:
         return renewed._replace(times=self._place(times - times.max(0)))  # small values keep their precision in float32
 
     def begin(self, state: Any) -> Totals:
-        """Return the totals before the first round, whose monitor compares later losses with those of `state`."""
+        """Return the totals before the first round; the losses of `state` are the baseline for detecting divergence."""
         state = self._place(state, self.layout)
         with jax.set_mesh(self.mesh):
             return self.zeros()._replace(watch=self._watch(state, self.problem, self.hyperparameters))
@@ -333,7 +333,7 @@ class Simulation:
             return self._apply(function, placed, self.problem, self.hyperparameters, *arguments)
 
     def advance(self, key: jax.Array, state: Any, totals: Totals, until: int) -> tuple[Any, Totals]:
-        """Run rounds up to `until`, counted from the start of the run; state and totals are consumed.
+        """Run until `until` rounds are done in total; the buffers of `state` and `totals` are donated.
 
         Round `t` (from 0) uses `fold_in(fold_in(key, 1), t)`, so no result depends on where a run is interrupted.
 
@@ -358,7 +358,7 @@ class Simulation:
     def record(
         self, key: jax.Array, state: Any, rounds: Any, measure: Callable[[Any, Problem], Any]
     ) -> tuple[Any, Any]:
-        """Run rounds and measure along the way, all in one compiled loop, with the hyperparameters of `advance`.
+        """Run rounds and measure along the way, all in one compiled loop; each round uses the same key as in `advance`.
 
         If a device diverges, the run stops, and all later results are NaN.
 

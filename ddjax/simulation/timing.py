@@ -21,11 +21,11 @@ SERVER_FIRST = ("down", "steps", "phase", "up")
 class Timing:
     """Speed and power draw of `N` devices under `P` hardware profiles, from which time and energy are simulated.
 
-    Rounds are synchronous. In a round, a device computes, sends all its messages at once, and waits for those of its
-    neighbours. Device `n` begins the round at the time `t_n`, sends `S_n` bytes and receives `R_n` bytes:
+    Rounds are synchronous. In a round, a device computes, sends all its messages at once, and waits for its neighbours'
+    messages. Device `n` begins the round at the time `t_n`, sends `S_n` bytes and receives `R_n` bytes:
 
     - It finishes computing at `c_n = t_n + steps · step_n + phase_n`.
-    - It finishes sending at `s_n = c_n + S_n · send_n`, because its links share its upload.
+    - It finishes sending at `s_n = c_n + S_n · send_n`, because its links share its upload bandwidth.
     - It finishes receiving at `r_n = max(max_m (s_m + l_mn), min_m (c_m + l_mn) + R_n · receive_n)`, over its
       senders `m`: the last message must have arrived, and the download, which starts with the first message, must be
       complete. The latency `l_mn` is the mean of the two devices' latencies.
@@ -36,11 +36,11 @@ class Timing:
 
     A server waits for the last device, until `u = max_n (c_n + S_n · send_n + latency_n / 2)`. Its answer has arrived
     at `u + latency_n / 2 + R_n · receive_n`. Devices without a message have no latency. `order` says when a device
-    computes, and whether the server answers in the same round, or sends its message before the local steps, as in
-    `fedavg`. A message that is lost takes as long as one that arrives.
+    computes and when the server sends: in answer to the uploads or, as in `fedavg`, before the local steps. A message
+    that is lost takes as long as one that arrives.
 
-    After a round in which a device takes no step, because it does not participate, all devices continue from the latest
-    time. A device that does not participate uses no energy.
+    If some device takes no step in a round because it does not participate, all devices begin the next round together,
+    when the slowest has finished. A device that does not participate uses no energy.
 
     The model ignores the server's processing time (including the sequential polling of devices in `dynamic_averaging`),
     pauses of a download between two messages, and packet headers. It also ignores the energy of waiting devices and of
@@ -55,11 +55,12 @@ class Timing:
       latency: `[N, P]` round-trip time in seconds between a device and the network core.
       compute_watts: `[N, P]` power while a device computes.
       radio_watts: `[N, P]` power while a device sends or receives.
-      links: receivers and senders `[E]` of the links, sorted by receiver; `None` if messages are counted in `[N, N]`.
+      links: receivers and senders `[E]` of the links, sorted by receiver; `None` if message counts are dense `[N, N]`
+        arrays.
       digest: `[N, P]` seconds per round that a device needs to learn from the messages that it receives, besides its
         steps; `None` for none.
-      order: stages of a round: computing in `steps`, `phase` and `digest`, and messages from device to device (`peer`),
-        `up` to a server and `down` from it.
+      order: order of the stages of a round. The computing stages are `steps`, `phase` and `digest`. The communication
+        stages are `peer` (between devices), `up` (to the server) and `down` (from the server).
     """
 
     names: tuple[str, ...] = dataclasses.field(metadata={"static": True})
@@ -123,14 +124,15 @@ class Timing:
         return sent, received
 
     def _exchange(self, times: jax.Array, traffic: jax.Array, start: jax.Array | None = None) -> jax.Array:
-        """Return the times at which the devices have exchanged `traffic`, bytes by link, if they begin at `times`.
+        """Return the times at which devices that begin at `times` have exchanged `traffic` (bytes per link).
 
-        With `start`, return the times at which they have received everything, but not before `start`.
+        If `start` is given, return instead the later of `start` and the time at which each device has received all its
+        messages.
         """
         sent, received = self._ends(traffic)
 
         def latest(values: jax.Array) -> jax.Array:
-            """Return the largest of the values `[N, …]` of the senders to each device."""
+            """Return, for each device, the maximum of `values` `[N, …]` over the devices that send to it."""
             if self.links is None:
                 return jax.lax.map(lambda column: jnp.where(traffic > 0, column, -jnp.inf).max(1), values.T).T
             receivers, senders = self.links

@@ -17,8 +17,8 @@ from ddjax.types import Algorithm, Info, Problem
 def dry_run_simulation(simulation: Simulation) -> Simulation:
     """Return a simulation with the same messages and optimizer steps in every round, but without training.
 
-    Dead-code elimination removes everything from the program of a round that its counts of messages and steps do not
-    depend on. Evaluations then have the steps, bytes, times and energies of a run, but no meaningful scores.
+    Dead-code elimination keeps only the part of a round that determines the counts of messages and steps. Evaluations
+    then have the steps, bytes, times and energies of a run, but no meaningful scores.
 
     Args:
       simulation: simulation on a mesh of one accelerator.
@@ -33,7 +33,7 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
     train, inputs = jaxpr_as_fun(traced.jaxpr), jax.tree.leaves(traced.in_avals)
 
     def counting(needed: list[bool]) -> tuple[export.Exported, list[bool]]:
-        """Return a round that computes only counts and the `needed` leaves of the state, and which leaves it reads."""
+        """Return a round that computes only counts and `needed` state leaves, plus a mask of the leaves it reads."""
 
         def count(*values: jax.Array) -> tuple[list[jax.Array], list[jax.Array]]:
             results = train(*values)

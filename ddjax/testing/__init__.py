@@ -2,7 +2,7 @@
 
 A check that fails raises an `AssertionError` that says what is wrong. The tests of ddjax check all registered
 components. With several accelerators, the checks compare results on one shard with results on all shards. (With the XLA
-flag `--xla_force_host_platform_device_count=2`, a CPU counts as two.)
+flag `--xla_force_host_platform_device_count=2`, a CPU counts as two accelerators.)
 """
 
 from ddjax.testing.algorithms import check_algorithm

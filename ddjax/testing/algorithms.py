@@ -30,7 +30,8 @@ def check_algorithm(
 
     A run must:
 
-    - count its rounds, stay finite, and give the same numbers wherever it is interrupted, on one shard and on several;
+    - count its rounds, and stay finite;
+    - give the same numbers with and without interruptions, and on one shard and on several;
     - keep the structure of its state, and use only float64 in double precision;
     - predict arrays `[N, B, K]`;
     - use the same names for the counts and for the sizes of its messages;
@@ -41,8 +42,8 @@ def check_algorithm(
       topology: specification of a topology that the algorithm accepts.
       stochastic: sums of the mixing matrix that must be 1, as in `build_topology`: `column`, `row`, both (`doubly`) or
         neither (`links`).
-      loop: `(problem, first state, keys) → parameters`: the parameters of each group after one round per key, computed
-        by a plain loop over devices in NumPy. The algorithm must reach the same parameters.
+      loop: optional reference implementation, `(problem, initial state, keys) → parameters of each group`. It runs one
+        round per key, as a plain loop over devices in NumPy. The algorithm must reach the same parameters.
       model: name of the model of each device.
 
     Raises:

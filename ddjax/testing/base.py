@@ -48,7 +48,7 @@ def check_traffic(messages: Any, sizes: Any, links: tuple[int, ...], devices: in
     Args:
       messages: `Traffic` of counts.
       sizes: `Traffic` of bytes.
-      links: shape of the counts by link.
+      links: expected shape of the per-link counts, `[N, N]` or `[E]`.
       devices: number of devices `N`.
     """
     for way, shape in (("peer", links), ("up", (devices,)), ("down", (devices,))):

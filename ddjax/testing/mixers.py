@@ -28,14 +28,14 @@ def check_mixer(
 
     - give the same numbers whether compiled or not, on dense and on sparse matrices, and on one shard and on several;
     - keep shapes and dtypes (float64 included), and allow donated arguments;
-    - keep the mean unless it is `biased`;
+    - preserve the mean over devices, unless the mixer has the trait `biased`;
     - use the same names for the counts and for the sizes of its messages.
 
     Args:
       make: function that makes the mixer; called in single and in double precision.
       topology: specification of a fixed graph that the mixer accepts.
-      loop: `(x [N, P], W [N, N]) → [N, P]`, the result of the first mixing, computed by a plain loop over devices in
-        NumPy. The mixer must give the same result.
+      loop: optional reference implementation, `(x [N, P], W [N, N]) → [N, P]`. It computes the first mixing step as a
+        plain loop over devices in NumPy. The mixer must give the same result.
 
     Raises:
       AssertionError: a check fails; the message says what is wrong.

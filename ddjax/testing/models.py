@@ -19,14 +19,14 @@ def check_model(name: str, input_shape: tuple[int, ...], *, tokens: int | None =
 
     The model must map `[B, …]` to `[B, K]`. Besides parameters, it may have running statistics and PRNG keys. Every
     parameter must have a finite gradient that is not zero everywhere. In evaluation mode, the model must treat each
-    example independently. Its numbers must be the same whether it is compiled or not, and whether devices are computed
-    in a stack or one at a time. In double precision, all its numbers must be float64.
+    example independently. Its outputs must be the same with and without `jax.jit`, and with and without `jax.vmap` over
+    devices. In double precision, its parameters and outputs must be float64.
 
     Args:
       name: name of the model.
       input_shape: shape of one example.
-      tokens: number of token ids, or 0 to check the model on numbers; by default 5 if the model takes only tokens,
-        otherwise 0.
+      tokens: vocabulary size of the random token inputs, or 0 for numeric inputs. The default is 5 if the model takes
+        only tokens, otherwise 0.
 
     Raises:
       AssertionError: a check fails; the message says what is wrong.

@@ -17,10 +17,10 @@ class Quantities(NamedTuple):
     """Convergence metrics after one round; `z̄` is the average soft decision and `θ̄` the average of the parameters.
 
     Attributes:
-      objective: `[]`. For distillation, the mean over devices of `L_n(θ_n; z̄)`; with the squared distance as
-        divergence, the gradient of this objective in `θ_n` is `∇L_n(θ_n; z̄) / N`. For averaging, the mean private loss
-        `F(θ̄)`. For devices that train without communication, their mean private loss.
-      gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z̄)‖²`, which, according to the paper, vanishes. For
+      objective: `[]`. For distillation, the mean over devices of `L_n(θ_n; z̄)`, the loss of device `n` with the target
+        `z̄`. If the divergence is the squared distance, the gradient of this mean in `θ_n` is `∇L_n(θ_n; z̄) / N`. For
+        averaging, the mean private loss `F(θ̄)`. For devices that train without communication, their mean private loss.
+      gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z̄)‖²`, which the paper shows to converge to 0. For
         averaging, `‖∇F(θ̄)‖²`, the same for all devices. For devices that train without communication, the squared
         gradient norm of their private loss.
       own_gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z_n)‖²` at the device's own target, which is clipped to
@@ -46,9 +46,9 @@ def measure_distillation(
       population: the devices, as the run trained them.
       state: state after any round.
       problem: problem from which the devices learn.
-      mixer: mixer without memory, only for consensus `neighbors`. That rule keeps no targets `z_n`, so the mixer
-        computes them by mixing the soft decisions. If `mixer` is `None`, quantities that depend on `z_n` are NaN for
-        `neighbors`.
+      mixer: stateless mixer, needed only for the consensus rule `neighbors`. That rule keeps no targets `z_n`, so the
+        mixer computes them by mixing the soft decisions. If `mixer` is `None`, quantities that depend on `z_n` are NaN
+        for `neighbors`.
 
     Returns:
       The `Quantities` of the state.

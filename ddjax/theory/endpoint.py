@@ -41,15 +41,15 @@ class EndPoint(NamedTuple):
 
 
 def classify_stationary_point(loss: Callable[..., jax.Array], params: PyTree, *data: Any) -> EndPoint:
-    """Examine whether a point is stationary to second order (Nesterov and Polyak 2006), and whether it can be escaped.
+    """Examine whether a point is stationary to second order (Nesterov and Polyak 2006), and whether a step escapes it.
 
     Let `κ` be a thousandth of the largest curvature. If the curvature along the gradient `g` were `κ`, the best step
-    along `g` would lower the loss by `‖g‖² / 2κ`. A point is *undecided* if this is a thousandth of the loss or more.
-    Otherwise, the point is a *saddle* if two conditions hold: the smallest curvature lies below `−κ` by more than the
-    uncertainty; and one of 50 trial steps along the direction of smallest curvature lowers the loss by more than a
-    thousandth. The lengths of these steps go from `(1 + ‖θ‖) / 10,000` to `1 + ‖θ‖`. The point is a *minimum*, up to
-    these scales, if the smallest curvature lies above `−κ` by more than the uncertainty, and no trial step lowers the
-    loss that much. In all other cases, the point is undecided.
+    along `g` would lower the loss by `‖g‖² / 2κ`. The point is *undecided* if this decrease is at least a thousandth of
+    the loss. Otherwise, the point is a *saddle* if the smallest curvature lies below `−κ` by more than
+    `EndPoint.uncertainty`, and one of 50 trial steps along the direction of smallest curvature lowers the loss by more
+    than a thousandth. The lengths of these steps go from `(1 + ‖θ‖) / 10,000` to `1 + ‖θ‖`. The point is a *minimum*,
+    within these tolerances, if the smallest curvature lies above `−κ` by more than the uncertainty, and no trial step
+    lowers the loss that much. In all other cases, the point is undecided.
 
     Args:
       loss: `(params, *data) → []`, twice differentiable in reverse mode; compiled once per function and shape.

@@ -16,9 +16,10 @@ RANK = 1e-10
 
 
 class NormalEquations(NamedTuple):
-    """Normal equations of devices with data `A_n, y_n` and reference inputs `X`.
+    """Normal equations of `N` linear models with `P` inputs and `K` outputs.
 
-    The last column of the inputs holds ones, for the bias.
+    Device `n` has `m_n` private examples, with inputs `A_n` and targets `y_n`. `X` holds the `R` reference inputs. The
+    last column of `A_n` and `X` holds ones, for the bias.
 
     Attributes:
       own: `A_nᵀA_n / m_n`, `[N, P + 1, P + 1]`.
@@ -68,7 +69,7 @@ def normal_equations(problem: Problem, outputs: int) -> NormalEquations:
 
 
 def add_ridge(equations: NormalEquations, ridge: float) -> NormalEquations:
-    """Add `½ν ‖θ_n‖²` to the loss of each device; `θ_n` includes the bias.
+    """Add `½ν ‖θ_n‖²` to the loss of each device, where `ν` is `ridge`; `θ_n` includes the bias.
 
     Examples:
       >>> added = least_squares.add_ridge(equations, 0.5).own - equations.own
@@ -81,9 +82,9 @@ def add_ridge(equations: NormalEquations, ridge: float) -> NormalEquations:
 def co_regularized(equations: NormalEquations, weight: float) -> np.ndarray:
     """Minimize `Σ_n [½/m_n ‖A_n θ_n − y_n‖² + ρ/(2R) ‖X θ_n − X θ̄‖²]`, `θ̄ = mean_m θ_m` (Brefeld et al., ICML 2006).
 
-    Device `n` has the system `(H_n + ρ G) θ_n − ρ G θ̄ = A_nᵀ y_n/m_n`. Given `θ̄`, these are `N` separate systems, and
-    their mean is one system for `θ̄`, so no system is larger than one model. If the data do not determine a solution,
-    each system gives its solution of least norm.
+    Device `n` has the system `(H_n + ρ G) θ_n − ρ G θ̄ = A_nᵀ y_n/m_n`. For a given `θ̄`, the `N` systems are
+    independent, and averaging their solutions gives one system for `θ̄`. No system therefore has more unknowns than one
+    model. If the data do not determine a solution, each system gives its solution of least norm.
 
     Args:
       equations: normal equations of the problem; `H_n` and `G` are `own` and `shared`. To add a ridge, pass the result
@@ -113,7 +114,7 @@ def co_regularized(equations: NormalEquations, weight: float) -> np.ndarray:
 
 
 def solve_fixed_point(equations: NormalEquations, weight: float, following: np.ndarray) -> np.ndarray:
-    """Solve for the fixed point of devices whose distillation targets are `z = F s`.
+    """Solve for the fixed point of devices whose distillation targets are `z = F s`, for soft decisions `s`.
 
     The fixed point satisfies `(H_n + ρ G) θ_n − ρ G Σ_m F[n, m] θ_m = A_nᵀy_n / m_n`. For `F = 11ᵀ/N`, this point is
     the solution of `co_regularized`. If the data do not determine a solution, the result is the solution of least norm.

@@ -11,12 +11,13 @@ def contraction_factor(
 ) -> float:
     """Compute the asymptotic factor by which the distance to the fixed point shrinks per round.
 
-    In a direction that shrinks by the factor `q` per round, the targets are `F(q) s`, where `F(q)` is
-    `ζ (q I − W + ζ I)⁻¹` for `gradient`, `W` for `neighbors`, and `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`. The factor
-    solves `q = 1 − η ν`, where `ν` is the smallest eigenvalue of twice the joint system of `solve_fixed_point`, with
-    `F(q)` in place of `F`. This is exact for undirected graphs; for directed graphs, the symmetric part of `F` is used.
-    The simpler `1 − η μ`, with the smallest curvature `μ`, is far too optimistic for small `ζ`. For `gradient` and
-    `tracking`, the result is never below the factor by which disagreement shrinks on the graph.
+    In a direction that shrinks by the factor `q` per round, the soft decisions `s` give the targets `F(q) s`, where
+    `F(q)` is `ζ (q I − W + ζ I)⁻¹` for `gradient`, `W` for `neighbors`, and `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`.
+    The factor solves `q = 1 − η ν`, where `ν` is the smallest eigenvalue of twice the joint system of
+    `solve_fixed_point`, with `F(q)` in place of `F`. The result is exact for undirected graphs; for directed graphs,
+    the symmetric part of `F` is used. The simpler `1 − η μ`, with the smallest curvature `μ`, is far too optimistic for
+    small `ζ`. For `gradient` and `tracking`, the result is never below the factor by which disagreement shrinks on the
+    graph.
 
     Args:
       equations: normal equations of the problem.
@@ -65,7 +66,7 @@ def contraction_factor(
 
 
 def curvature_bounds(equations: NormalEquations, weight: float) -> tuple[tuple[float, float], float]:
-    """Compute the smallest positive and the largest eigenvalue of all `2 H_n`, and the largest eigenvalue of `2 ρ G`.
+    """Return extreme eigenvalues: smallest positive and largest of `2 · own`, and largest of `2 · weight · shared`.
 
     Examples:
       >>> (smallest, largest), pull = least_squares_rates.curvature_bounds(equations, 1.0)

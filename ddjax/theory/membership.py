@@ -16,13 +16,13 @@ class Audit(NamedTuple):
         be members; 0 for random guessing, and 1 for a perfect attack.
       advantage_low: lower end of the 95 % interval of `advantage`.
       advantage_high: upper end of this interval.
-      tpr: true-positive rate at a threshold that is calibrated on one half of the non-members: 1 % of this half exceed
-        it, or none if the half has fewer than 100 examples.
+      tpr: true-positive rate at a low false-positive rate. The threshold is calibrated on half of the non-members, so
+        that 1 % of them score above it (none, if this half has fewer than 100 examples).
       tpr_low: lower end of the 95 % interval of `tpr`.
       tpr_high: upper end of this interval.
       fpr: false-positive rate at this threshold, in the other half of the non-members.
       epsilon: lower bound on the `ε` of the run, with 95 % confidence; 0 if the attack gives no evidence.
-      fpr_high: upper end of the 95 % interval of `fpr`. Members are recognized if `tpr_low` is larger.
+      fpr_high: upper end of the 95 % interval of `fpr`. The attack beats random guessing if `tpr_low > fpr_high`.
     """
 
     advantage: float
@@ -39,8 +39,8 @@ class Audit(NamedTuple):
 def evaluate_attack(scores: np.ndarray, members: np.ndarray, delta: float) -> Audit:
     """Evaluate a membership-inference attack from the scores that it gives to examples.
 
-    For `epsilon`, the attacker guesses on only a quarter of the examples: the eighth with the highest scores are
-    guessed to be members, and the eighth with the lowest scores to be non-members.
+    To compute the bound `Audit.epsilon`, the attacker guesses on only a quarter of the examples: the eighth with the
+    highest scores are guessed to be members, and the eighth with the lowest scores to be non-members.
 
     Args:
       scores: `[m]` scores, higher for likely members; the examples must be in random order, because the order breaks
@@ -69,7 +69,7 @@ def evaluate_attack(scores: np.ndarray, members: np.ndarray, delta: float) -> Au
 
 
 def largest_epsilon(examples: int, delta: float) -> float:
-    """Return the `epsilon` of `evaluate_attack` if all guesses about this number of examples are right.
+    """Return the largest `epsilon` that `evaluate_attack` can report for this many examples (all guesses right).
 
     Examples:
       >>> round(largest_epsilon(examples=1000, delta=1e-5), 2)
@@ -92,10 +92,10 @@ def _rate_with_interval(successes: int, trials: int) -> tuple[float, float, floa
 def epsilon_bound(right: int, guesses: int, examples: int, delta: float) -> float:
     """Bound the `ε` of an algorithm from below, with 95 % confidence, from correct membership guesses.
 
-    This is the audit in one training run of Steinke, Nasr, Jagielski (NeurIPS 2023, theorem 5.2). If adding or removing
-    an example is protected by `(ε, δ)`, at least `v` of `r` guesses are right with a probability of at most `β + 2 m δ
-    α`. Here, `β = P[X ≥ v]` and `α = max_i P[v > X ≥ v − i] / i`, and `X` counts the successes in `r` trials that
-    succeed with the probability `e^ε / (e^ε + 1)`.
+    This is the single-run privacy audit of Steinke, Nasr, Jagielski (NeurIPS 2023, theorem 5.2). If the algorithm is
+    `(ε, δ)`-differentially private for adding or removing an example, the probability that at least `v` of `r` guesses
+    are right is at most `β + 2 m δ α`. Here, `X` is binomial with `r` trials and the success probability
+    `e^ε / (e^ε + 1)`, `β = P[X ≥ v]`, and `α = max_i P[v > X ≥ v − i] / i`.
 
     Args:
       right: number `v` of right guesses.

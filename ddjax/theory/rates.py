@@ -65,7 +65,7 @@ def fit_slope(x: np.ndarray, values: np.ndarray, window: tuple[float, float], sc
 def running_average(rounds: np.ndarray, values: np.ndarray, weights: np.ndarray) -> np.ndarray:
     """Compute `Σ_{s ≤ t} η_s v_s / Σ_{s ≤ t} η_s` by the trapezoidal rule.
 
-    Theorems on stochastic gradients are about this average. It cannot fall faster than `1 / Σ η_s`, because the first
+    Convergence theorems for SGD bound this average. The average cannot fall faster than `1 / Σ η_s`, because the first
     rounds always count.
 
     Args:
@@ -86,10 +86,10 @@ def running_average(rounds: np.ndarray, values: np.ndarray, weights: np.ndarray)
 def mixing_decay(matrices: Sequence[scipy.sparse.csr_array]) -> float:
     """Measure the factor by which disagreement shrinks per round of mixing alone, `x ← W_t x`, in float64.
 
-    Theory gives `|λ₂|` for a fixed doubly stochastic `W`. If one round reaches exact consensus, the factor is 0. If two
-    complex eigenvalues have the same modulus, the disagreement oscillates. The factor is therefore fitted over 40 `N`
-    rounds (at least 400), without the first quarter. The vector is renormalized along the way, so that it does not
-    vanish in rounding errors.
+    For a fixed doubly stochastic `W`, the factor is `|λ₂|`, the second largest modulus of an eigenvalue. If one round
+    reaches exact consensus, the factor is 0. If two complex eigenvalues have the same modulus, the disagreement
+    oscillates. The factor is therefore fitted over 40 `N` rounds (at least 400), without the first quarter. The vector
+    is renormalized along the way, so that it does not vanish in rounding errors.
 
     Args:
       matrices: one matrix `[N, N]`, or the matrices of a cycle.
@@ -125,9 +125,10 @@ def mode_spectral_radius(
     """Compute the factor by which one mode of full-batch distillation shrinks per round; below 1, the mode is stable.
 
     All models are linear. Let all devices have the same Hessian, with curvature `h` in some direction, and let the
-    distillation term have curvature `c` in that direction. The factors `q` of the mode of the graph with eigenvalue `λ`
-    then satisfy `(q − 1) + η [h + c − c T(q)] = 0`. `T` describes how the target follows the soft decision: `λ (q − 1)
-    / (q (q − λ))` for `tracking`, `ζ / (q − λ + ζ)` for `gradient`, and `λ` for `neighbors`.
+    distillation term have curvature `c` in that direction. A *mode* is an eigenvector of the mixing matrix, with
+    eigenvalue `λ`. Its factors `q` per round satisfy `(q − 1) + η [h + c − c T(q)] = 0`. The transfer function `T` from
+    soft decision to target is `λ (q − 1) / (q (q − λ))` for `tracking`, `ζ / (q − λ + ζ)` for `gradient`, and `λ` for
+    `neighbors`.
 
     Args:
       step_size: step size `η` of the devices.

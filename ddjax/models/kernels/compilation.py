@@ -29,7 +29,7 @@ def load_kernels() -> str:
     The compiler is `$CXX`, or else `c++`.
 
     Returns:
-      An empty text, or the reason why the kernels are not available, as a clause that follows `because`.
+      An empty string on success; otherwise the reason why the kernels are unavailable, worded to follow "because".
     """
     try:
         with tempfile.TemporaryDirectory(dir=(cache := cache_folder())) as work:
@@ -65,7 +65,7 @@ def _compile_kernels(compiler: list[str], path: Path) -> Path:
 
 
 def _digest_build() -> str:
-    """Identify the sources, XLA, the compiler and the CPU; the nodes of a cluster may share a cache folder."""
+    """Hash the sources, XLA version, compiler and CPU features, as the nodes of a cluster may share a cache folder."""
     information = Path("/proc/cpuinfo")
     text = information.read_text() if information.exists() else platform.node()
     features = re.findall(r"^(?:flags|Features)\s*:(.*)", text, re.MULTILINE)[:1] or [platform.node()]

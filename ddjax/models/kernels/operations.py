@@ -23,7 +23,7 @@ _MAX_SIZE = 2**28  # numbers in an image or a kernel, whose offsets have 32 bits
 
 @contextlib.contextmanager
 def allow_kernels(allowed: bool) -> Iterator[None]:
-    """Decide whether the layers that are traced within a block may use the kernels."""
+    """Set whether layers that are traced inside this `with` block may use the CPU kernels."""
     token = _ALLOWED.set(allowed)
     try:
         yield
@@ -32,7 +32,7 @@ def allow_kernels(allowed: bool) -> Iterator[None]:
 
 
 def explain_unavailable() -> str:
-    """Say why the kernels cannot run here, as a clause that follows `because`; an empty text if they can."""
+    """Return why the kernels cannot run here, worded to follow "because"; an empty string if they can run."""
     if sharding.mesh_platform() != "cpu" or working_dtype() != jnp.float32:
         return "the kernels are for float32 on CPUs"
     return load_kernels()
@@ -71,11 +71,11 @@ def _call_kernel(name: str, geometry: Sequence[int], shape: Sequence[int], *oper
 
 
 def _accelerate(plain: Callable, forward: Callable, backward: Callable) -> Callable:
-    """Give a function and its gradient faster forms; higher derivatives, as for curvature, come from `plain`.
+    """Combine fast forward and backward passes into one function; higher derivatives come from `plain`.
 
     Args:
       plain: `(*arrays) → y` in plain JAX.
-      forward: the same function.
+      forward: faster implementation of `plain`.
       backward: `(dy, *arrays) → gradients of the arrays`.
     """
 
@@ -98,9 +98,10 @@ def conv_general_dilated(
     padding: str | Sequence[tuple[int, int]],
     **kwargs: Any,
 ) -> jax.Array:
-    """Convolve as `models.convolution.conv_general_dilated` does, which takes over the cases that have no kernel.
+    """Convolve with the CPU kernels, or fall back to `models.convolution.conv_general_dilated`.
 
-    These are other precisions than float32, transposed convolutions, and groups other than single channels.
+    The fallback handles dtypes other than float32, transposed convolutions, and grouped convolutions that are not
+    depthwise.
     """
     layout = products.check_layout(lhs, rhs, kwargs)
     outputs, inputs, *sizes = (rhs.shape[axis] for axis in layout.rhs_spec)
@@ -152,7 +153,7 @@ def max_pool(
     strides: Sequence[int],
     padding: Sequence[int] = (0, 0),
 ) -> jax.Array:
-    """Take the maxima of windows in images `[B, H, W, C]`; `plain` does the same where the kernels cannot."""
+    """Max-pool images `[B, H, W, C]` with the CPU kernels, or with the fallback `plain` if the kernels cannot run."""
     if not kernels_accept(x):
         return plain(x)
     down, across = _slide_windows(x, sizes, strides, (1, 1), [(pad, pad) for pad in padding])

@@ -28,17 +28,17 @@ def with_lora(
 ) -> nn.Module:
     """Add low-rank matrices to the pretrained layers of a model, as the package `peft` does.
 
-    LoRA (Hu et al., ICLR 2022) adds `8 / rank · B A x` to the output of a linear layer. The layers are those that
-    `peft` picks for this architecture, and otherwise all linear layers, convolutions and projections of
-    `nn.MultiheadAttention`. Layers that share a weight share its adapter. Layers that the constructor initializes at
+    LoRA (Hu et al., ICLR 2022) adds `8 / rank · B A x` to the output of a linear layer. The adapted layers are `peft`'s
+    defaults for this architecture. If there are no defaults, they are all linear layers, convolutions and projections
+    of `nn.MultiheadAttention`. Layers that share a weight share its adapter. Layers that the constructor initializes at
     random, such as the last one, have no pretrained values and are trained in full.
 
     Args:
-      module: the model, which stays as it is.
-      is_drawn: whether the constructor of the model has drawn a tensor at random.
+      module: the model; it is not modified.
+      is_drawn: function that tells whether the model's constructor initialized a tensor at random.
       rank: number of rows of `A`.
-      legacy: whether to adapt only linear layers and 2-d convolutions, all by `peft` alone, as ddjax once did. Stored
-        runs depend on this, although some of their adapters have no effect or cannot be merged.
+      legacy: whether to adapt only linear layers and 2-d convolutions, using `peft` for all of them. Runs saved by
+        earlier versions need this behaviour, although some of their adapters have no effect or cannot be merged.
 
     Returns:
       A copy of the model, in which only trained parameters require a gradient.
@@ -105,7 +105,7 @@ def with_lora(
 
 
 def _find_holders(module: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
-    """Map the id of each parameter to its layers and its names there; a layer counts once for each of its parents."""
+    """Map each parameter's id to the `(layer, attribute)` pairs that hold it; a layer is listed once per parent."""
     holders = collections.defaultdict(list)
     children = [child for parent in module.modules() for child in parent._modules.values() if child is not None]
     for layer in (module, *children):
@@ -116,7 +116,7 @@ def _find_holders(module: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
 
 @functools.cache
 def _with_adapted_weight(kind: type) -> type:
-    """Subclass a layer of `peft`, so that code that reads its `weight` instead of calling it gets the adapter too."""
+    """Subclass a `peft` layer so that its `weight` includes the adapter, for code that reads the weight directly."""
 
     def weight(layer: Any) -> torch.Tensor:
         factors = layer.lora_A["default"].weight, layer.lora_B["default"].weight
@@ -147,14 +147,14 @@ def merge_lora(module: nn.Module, trained: Mapping[str, torch.Tensor]) -> dict[s
     """Merge trained LoRA adapters into the weights that they adapt; other trained tensors are unchanged.
 
     Args:
-      module: the model without adapters, which stays as it is.
-      trained: name in the model of `with_lora` → tensor.
+      module: the model without adapters; it is not modified.
+      trained: trained tensors, keyed by their names in the model that `with_lora` returns.
 
     Returns:
-      Name in `module` → tensor.
+      The merged tensors, keyed by their names in `module`.
 
     Raises:
-      InputError: no weight of the model can hold an adapter.
+      InputError: an adapter cannot be merged into the weight that it adapts.
     """
     parameters, merged = dict(module.named_parameters(remove_duplicate=False)), dict(trained)
     holders = _find_holders(module)

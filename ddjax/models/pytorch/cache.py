@@ -1,4 +1,4 @@
-"""Verified programs of PyTorch modules, stored beside JAX's compiled programs and trusted as much as these."""
+"""Cache of verified PyTorch conversions. It lies in JAX's compilation cache, and is trusted to the same degree."""
 
 import contextlib
 import functools
@@ -20,7 +20,7 @@ from ddjax.models.pytorch.values import OPERATIONS
 
 
 def find_cache_file(*key: Any) -> Path | None:
-    """Return the file for the programs that plain values identify; `None` unless JAX has a local compilation cache."""
+    """Return the cache file for a `key` of plain Python values; `None` unless JAX has a local compilation cache."""
     config: Any = jax.config
     folder = config.jax_compilation_cache_dir
     if not folder or "://" in folder or not config.jax_enable_compilation_cache:
@@ -47,7 +47,7 @@ class _Writer(pickle.Pickler):
 
 class _Reader(pickle.Unpickler):
     def persistent_load(self, name: str) -> Callable:
-        """Return the operation of a name."""
+        """Look up an operation by its name."""
         return OPERATIONS[name]
 
 

@@ -38,7 +38,7 @@ _LIBRARIES = (str(Path(torch.__file__).parent), str(Path(__file__).parent), cont
 
 
 class ShapeError(InputError):
-    """A module does not map inputs of some shape to outputs of the required shape; it may take another shape.
+    """A module fails on inputs of one shape, or returns the wrong output shape; another input shape may work.
 
     Attributes:
       progress: how far the call got: whether the number of axes was right, and how many layers accepted their inputs.
@@ -59,17 +59,17 @@ def convert_module(
 ) -> Network:
     """Convert the module that `make` constructs, and compare the result with PyTorch (see `verify_conversion`).
 
-    The constructor always runs. Export and comparison are skipped if the cache holds programs that have passed the
-    comparison for a module with the same fingerprints (see `fingerprint_module`).
+    The constructor always runs. The export and the comparison are skipped if the cache holds a verified conversion of a
+    module with the same fingerprints (see `fingerprint_module`).
 
     Args:
       make: constructor.
-      name: name of the model in messages.
+      name: name of the model in error messages.
       shape: shape of one example as PyTorch expects it, such as `[C, H, W]`.
       outputs: number `K` of outputs.
       tokens: whether an example has token ids.
       adapt: function that adds adapters to the module, as `adapters.with_lora` does; `None` for none.
-      causal: whether the module gives outputs for the token after each token, `[B, L, K]`, instead of `[B, K]`.
+      causal: whether the module predicts the next token at each position, with outputs `[B, L, K]` instead of `[B, K]`.
       image: whether examples with several axes are images, which ddjax holds with their channels last.
 
     Raises:
@@ -153,7 +153,7 @@ def _find_aliases(module: torch.nn.Module, statistics: Iterable[str]) -> dict[st
 
 
 class _Diagnosis(TorchFunctionMode):
-    """Records how far a call gets, and explains errors of embeddings, which PyTorch reports without numbers.
+    """Records how far a call gets, and explains embedding errors, for which PyTorch reports neither id nor size.
 
     Attributes:
       layers: number of layers with weights that have taken their inputs.
@@ -184,7 +184,7 @@ class _Diagnosis(TorchFunctionMode):
 
 
 def call_module(module: torch.nn.Module, x: torch.Tensor, name: str) -> list[Any]:
-    """Return all outputs of a module in evaluation mode, which stays as it is; raise `ShapeError` if it fails."""
+    """Return all outputs of a module in evaluation mode, without modifying it; raise `ShapeError` if it fails."""
     buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
     diagnosis = _Diagnosis()
     try:
@@ -197,7 +197,7 @@ def call_module(module: torch.nn.Module, x: torch.Tensor, name: str) -> list[Any
 
 
 def _draw_lazy_parameters(module: torch.nn.Module, example: torch.Tensor, name: str) -> None:
-    """Call a module for the first time, in which layers such as `nn.LazyLinear` learn their shapes."""
+    """Call a module once, so that lazy layers such as `nn.LazyLinear` infer their shapes."""
     try:
         module.eval()(example.clone())
     except Exception as error:  # of any type, from the user's code or from PyTorch
@@ -207,7 +207,7 @@ def _draw_lazy_parameters(module: torch.nn.Module, example: torch.Tensor, name: 
 def _export_program(
     module: torch.nn.Module, training: bool, example: torch.Tensor, name: str, dynamic: bool = True
 ) -> torch.export.ExportedProgram:
-    """Turn a module into a graph of those operations that ddjax knows, as far as PyTorch can."""
+    """Export a module as a graph, and let PyTorch decompose the operations that ddjax lacks, where it can."""
     shapes = ({0: torch.export.Dim.AUTO},) if dynamic else None
     replaced = torch.export.default_decompositions()
     for operation in [*replaced]:
@@ -263,7 +263,7 @@ def _select_output(shapes: list[Any], name: str, outputs: int, causal: bool) -> 
 
 
 def _find_ancestors(nodes: Iterable[torch.fx.Node]) -> set[torch.fx.Node]:
-    """Return some nodes, and all nodes on which they depend."""
+    """Return `nodes` together with all nodes on which they depend."""
     reached, waiting = set(), [*nodes]
     while waiting:
         if (node := waiting.pop()) not in reached:
@@ -289,7 +289,7 @@ def _translate_program(
     causal: bool,
     evaluated: set[str] | None = None,
 ) -> Graph:
-    """Translate a program. Of several outputs, it computes the one that depends on the parameters `evaluated`."""
+    """Translate a program; if several outputs fit, keep the one that uses exactly the `evaluated` parameters."""
     signature, nodes = program.graph_signature, list(program.graph.nodes)
     numbers = {node: Value(number) for number, node in enumerate(nodes)}
     targets = signature.inputs_to_parameters | signature.inputs_to_buffers | signature.inputs_to_lifted_tensor_constants
@@ -337,7 +337,7 @@ def _translate_program(
 
 
 def _batch_sizes(program: torch.export.ExportedProgram, size: Any) -> range:
-    """Return the batch sizes for which a program holds: `len(x)` fixes the size, and a comparison bounds it."""
+    """Return the batch sizes for which a program is valid; tracing `len(x)` or a size comparison limits them."""
     if str(size).isdecimal():
         return range(int(size), int(size) + 1)
     bounds = program.range_constraints[size.node.expr]
@@ -347,7 +347,7 @@ def _batch_sizes(program: torch.export.ExportedProgram, size: Any) -> range:
 def _translate_nodes(
     calls: list[torch.fx.Node], numbers: dict[torch.fx.Node, Value], batched: set[torch.fx.Node]
 ) -> list[Step]:
-    """Translate the operations of a program; those of a custom `backward` become part of the step of their function."""
+    """Translate a program's operations to steps; a custom `backward` is folded into its `autograd.Function`'s step."""
     steps: dict[torch.fx.Node, Step] = {}
     deferred: set[torch.fx.Node] = set()
     for node in calls:

@@ -11,12 +11,13 @@ from ddjax.models.hub import Pretrained
 
 
 class FineTuned(nn.Module):
-    """Pretrained model, and a linear layer on the vector that it computes for an example.
+    """Pretrained model with a new linear head on its pooled output.
 
     Args:
       pretrained: model for texts or images.
       outputs: number `K` of outputs.
-      legacy: whether to scale colors by the stated mean and standard deviation alone (see `hub_files.Origin`).
+      legacy: whether to scale colors by the image processor's mean and standard deviation alone (see
+        `hub_files.Origin`).
 
     Raises:
       InputError: the image processor does more to colors than to reorder, shift and scale the channels.
@@ -42,7 +43,7 @@ class FineTuned(nn.Module):
         return self.out(self._pretrained.pooled(**inputs))
 
     def _normalized(self, x: torch.Tensor) -> torch.Tensor:
-        """Resize whole images to the size that the model expects, and scale their colours as it does."""
+        """Resize whole images to the size that the model expects, and normalize their colours as its processor does."""
         x = functional.interpolate(x.expand(-1, 3, -1, -1), self._edges, mode="bicubic", antialias=True)
         if self._order != [0, 1, 2]:
             x = torch.stack([x[:, channel] for channel in self._order], 1)
@@ -84,7 +85,7 @@ def _measure_processor(processor: Any, legacy: bool) -> tuple[list[int], torch.T
 
 
 class LanguageModel(nn.Module):
-    """Pretrained model that predicts the token after each token.
+    """Pretrained model that predicts the next token at each position.
 
     Args:
       network: model from `models.hub.load_language_model`.
@@ -95,5 +96,5 @@ class LanguageModel(nn.Module):
         self.network = network
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Map token ids `[B, L]` of `Pretrained.token_ids` to `[B, L, K]`; padding follows all tokens."""
+        """Map token ids `[B, L]` of `Pretrained.token_ids` to `[B, L, K]`; padding must be on the right."""
         return self.network(input_ids=torch.clamp(x - 1, min=0), use_cache=False).logits

@@ -1,10 +1,10 @@
 """Fingerprints of what a PyTorch module computes.
 
 Source files cannot identify a module, which may also depend on arguments, global variables, files and the environment.
-A fingerprint is therefore taken from a real call. It covers each function of PyTorch that the call reaches, with its
-arguments and their origin, and the values of all tensors other than parameters. What would happen with other batch
-sizes is covered by the arithmetic and comparisons with sizes, the bytecode of the callers, and the plain values among
-their global variables and the attributes of the layers.
+A fingerprint is therefore taken from a real call. It covers each PyTorch function that the call reaches, the arguments
+and their origin, and the values of all tensors other than parameters. The module may behave differently for other batch
+sizes, so the fingerprint also covers arithmetic and comparisons on sizes, the bytecode of the calling functions, and
+the plain values (such as numbers and strings) among their global variables and the layers' attributes.
 """
 
 import hashlib
@@ -35,7 +35,7 @@ class _OpaqueError(Exception):
 
 
 class _Size(int):
-    """Size of a tensor, or an integer that was computed from one, which reports how it is used."""
+    """Integer that logs the operations applied to it: a tensor size, or a number computed from tensor sizes."""
 
     log: "_CallLog"
     number: int
@@ -62,7 +62,8 @@ class _CallLog(TorchFunctionMode):
 
     Attributes:
       digest: digest of all that was added.
-      opaque: whether anything could not be added; the module's code may have caught the error.
+      opaque: whether the call did something that the digest cannot cover. This is a flag, because the module's code
+        could catch an exception.
     """
 
     def __init__(self) -> None:
@@ -152,7 +153,7 @@ def _plain_items(values: dict) -> dict:
 
 
 def fingerprint_module(module: torch.nn.Module, training: bool, example: torch.Tensor) -> str | None:
-    """Digest what a module computes in one mode, whatever the values of its parameters are; it stays as it is.
+    """Hash what a module computes in one mode, independently of its parameter values, without modifying the module.
 
     Returns:
       The digest; `None` if the call fails, reads the values of a tensor in Python, or has a backward pass of its own, a

@@ -21,17 +21,17 @@ from ddjax.types import working_dtype
 
 
 class Graph(NamedTuple):
-    """Program of a module in one mode.
+    """Program of a converted module in training or evaluation mode: a list of steps on numbered values.
 
     Attributes:
       names: number of a value → name of a parameter or statistic in PyTorch's `state_dict`.
       constants: number of a value → array.
       input: number of the value that holds the examples.
       steps: the operations, in order.
-      output: place of the output.
-      updates: name of a statistic → place of its new value.
-      position: place of the output among all that the module returns.
-      batch_sizes: the numbers of examples for which the program holds.
+      output: the value that is the output.
+      updates: name of a running statistic → the value that replaces it.
+      position: index of the output among everything that the module returns.
+      batch_sizes: the numbers of examples for which the program is valid.
       layers: names of the submodules that take part.
     """
 
@@ -75,7 +75,8 @@ class Network:
       draws: whether training draws random numbers, as in Dropout.
       shape: shape in which the module takes an example that is not an image, such as `[C, L]`; `None` for images.
       export_again: `(training, B) → Graph`, for modules whose program depends on the batch size, as with `len(x)`.
-      check_token_ids: function of token ids `[B, L]` that raises `InputError` if they lie beyond an embedding.
+      check_token_ids: function of token ids `[B, L]` that raises `InputError` if an id is out of range for an
+        embedding.
       layers: name of each submodule → names of its class and of the base classes.
     """
 
@@ -110,7 +111,7 @@ class Network:
 
     @functools.cached_property
     def digest(self) -> str:
-        """Digest of the frozen parameters, by which a trained model recognizes them; empty if there are none."""
+        """Digest of the frozen parameters, to verify them when a trained model is loaded; empty if there are none."""
         checksum = hashlib.blake2b(digest_size=8)
         for name, array in sorted(self.frozen.items()):
             checksum.update(f"{name} {array.shape} {array.dtype}".encode())
@@ -136,7 +137,7 @@ class Network:
 
 @functools.lru_cache(maxsize=8)
 def _shared_frozen_parameters(network: Network, dtype: np.dtype) -> dict[str, jax.Array]:
-    """Return the frozen parameters; all programs get the same arrays, so that memory holds these once."""
+    """Return the frozen parameters; all programs share the same arrays, so they are stored only once."""
     with jax.ensure_compile_time_eval():
         return {name: jnp.asarray(array, dtype) for name, array in network.frozen.items()}
 
@@ -188,12 +189,12 @@ class TorchModule(nnx.Module):
 
 
 def find_networks(module: nnx.Module) -> dict[tuple, Network]:
-    """Return path → converted model, for those within a Flax module."""
+    """Return the converted PyTorch models inside a Flax module, keyed by their paths."""
     return {path: layer._network for path, layer in nnx.iter_modules(module) if isinstance(layer, TorchModule)}
 
 
 class CausalTorchModule(TorchModule):
-    """Converted model that maps token ids `[B, L]` to outputs `[B, L, K]` for the token after each token."""
+    """Converted model that maps token ids `[B, L]` to next-token outputs `[B, L, K]`, one per position."""
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Map token ids `[B, L]` to outputs `[B, K]` for the token after the text."""

@@ -1,4 +1,4 @@
-"""PyTorch's operations in layers, in JAX: convolution, interpolation, normalization, attention and dropout."""
+"""JAX versions of PyTorch's layer operations: convolution, interpolation, normalization, attention and dropout."""
 
 import functools
 import math
@@ -85,7 +85,7 @@ def with_tools(function: Callable) -> Callable:
 
 
 def per_axis(value: Any, count: int) -> tuple:
-    """Repeat a number, or the number in a list of one, for `count` axes."""
+    """Return one value for each of `count` axes, repeating a scalar or a list of length 1."""
     value = [value] if isinstance(value, int | float) else value
     return tuple(value) * (count if len(value) == 1 else 1)
 
@@ -219,7 +219,7 @@ def _current_batch_norm(value, weight, bias, training: bool, momentum: float, ep
 
 
 def standardize_weights(value: Any, scale: Any, bias: Any, training: bool, momentum: float, epsilon: float) -> tuple:
-    """Apply BatchNorm without running statistics to a value that holds no examples, such as a kernel of NFNet."""
+    """Apply BatchNorm without running statistics to a tensor without a batch axis, such as a kernel of NFNet."""
     x = channels_last(value)
     axes = tuple(range(x.ndim - 1))
     return (

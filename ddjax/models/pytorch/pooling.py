@@ -1,4 +1,4 @@
-"""PyTorch's pooling layers, in JAX. A pool reduces one axis after the other."""
+"""PyTorch's pooling layers, in JAX. Pooling is applied to one axis at a time."""
 
 import functools
 from collections.abc import Callable
@@ -19,7 +19,7 @@ _SMALL = 4
 
 
 def first_maximum(x: jax.Array, axis: int, keepdims: bool = False) -> jax.Array:
-    """Return the maximum along an axis; of equal values, the first has the gradient, as in PyTorch."""
+    """Return the maximum along an axis; in a tie, only the first maximum gets the gradient, as in PyTorch."""
     first = lax.broadcasted_iota(int, x.shape, axis % x.ndim) == x.argmax(axis, keepdims=True)
     return jnp.where(first, x, 0).sum(axis, x.dtype, keepdims=keepdims)
 
@@ -102,7 +102,7 @@ def _average_pool(
 
 
 def _adaptive_bounds(extent: int, num_windows: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return the start and the exclusive end of each window of an adaptive pool, both `[places, 1]`."""
+    """Return the start and the exclusive end of each window of an adaptive pool, both `[num_windows, 1]`."""
     numbers = np.arange(num_windows)[:, None]
     return numbers * extent // num_windows, -(-(numbers + 1) * extent // num_windows)
 
@@ -129,7 +129,7 @@ def _adaptive_max_pool(x: jax.Array, sizes: Any) -> jax.Array:
 
 
 def _make_pool_operation(pool: Callable[..., jax.Array], axes: int, with_indices: bool) -> Callable:
-    """Make PyTorch's operation from a pool of arrays `[B, …, C]`; its input may lack the axis of the channels."""
+    """Wrap a function that pools arrays `[B, …, C]` as a PyTorch operation, whose input may lack the channel axis."""
 
     def apply(value: Any, *arguments: Any) -> Any:
         if value.ndim == axes + 2:

@@ -21,8 +21,8 @@ _OVERWRITING = {"copy.default", "zero.default", "fill.Scalar", "fill.Tensor", "u
 class Recorder(TorchDispatchMode):
     """Records how a constructor computes tensors from random numbers.
 
-    A tensor is a view of a storage. An operation matters if it draws random numbers, or if it reads or writes a storage
-    that depends on them.
+    A tensor is a view of a storage. An operation is recorded if it draws random numbers, or if it reads or writes a
+    storage that depends on random numbers.
     """
 
     @classmethod
@@ -39,7 +39,7 @@ class Recorder(TorchDispatchMode):
         self.steps: list[Step] = []
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run an operation, and record it if it matters."""
+        """Run an operation, and record it if it involves random numbers."""
         kwargs = kwargs or {}
         inputs = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
         written = [
@@ -94,7 +94,7 @@ class Recorder(TorchDispatchMode):
         return self._region(tensor) if self._storage(tensor) in self.drawn else copy_tensor(tensor)
 
     def _remember(self, tensor: torch.Tensor) -> None:
-        """Record the values of a storage of which an operation will change only a part."""
+        """Record the current values of a storage before an operation overwrites part of it."""
         flat = tensor.as_strided((self.sizes[self._storage(tensor)],), (1,), 0)
         region = self._region(flat)
         self.steps.append(Step(OPERATIONS["copy.default"], [region, copy_tensor(flat)], {}, [region], "copy.default"))

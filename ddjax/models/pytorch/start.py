@@ -20,9 +20,10 @@ class Start:
     """Recorded initialization of a module's parameters.
 
     Attributes:
-      sizes: storage → number of its values.
+      sizes: number of elements in each storage, keyed by the storage's number.
       steps: the operations whose results depend on random numbers, in order.
-      tensors: name → place in memory, or an array that does not depend on random numbers, such as pretrained weights.
+      tensors: for each name, the `Region` that holds the tensor. A tensor that is not random, such as a pretrained
+        weight, is given as an array instead.
     """
 
     sizes: dict[int, int]

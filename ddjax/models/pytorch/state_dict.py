@@ -26,7 +26,7 @@ def complete_state_dict(network: torch.nn.Module, trained: Mapping[str, np.ndarr
     """Return a new `state_dict` for a model, with all its keys.
 
     Args:
-      network: model without adapters, which supplies frozen parameters and constant buffers. It stays as it is.
+      network: model without adapters, which supplies frozen parameters and constant buffers. It is not modified.
       trained: name → trained parameter or statistic. A tied weight occurs under one of its names. Adapters are merged
         into the weights that they adapt.
 

@@ -14,13 +14,13 @@ from ddjax.models.pytorch.values import ChannelsLast, to_torch_order
 
 
 class Value(NamedTuple):
-    """Result of a step, by its number."""
+    """Reference to an input or to the result of a step, by its number in the program."""
 
     number: int
 
 
 class Region(NamedTuple):
-    """Tensor in the memory of a constructor: the number of its storage, and where its values are there."""
+    """Location of a tensor that a constructor creates: storage number, offset, shape and strides."""
 
     storage: int
     start: int
@@ -29,7 +29,7 @@ class Region(NamedTuple):
 
     @property
     def places(self) -> Any:
-        """Places of the values in the storage; a slice if they are in order, as is usual."""
+        """Indices of the tensor's elements in the storage; a slice if they are contiguous, as is usual."""
         size = int(np.prod(self.shape, dtype=int))
         ordered = [int(np.prod(self.shape[axis + 1 :], dtype=int)) for axis in range(len(self.shape))]
         if all(a == b or n == 1 for a, b, n in zip(ordered, self.strides, self.shape, strict=True)):
@@ -39,7 +39,7 @@ class Region(NamedTuple):
 
 
 class Step(NamedTuple):
-    """Operation: a function, its arguments with places of values, where its result goes, and the user's line."""
+    """Recorded call whose tensors are references (`Value` or `Region`); `line` locates it in the user's code."""
 
     function: Callable
     arguments: list[Any]
@@ -48,7 +48,7 @@ class Step(NamedTuple):
     line: str
 
     def run(self, find: Callable[[Any], Any], tools: Tools) -> Any:
-        """Apply the function; `find` maps the place of a value to the value."""
+        """Apply the function; `find` looks up the array for a `Value` or `Region`."""
         extra = (tools,) if self.function in WITH_TOOLS else ()
         try:
             return self.function(
@@ -70,9 +70,9 @@ def with_custom_gradient(
 
     Args:
       backward: steps that compute `gradients`.
-      cotangents: places at which the steps expect the gradients with respect to the outputs.
-      gradients: places of the gradients with respect to the inputs.
-      saved: places of the values of the forward pass that the steps read.
+      cotangents: references under which the steps read the gradients with respect to the outputs.
+      gradients: references to the gradients with respect to the inputs.
+      saved: references to the values of the forward pass that the steps read.
     """
 
     def apply(outputs: list[Any], inputs: list[Any], values: list[Any]) -> list[jax.Array]:
@@ -100,7 +100,7 @@ def _no_key() -> jax.Array:
 
 
 def substitute_values(tree: Any, find: Callable[[Any], Any]) -> Any:
-    """Replace the places of values in nested lists by the values."""
+    """Replace each `Value` or `Region` in nested lists and dicts by the result of `find`."""
     if isinstance(tree, Value | Region):
         return find(tree)
     if isinstance(tree, dict):

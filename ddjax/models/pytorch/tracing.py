@@ -1,4 +1,4 @@
-"""Calls of PyTorch modules: eager ones without side effects, and traced ones that keep what `torch.export` loses.
+"""Helpers to call PyTorch modules without side effects, and to trace the features that `torch.export` would lose.
 
 `torch.export` records only the forward pass. It drops `torch.no_grad()` and the `backward` of an `autograd.Function`,
 and it cannot trace packed sequences, whose shapes depend on the data. `make_traceable` turns all three into operations
@@ -22,7 +22,7 @@ _FUNCTION_BASE: Any = torch.autograd.Function.__mro__[1]
 
 @contextlib.contextmanager
 def in_mode(module: torch.nn.Module, training: bool) -> Iterator[None]:
-    """Put a module into training or evaluation mode, and restore its attributes afterwards: it may be the user's."""
+    """Put a module into training or evaluation mode, then restore its attributes, as the user may still need it."""
     attributes = {part: dict(vars(part)) for part in module.modules()}
     try:
         module.train(training)
@@ -43,7 +43,7 @@ def changes_first_argument(function: Callable, options: dict[str, Any]) -> bool:
 
 @torch.library.custom_op("ddjax::cotangent", mutates_args=())
 def _cotangent(output: torch.Tensor) -> torch.Tensor:
-    """Stand for the gradient with respect to `output`."""
+    """Mark the gradient with respect to `output` in the traced graph."""
     return torch.zeros_like(output)
 
 
@@ -54,7 +54,7 @@ def _custom_gradient(
     inputs: list[torch.Tensor],
     gradients: list[torch.Tensor],
 ) -> list[torch.Tensor]:
-    """Stand for `outputs`, whose `cotangents` lead to the `gradients` of `inputs`."""
+    """Mark in the traced graph that the `cotangents` of `outputs` give the `gradients` of `inputs`."""
     return [output.clone() for output in outputs]
 
 
@@ -111,7 +111,7 @@ def _trace_function(function: Any, *arguments: Any) -> Any:
 
 
 class _DetachWithoutGradients(TorchFunctionMode):
-    """Detaches what operations read under `torch.no_grad()`, and the attribute `data`."""
+    """Detaches the tensors that are read under `torch.no_grad()` or through `Tensor.data`."""
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run a function of PyTorch."""
@@ -143,7 +143,7 @@ def _recurrent(
     batch_first: bool,
     present: torch.Tensor | None,
 ) -> list[torch.Tensor]:
-    """Stand for the outputs and the last states of a recurrent layer, which PyTorch would trace token by token."""
+    """Represent a recurrent layer's outputs and last states as one node; PyTorch would trace it token by token."""
     raise NotImplementedError
 
 

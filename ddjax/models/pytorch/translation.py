@@ -32,5 +32,5 @@ def options_of(options: dict[str, Any], place: Callable[[Any], Any]) -> dict[str
 
 
 def copy_tensor(tensor: torch.Tensor) -> np.ndarray:
-    """Copy a tensor."""
+    """Copy a tensor to a NumPy array."""
     return (tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy(force=True).copy()

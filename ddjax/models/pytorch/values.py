@@ -1,8 +1,8 @@
 """Values of PyTorch's operations, and the table of these operations.
 
-`OPERATIONS` maps PyTorch's name of an operation to a function with PyTorch's arguments. A value is an array in
-PyTorch's order of axes, or `ChannelsLast`, because ddjax's convolutions need channels last, and a transpose around each
-operation would cost more than the operation. `dtype` is `float`, `int` or `bool`.
+`OPERATIONS` maps PyTorch's name of an operation to a function with PyTorch's arguments. A *value* is either an array
+with PyTorch's order of axes or a `ChannelsLast`. The latter exists because ddjax's convolutions need channels last, and
+transposing around each operation would cost more than the operation. A `dtype` argument is `float`, `int` or `bool`.
 """
 
 import functools
@@ -63,12 +63,12 @@ def register_operation(*names: str) -> Callable[[Callable], Callable]:
 
 
 def in_order(function: Callable) -> Callable:
-    """Give a function its values in PyTorch's order of axes."""
+    """Wrap a function so that it receives its arguments in PyTorch's order of axes."""
     return functools.wraps(function)(lambda *values, **options: function(*map(to_torch_order, values), **options))
 
 
 def lift_elementwise(function: Callable) -> Callable:
-    """Let a function that broadcasts its values take and return `ChannelsLast`."""
+    """Wrap an elementwise, broadcasting function so that it accepts and returns `ChannelsLast` values."""
 
     @functools.wraps(function)
     def apply(*values: Any, **options: Any) -> Any:
@@ -99,7 +99,7 @@ def axis_of(value: Any, axis: int) -> int:
 
 
 def lift_along_axis(function: Callable) -> Callable:
-    """Let a function `(array, axis, …) → arrays of as many axes` take and return `ChannelsLast`."""
+    """Wrap a rank-preserving function `(array, axis, …)` so that it accepts and returns `ChannelsLast` values."""
 
     @functools.wraps(function)
     def apply(value: Any, axis: int = 0, *arguments: Any, **options: Any) -> Any:
@@ -112,7 +112,7 @@ def lift_along_axis(function: Callable) -> Callable:
 
 
 def lift_reduction(function: Callable) -> Callable:
-    """Let a function `(array, axes, keepdims=True)` take PyTorch's arguments, and `ChannelsLast`."""
+    """Wrap a reduction `(array, axes, keepdims)` so that it accepts PyTorch's arguments and `ChannelsLast` values."""
 
     @functools.wraps(function)
     def apply(value: Any, axes: Any = None, keepdim: bool = False, dtype: Any = None, **options: Any) -> Any:

@@ -128,7 +128,7 @@ class _Comparison:
         return np.random.default_rng(0).normal(size=shape)
 
     def _call_module(self, training: bool, dtype: torch.dtype) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """Return the output of the module, and the tensors that it had in place of its own."""
+        """Return the module's output, and the tensors that replaced its parameters and buffers in the call."""
         precision, default_dtype = _Precision(dtype), torch.get_default_dtype()
         tensors = {name: precision.cast(tensor.detach().clone()) for name, tensor in self.module.named_buffers()}
         for name, value in self.state.items():
@@ -176,7 +176,7 @@ class _Comparison:
         )
 
     def locate_difference(self, training: bool) -> str:
-        """Name the first input or output of a submodule that equals no value of the program."""
+        """Name the first submodule input or output in PyTorch that matches no intermediate value in JAX."""
         graph, seen = self.graphs[training], []
 
         def record(place: str) -> Callable:
@@ -233,8 +233,8 @@ def _find_differences(
 ) -> Iterator[tuple[str, str, float]]:
     """Yield the field, the name and the relative error of each tensor that differs.
 
-    `rounded` holds PyTorch's results in float32. An error counts only if it is well above their error, because a module
-    may depend on its dtype, as `nn.RMSNorm` does.
+    `rounded` holds PyTorch's results in float32. An error counts only if it is well above the error of these float32
+    results, because a module may depend on its dtype, as `nn.RMSNorm` does.
     """
     for field, *results in zip(_Results._fields, got, expected, rounded or expected, strict=True):
         ours, exact, rough = (part if isinstance(part, dict) else {"": part} for part in results)
@@ -247,7 +247,7 @@ def _find_differences(
 
 
 def _candidate_inputs(module: torch.nn.Module, shape: tuple[int, ...], tokens: bool) -> Iterator[np.ndarray]:
-    """Yield a random batch, then narrower ones for modules that take only some values, such as positive ones."""
+    """Yield random batches with narrowing value ranges, for modules that need, for example, positive inputs."""
     rng = np.random.default_rng(0)
     shape = (4 if sum(parameter.numel() for parameter in module.parameters()) < _LARGE else 2, *shape)
     if not tokens:
@@ -311,7 +311,7 @@ def _verify_against_torch(
 
 
 def _order_of_use(comparison: _Comparison) -> dict[str, int]:
-    """Return name of a parameter → number of the last step of training that reads it."""
+    """Map each parameter's name to the index of the last step in the training program that reads it."""
     graph, order = comparison.graphs[True], {}
     for position, step in enumerate(graph.steps):
         for place in jax.tree.leaves(step.arguments, is_leaf=lambda part: isinstance(part, Value)):
@@ -323,17 +323,17 @@ def _order_of_use(comparison: _Comparison) -> dict[str, int]:
 def verify_conversion(
     network: Network, module: torch.nn.Module, name: str, shape: tuple[int, ...], tokens: bool
 ) -> None:
-    """Compare outputs in both modes, new statistics and gradients with those of PyTorch, on one small batch.
+    """Compare training and evaluation outputs, running statistics and gradients with PyTorch's, on one small batch.
 
     Args:
       network: result of the conversion.
-      module: module from which it came, which stays as it is.
-      name: name of the model in messages.
+      module: the original PyTorch module; it is not modified.
+      name: name of the model in error messages.
       shape: shape of one example as PyTorch expects it.
       tokens: whether an example has token ids.
 
     Raises:
-      InputError: a result differs; the message names the first layer that does.
+      InputError: a result differs; the message names the first layer that differs.
     """
 
     def verify() -> None:
