@@ -45,7 +45,7 @@ class FolderWriter(Callback):
             self._folder.add_links(accounting.traffic_by_link(run.snapshot.messages, sizes, experiment.problem.network))
 
     def on_end(self, run: RunState) -> None:
-        """Add the measurements after the last round."""
+        """Add the measurements that were taken after the last round."""
         if run.evaluation.measured and jax.process_index() == 0:
             self._folder.replace_last(run.rows[-1], records.device_rows(run.experiment, run.evaluation))
             for name, text in records.measurement_tables(run.experiment, run.evaluation).items():
@@ -66,13 +66,13 @@ class Checkpointer(Callback):
             self._checkpoints.save(run.snapshot, run.evaluation)
 
     def on_interrupt(self, run: RunState) -> None:
-        """Save a checkpoint, unless an error after the last round may have struck only some of several processes."""
+        """Save a checkpoint, except after training in a multi-process run, where only some processes may get here."""
         if not run.summary or jax.process_count() == 1:
             self._checkpoints.save(run.snapshot, run.evaluation)
 
 
 class TensorBoardWriter(Callback):
-    """Write each evaluation for TensorBoard; the owner of `scalars` closes them."""
+    """Write each evaluation for TensorBoard; the caller must close `scalars`."""
 
     def __init__(self, scalars: Scalars):
         self._scalars = scalars
@@ -82,7 +82,7 @@ class TensorBoardWriter(Callback):
         self._scalars.add(run.rows[-1], drop_nan(run.evaluation.score))
 
     def on_end(self, run: RunState) -> None:
-        """Add the measurements after the last round."""
+        """Add the measurements that were taken after the last round."""
         columns = records.measurement_columns(run.experiment.settings, run.evaluation, "columns")
         self._scalars.add({"round": run.evaluation.round, **columns})
 
@@ -98,7 +98,7 @@ class PhaseTimer(Callback):
         self._before = run.progress.seconds_train
 
     def on_progress(self, run: RunState) -> None:
-        """Follow the seconds that the loop over rounds has measured."""
+        """Record the seconds of compilation and training that the training loop has measured so far."""
         self._compiling, self._training = run.progress.seconds_compile, run.progress.seconds_train - self._before
 
     def on_evaluation(self, run: RunState) -> None:
@@ -106,7 +106,7 @@ class PhaseTimer(Callback):
         self._clock.enter("evaluating")
 
     def close(self) -> None:
-        """Separate the phases, and begin the phase `drawing`."""
+        """Move the seconds of compilation and training to their own phases, and begin the phase `drawing`."""
         self._clock.enter("drawing")
         self._clock.move(self._compiling, "evaluating", "compiling")
         self._clock.move(self._training, "evaluating", "training")

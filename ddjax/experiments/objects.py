@@ -40,7 +40,7 @@ class ObjectNames:
         self._names: dict[int, str] = {}
 
     def name(self, setting: str, value: Any) -> Any:
-        """Return the text that stands for a value of a setting; a value that is no object is returned unchanged.
+        """Return the name that stands for a Python object in a setting; return a plain value unchanged.
 
         Raises:
           InputError: the setting does not take such an object.
@@ -64,7 +64,7 @@ class ObjectNames:
         return self._names[id(value)]
 
     def name_models(self, models: Any, devices: int) -> str:
-        """Return the setting `models` for a model, a list of models that share the devices evenly, or model → count."""
+        """Convert a model, a list of models or a mapping model → count into the text of the setting `models`."""
         if isinstance(models, Mapping):
             return "+".join(f"{self.name('models', model)}:{count}" for model, count in models.items())
         if not isinstance(models, list | tuple):
@@ -153,8 +153,8 @@ class ObjectNames:
 def digest_code(value: Any) -> str:
     """Compute a digest of a class, a function or a module that changes if its code, arguments or weights change.
 
-    It covers the classes, functions and constants of the same Python module that the code refers to. It uses bytecode,
-    because a class from a notebook has no source file.
+    The digest also covers the classes, functions and constants that the code uses from its own Python module. It is
+    computed from bytecode, because a class from a notebook has no source file.
     """
     digest = hashlib.sha256()
     for part in _describe_code(value, set()):
@@ -210,7 +210,7 @@ def _global_names(code: types.CodeType) -> Iterator[str]:
 
 
 def _belongs_to(value: Any, module: str) -> bool:
-    """Return whether a value is a constant, or code of a Python module; code of libraries is left out."""
+    """Return whether a value is a constant or is defined in `module`, as opposed to being library code."""
     if isinstance(value, type | types.FunctionType):
         return value.__module__ == module
     return isinstance(value, (*_PLAIN, tuple, list, dict))

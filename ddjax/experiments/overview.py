@@ -42,7 +42,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
 
     Args:
       experiment: the experiment.
-      present: names of the settings that the user gave; those without effect are listed.
+      present: names of the settings that the user gave; the lines list any of them that have no effect.
     """
     settings = experiment.settings
     sizes = experiment.population.parameter_counts()
@@ -128,7 +128,7 @@ def _describe_training(experiment: Experiment) -> str:
 
 
 def _describe_weights(experiment: Experiment) -> list[str]:
-    """Say for each model with weights from which file they come, and what does not fit."""
+    """For each model with loaded weights, name the file of the weights and any parts that do not match the model."""
     files, lines = weight_files(experiment.settings.values()), []
     for model, names in experiment.facts.get("weights", {}).items():
         reinitialized = (
@@ -198,7 +198,7 @@ def data_lines(experiment: Experiment) -> list[str]:
 
 
 def _describe_owners(owners: Owners) -> str:
-    """Say how many owners the examples of the devices have, and whose examples are on new devices."""
+    """Say how many data owners the devices' examples come from, and which owners are on new devices."""
     count, devices, new = owners["count"], len(owners["devices"]), owners["new_devices"]
     text = f"{format_count(count, 'owner')} on {format_count(devices, 'device')}"
     if count < devices:
@@ -312,7 +312,7 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
       experiment: the experiment.
       last: last evaluation of the run.
       summary: content of `summary.json`.
-      models: how many models the run keeps, and why not all; empty to leave this line out.
+      models: text that says how many models the run keeps and why any are dropped; empty to leave this line out.
     """
     settings, task = experiment.settings, TASKS[last.metric]
     scores = {last.metric: drop_nan(last.score)}

@@ -50,7 +50,7 @@ class RunState:
 class Callback:
     """Hooks into a run; a subclass overrides the methods that it needs. Each method gets the `RunState`.
 
-    An exception in a method ends the run and reaches the caller, as Optuna's `TrialPruned` must.
+    An exception in a method ends the run and reaches the caller, so a callback can raise Optuna's `TrialPruned`.
     """
 
     def on_start(self, run: RunState) -> None:
@@ -79,7 +79,7 @@ class Callback:
 class MetricsLogger(Callback):
     """Callback that passes `RunState.metrics` of each evaluation to a function, which returns `True` to stop training.
 
-    The last evaluation is passed once the measurements after the last round are in it.
+    The last evaluation is passed only after the final measurements, such as `audit`, have been added to it.
     """
 
     def __init__(self, function: Callable[[dict[str, float]], Any]):

@@ -42,8 +42,7 @@ def create_project(path: Path, template: Template) -> tuple[Path, dict[str, str]
       template: project to copy.
 
     Returns:
-      The new folder, which has the algorithm's name in code (`papers/skip_sgd`), and the text of each TODO comment by
-      its location, `FILE:LINE`.
+      The new folder, such as `papers/skip_sgd`, and a mapping from `FILE:LINE` to the text of each TODO comment.
 
     Raises:
       InputError: the title does not yield a valid and unused name, or the folder exists.

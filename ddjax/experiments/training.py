@@ -42,14 +42,14 @@ PHASES = ("starting", "data", "compiling", "training", "evaluating", "drawing")
 
 
 class Caller(NamedTuple):
-    """How a run reaches the command or the program that started it.
+    """Functions and options through which a run interacts with the command or program that started it.
 
     Attributes:
       say: function that is called with the description of the run, and with notes on its folder.
       warn: function that is called if something goes wrong although the run continues.
       interrupted: function that is called about every half second; if it returns true, the run ends unfinished.
-      own_process: whether the process is a command's. A command always writes a folder, and may set the precision of
-        its process; a user's program writes a folder only with `output_dir`.
+      own_process: whether the process belongs to a ddjax command. A command always writes a folder, and may set the
+        precision of its process; a user's program writes a folder only with `output_dir`.
     """
 
     say: Callable[[str], None] = lambda text: None
@@ -187,7 +187,7 @@ def _train(
 
 
 def _mesh_as_in_command(settings: Settings) -> tuple[jax.sharding.Mesh | None, str]:
-    """Return the mesh that the command would use, and a note if JAX was started with too few CPU devices for it."""
+    """Return the mesh that `ddjax train` would use, and a note if JAX was started with too few CPU devices for it."""
     if jax.default_backend() != "cpu" or jax.process_count() > 1:
         return None, ""
     count, available = settings.host_devices or host.available_cores(), jax.device_count()

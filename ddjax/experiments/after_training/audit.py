@@ -34,19 +34,19 @@ def run_membership_audit(
 ) -> Audit:
     """Run a membership-inference attack as an attacker who sees all messages of the devices.
 
-    The attacker knows the soft decisions of each device on the reference set. For each device, it distills them into a
-    student, a freshly initialized model of the same architecture. The student thereby also learns about the device's
-    training examples (Jagielski et al., NeurIPS 2023, "Students parrot their teachers"). If devices send parameters,
-    the attacker also has their models: those in `state`, which are already mixed, and those that the devices send after
-    one more local phase. The increase of an example's log-odds in this phase, relative to other examples with the same
-    device and label, then has the same weight as the score below.
+    The attacker knows each device's soft decisions on the reference set, and distills them into a student, a freshly
+    initialized model of the same architecture. The student thereby also learns about the device's training examples
+    (Jagielski et al., NeurIPS 2023, "Students parrot their teachers"). If devices send parameters, the attacker also
+    sees two models per device: the mixed model in `state`, and the model that the device sends after one more phase of
+    local training.
 
-    The score of an example of device `n` is the log-odds of its label (in regression, a function of the squared error)
-    under the model of device `n` or, without parameters, under its student. The students of all devices calibrate how
-    hard the example is for models that never saw it: their mean log-odds are subtracted, and the difference is divided
-    by their standard deviation, as in the likelihood-ratio attack (Carlini et al., S&P 2022). The students serve as
-    shadow models, as in the distillation-based attack of Ye et al. (CCS 2022). The models of other devices cannot
-    serve, because they have learned the example too if devices average their parameters.
+    The attack scores an example by the log-odds of its label (in regression, by a function of the squared error). It
+    uses the model of the device that holds the example or, if no parameters are sent, that device's student. As in the
+    likelihood-ratio attack (Carlini et al., S&P 2022), the score is standardized by the mean and standard deviation of
+    the log-odds under shadow models, which never saw the example. The shadow models are the students of all devices, as
+    in Ye et al. (CCS 2022). The models of other devices are unsuitable, because parameter averaging teaches them the
+    example too. If the attacker sees two models per device, it adds a second score with equal weight: the increase of
+    the log-odds from the first model to the second, relative to other examples with the same device and label.
 
     For classification with DP-SGD, the lower bound on `ε` comes from `canary_epsilon_bound`.
 
@@ -122,7 +122,7 @@ def run_membership_audit(
 
 
 def _devices_at_round_start(population: Population, state: PyTree) -> tuple[Device, ...]:
-    """Return the devices with the models from which they start a round."""
+    """Return the state of the devices at the start of a round; with a global model, each device gets a copy."""
     if hasattr(state, "devices"):
         return state.devices
     restart = population.groups[0].learner.restart  # the server holds the model
@@ -130,7 +130,7 @@ def _devices_at_round_start(population: Population, state: PyTree) -> tuple[Devi
 
 
 def _center_by_group(values: np.ndarray, holders: np.ndarray, labels: np.ndarray) -> np.ndarray:
-    """Subtract the mean over the examples of the same device and label."""
+    """Subtract from each example's value the mean over all examples with the same device and label."""
     group = np.unique(np.stack([holders, labels], 1), axis=0, return_inverse=True)[1].ravel()
     return values - (np.bincount(group, values) / np.bincount(group))[group]
 
@@ -148,16 +148,16 @@ def _log_odds(task: Task, outputs: jax.Array, y: jax.Array) -> jax.Array:
 def _draw_audit_examples(
     problem: Problem, share: float, rng: np.random.Generator
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Subsample the examples so that each remaining one was held out independently with probability ½.
+    """Subsample the examples so that each one that remains is held out with probability ½, independently.
 
     Args:
       problem: problem in which each example was held out independently with probability `share`.
-      share: this probability.
+      share: probability with which an example was held out.
       rng: source of all randomness.
 
     Returns:
-      The rows of `Problem.x` that are drawn, those of `Problem.private_test`, and the devices that hold them, in this
-        order.
+      The drawn rows of `Problem.x`, the drawn rows of `Problem.private_test`, and the device that holds each drawn
+      example (training examples first).
     """
     held_out: Any = problem.private_test
     indices, counts, testers = map(sharding.to_host, (problem.private_indices, problem.private_counts, held_out[2]))
@@ -169,7 +169,7 @@ def _draw_audit_examples(
 
 
 def _with_adam(learner: Learner) -> Learner:
-    """Replace the optimizer, so that a student learns well whatever optimizer the devices have."""
+    """Replace the optimizer with Adam, so that the attacker's student learns well whichever optimizer devices use."""
     restart, update = optimizer_steps(_ADAM, learner.trained)
     return learner._replace(init=lambda key: restart(learner.init(key).params), restart=restart, update=update)
 

@@ -23,8 +23,9 @@ def canary_epsilon_bound(settings: Settings, simulation: Simulation, population:
     clipping. They hold only canaries: private examples with random labels, as in the audit of Steinke, Nasr, Jagielski
     (NeurIPS 2023). An independent fair coin decides whether a canary is replaced by a null example, whose gradient is
     0; this is exactly the change that the guarantee covers. The attacker knows the initial and final models and all
-    canaries. It fits the change of the parameters to the canaries' initial gradients by ridge regression, and guesses
-    that the canaries with the largest coefficients are members. A device that diverges contributes no evidence.
+    canaries. The attacker fits the parameter change as a linear combination of the canaries' initial gradients (ridge
+    regression), and guesses that the canaries with the largest coefficients are members. A device that diverges
+    contributes no evidence.
 
     Args:
       settings: settings of a run with DP-SGD.
@@ -60,7 +61,7 @@ def canary_epsilon_bound(settings: Settings, simulation: Simulation, population:
 
 
 def count_canaries(counts: np.ndarray, population: Population) -> np.ndarray:
-    """Count the canaries of each device; to be distinguishable, they must be far fewer than its parameters.
+    """Return how many canaries each device gets; they are detectable only if far fewer than its parameters.
 
     Args:
       counts: `[N]` numbers of private examples.
@@ -73,7 +74,7 @@ def count_canaries(counts: np.ndarray, population: Population) -> np.ndarray:
 def _regress_on_gradients(
     learner: Learner, shared: tuple[jax.Array], device: Device, n: jax.Array, x: jax.Array, y: jax.Array
 ) -> tuple[Device, jax.Array]:
-    """Return the coefficients `[m]` that fit the examples' initial gradients to device `n`'s parameter change."""
+    """Regress device `n`'s parameter change on the initial gradients of its `m` examples, giving `m` coefficients."""
     (key,) = shared
     start = learner.init(jax.random.fold_in(key, n)).params  # as `Population.init` draws it
     losses, pull = jax.vjp(lambda params: CLASSIFICATION.loss(learner.outputs(params, x), y), start)

@@ -26,7 +26,8 @@ _BESIDE = {"data", "messages", "models", "steps"}
 def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> tuple[tuple[jax.Array, jax.Array], Any]:
     """Return the classes that the devices predict, and their soft decisions for the last class.
 
-    Both are `[N, T]` for the test set. For the local test sets, they are `[P]`, or `None` if there are no such sets.
+    The result has two such pairs. The first holds `[N, T]` arrays for `N` devices and `T` test examples. The second
+    holds `[P]` arrays for the `P` examples of all local test sets, and is `None` if there are no local test sets.
     """
     devices, predict = problem.private_counts.shape[0], partial(algorithm.predict, state)
 
@@ -45,7 +46,7 @@ def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> tupl
 
 
 def confusion_counts(y: np.ndarray, decided: np.ndarray, classes: int) -> np.ndarray:
-    """Count the examples of class `i` that are predicted as class `j`, `[K, K]`, like scikit-learn's function."""
+    """Return the `[K, K]` confusion matrix, whose entry `(i, j)` counts examples of class `i` predicted as `j`."""
     return np.bincount(y * classes + decided, minlength=classes**2).reshape(classes, classes)
 
 

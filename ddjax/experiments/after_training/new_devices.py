@@ -33,16 +33,15 @@ def score_new_devices(
 ) -> float:
     """Give the new devices their models after the last round; return their mean score on their local data.
 
-    Each new device joins next to a random device. Its neighbours are this device and those with a link to it in the
-    last round; if messages go through a server, they are all devices. The new device uses none of its private examples.
-    `AlgorithmEntry.offers` determines its model:
+    Each new device is attached to a random existing device, its host. Its neighbours are the host and the devices that
+    had a link to the host in the last round. If messages go through a server, all devices are its neighbours. The new
+    device uses none of its private examples. `AlgorithmEntry.offers` determines which model it gets:
 
-    - `parameters`: the mean of its neighbours' parameters, or the global model if there is one. In Ditto, these are the
-      shared models, toward which the personalized models are regularized.
-    - `soft_decisions`: a new model with the architecture of the device next to which it joined. It learns the mean soft
-      decisions of its neighbours on the reference set, as if they were labels, with the optimizer and the learning
-      rates of the run. It takes as many steps as a device of the run took on average, so that it is trained as long.
-      Each step uses as many reference examples as a round.
+    - `parameters`: the mean of its neighbours' parameters, or the global model if there is one. In Ditto, the mean is
+      taken over the shared models, not the personalized ones.
+    - `soft_decisions`: a new model with the host's architecture. It learns the mean soft decisions of its neighbours on
+      the reference set, as if they were labels, with the optimizer and the learning rates of the run. It takes as many
+      steps as a device of the run took on average. Each step uses as many reference examples as a round.
     - `nothing`: its initial parameters.
 
     Args:
@@ -50,7 +49,7 @@ def score_new_devices(
       simulation: simulation of the run.
       population: devices of the run.
       state: state after the last round.
-      steps: number of steps that all devices took.
+      steps: total number of optimizer steps of all devices.
     """
     entry, settings, _ = resolved
     count = count_new_devices(settings.new_devices, settings.devices)
@@ -125,7 +124,7 @@ def _distill_new_devices(
     steps: jax.Array,
     key: jax.Array,
 ) -> tuple[Device, ...]:
-    """Train models by distillation on the reference set; `decisions` `[B, …] → [M, B, K]` computes their targets."""
+    """Train the new devices by distillation; `decisions` maps `B` reference inputs to `[M, B, K]` targets."""
     size, task = len(problem.reference), infer_task(problem.y)
     compare = soft_cross_entropy if task is CLASSIFICATION else task.loss
     targets = map_in_blocks(lambda x: decisions(x).swapaxes(1, 2), len(problem.private_counts), problem.reference)

@@ -18,7 +18,7 @@ from ddjax.types import Algorithm, Problem
 
 
 def perplexity(algorithm: Algorithm, state: Any, problem: Problem) -> jax.Array:
-    """Return `exp` of the mean of `−log s(x)_y` over the test set, for each device `[N]`."""
+    """Return each device's test perplexity `[N]`: `exp` of the mean negative log-probability of the true label."""
     predict = partial(algorithm.predict, state)
 
     def loss(x: jax.Array, y: jax.Array) -> jax.Array:

@@ -1,4 +1,4 @@
-"""Comparison of planned rows with a baseline of earlier rows."""
+"""Comparison of the predicted costs of a benchmark's rows with a baseline that was saved earlier."""
 
 import json
 from collections.abc import Sequence
@@ -43,7 +43,7 @@ def describe_regression(row: dict, baseline: Sequence[dict], tolerance: float) -
 
     Args:
       row: row from `planning.plan_row`.
-      baseline: earlier rows; a row without an earlier one is not compared.
+      baseline: earlier rows; if none of them matches `row`, nothing is compared.
       tolerance: largest fraction by which a quantity may grow.
     """
     previous = next((stored for stored in baseline if _row_key(stored) == _row_key(row)), row)
@@ -59,5 +59,5 @@ def describe_regression(row: dict, baseline: Sequence[dict], tolerance: float) -
 
 
 def _row_key(row: dict) -> tuple:
-    """Return what identifies a row: its target and its case."""
+    """Return the key that identifies a row: its target accelerators and its workload."""
     return tuple(row.get(name) for name in ("target", *Case._fields))

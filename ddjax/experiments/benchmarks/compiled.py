@@ -1,4 +1,4 @@
-"""Optimized programs of XLA: the operations of a round, how often each runs, their bytes and their cycles.
+"""Analysis of XLA's optimized programs: the operations of a round, how often each runs, its bytes and its cycles.
 
 XLA's own cost analysis counts the body of a loop only once, so the text of the program is read instead.
 """
@@ -26,7 +26,7 @@ class Operation(NamedTuple):
     """One operation of an optimized program.
 
     Attributes:
-      kind: kind, such as `fusion`; an asynchronous operation is listed where it ends, without `-done`.
+      kind: opcode, such as `fusion`; an asynchronous operation is listed where it ends, without `-done`.
       result: type of the result.
       operands: names of the operands.
       times: number of times that the operation runs.
@@ -64,11 +64,11 @@ class Program:
 
     Args:
       text: text of the program, as XLA writes it.
-      whole_program: whether to read the whole program; otherwise only one trip through the last loop of the entry
-        computation, which is one round in `Simulation.advance`.
+      whole_program: whether to read the whole program. If false, only one iteration of the entry computation's last
+        loop is read; in `Simulation.advance`, that iteration is one round.
 
     Attributes:
-      operations: operations that do work; their `times` include the trips of loops.
+      operations: operations that do work; their `times` include the iterations of enclosing loops.
     """
 
     def __init__(self, text: str, whole_program: bool = False):
@@ -107,7 +107,7 @@ class Program:
         return self._operands(self._lines[names[0]]) if line[3].endswith("-done") else names
 
     def _trips(self, loop: re.Match) -> int:
-        """Return the number of trips of a loop: the compiler's count or, failing that, the bound in its condition.
+        """Return a loop's number of iterations: the compiler's count if known, otherwise the bound in its condition.
 
         Loops count from 0.
         """
@@ -124,7 +124,7 @@ class Program:
         return sum(operation.times * (operation.cycles or 0) for operation in self.operations)
 
     def unestimated_bytes(self) -> dict[str, int]:
-        """Count the output bytes per round of the gathers, scatters and sorts that the compiler does not time."""
+        """Count the bytes that gathers, scatters and sorts without a cycle estimate write in a round."""
         sizes: Counter[str] = Counter()
         for operation in self.operations:
             for kind in UNESTIMATED:
@@ -141,7 +141,7 @@ class Program:
         return dict(counts)
 
     def collective_bytes(self) -> int:
-        """Count the bytes of the results of collectives per round on one accelerator."""
+        """Count the bytes that collective operations return on one accelerator in a round."""
         collectives = (operation for operation in self.operations if operation.kind in COLLECTIVES)
         return sum(operation.times * array_bytes(operation.result) for operation in collectives)
 
@@ -154,7 +154,7 @@ class Program:
         return sum(operation.has("sort") for operation in self.operations)
 
     def traffic_bytes(self) -> int:
-        """Count the bytes that a round reads and writes: each operand once, or only its gathered or sliced part."""
+        """Count the bytes that a round reads and writes; a gather or a slice counts only the part that it reads."""
         return sum(operation.times * self._traffic(operation) for operation in self.operations)
 
     def _traffic(self, operation: Operation) -> int:
@@ -171,7 +171,7 @@ class Program:
 
 
 def _parse_computations(text: str) -> tuple[dict[str, list[re.Match]], str]:
-    """Return the operations of each computation, as matches of `_LINE`, and the name of the entry."""
+    """Return the operations of each computation, as matches of `_LINE`, and the name of the entry computation."""
     computations: dict[str, list[re.Match]] = {}
     entry, current = "", None
     for line in text.splitlines():

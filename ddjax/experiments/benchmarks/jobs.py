@@ -27,14 +27,14 @@ def measurement_jobs(settings: BenchmarkSettings, execution: Settings, cases: It
 
 
 def planning_jobs(planned: Iterable[tuple[Target, Case]]) -> list[Job]:
-    """Return a job per pair that compiles the workload for the target, without running it."""
+    """Return a job for each pair of a target and a workload; the job compiles the workload without running it."""
     return [(case, partial(plan_row, target, case)) for target, case in planned]
 
 
 def run_in_fresh_process(compute_row: Callable[[], dict], include: Iterable[str] = ()) -> dict:
     """Compute a row in a new process, so that it shares no configuration, cache or peak memory with other rows.
 
-    The process first imports the files `include`.
+    The process first imports the Python files that `include` lists.
 
     Raises:
       MemoryError: the process was killed.

@@ -12,9 +12,10 @@ class Launches(NamedTuple):
 
     Attributes:
       different: number of kernels and copies; each counts once, even in a loop.
-      in_graphs: number of these that lie in CUDA graphs; the host starts all kernels of a graph with one call.
+      in_graphs: number of kernels and copies that lie in CUDA graphs; the host starts all kernels of a graph with one
+        call.
       graphs: number of CUDA graphs.
-      host_in_loop: whether the host steps through a loop and launches its body on each trip.
+      host_in_loop: whether the host steps through a loop and launches its body in each iteration.
     """
 
     different: int
@@ -28,8 +29,8 @@ def parse_launches(text: str, whole_program: bool = False) -> Launches:
 
     Args:
       text: the thunks as XLA dumps them, one per line, each indented according to its nesting.
-      whole_program: whether to read the whole program; otherwise only the bodies of loops, which make up one round in
-        `Simulation.advance`.
+      whole_program: whether to read the whole program. If false, only the bodies of loops are read; in
+        `Simulation.advance`, they make up one round.
     """
     thunks = [(len(match[1]), match[2]) for line in text.splitlines() if (match := _THUNK.match(line))]
     different = in_graphs = 0

@@ -60,7 +60,7 @@ class TimedSimulation:
 
 
 def build_baseline(name: str, case: Case, problem: Problem) -> Callable[[int], float]:
-    """Build a baseline that does the same work on the same hardware; return a function from rounds to seconds."""
+    """Build a baseline that does the same work on the same hardware, as a function that times a number of rounds."""
     if name == "naive_jax":
         from ddjax.experiments.benchmarks import naive_jax
 
@@ -97,7 +97,7 @@ def build_baseline(name: str, case: Case, problem: Problem) -> Callable[[int], f
 def _compare_with_baseline(
     name: str, times: dict[str, list[float]], cpu_times: dict[str, list[float]]
 ) -> dict[str, Any]:
-    """Compare a baseline with ddjax, pair by pair, in elapsed time and in CPU time."""
+    """Compare the paired timings of a baseline and of ddjax, in elapsed time and in CPU time."""
     ratios, cpu_ratios = (
         [theirs / ours for ours, theirs in zip(measured["ddjax"], measured[name], strict=True)]
         for measured in (times, cpu_times)
@@ -112,7 +112,7 @@ def _compare_with_baseline(
 
 
 def calibrate_rounds(run: Callable[[int], float], seconds: float) -> int:
-    """Find the number of rounds that take `seconds`; the calls also warm up the loop."""
+    """Find how many rounds take about `seconds`; the trial calls of `run` also serve as a warm-up."""
     run(1)
     rounds = 1
     while (elapsed := run(rounds)) < seconds / 4:
@@ -161,7 +161,7 @@ def peak_memory() -> int:
 
 
 def measure_row(settings: BenchmarkSettings, execution_settings: Settings, case: Case) -> dict:
-    """Measure one row of the JSON; this function runs in a fresh process.
+    """Measure one workload, and return its row of the JSON output; this function runs in a fresh process.
 
     Args:
       settings: settings of the benchmark.

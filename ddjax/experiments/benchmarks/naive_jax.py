@@ -1,4 +1,4 @@
-"""Baseline `naive_jax`: a short simulator of dense models, as one writes it in JAX with `vmap` and `jit`."""
+"""Baseline `naive_jax`: a short, straightforward JAX simulator of dense models that uses `vmap` and `jit`."""
 
 import itertools
 import math

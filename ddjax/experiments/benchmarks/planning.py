@@ -1,4 +1,4 @@
-"""Plans one row of a benchmark: compiles its program from shapes, without needing the accelerators, and analyses it."""
+"""Predicts the costs of a benchmark row by compiling its program from shapes; the accelerators need not be present."""
 
 import dataclasses
 import os
@@ -116,7 +116,7 @@ def _configure_compiler(target: Target, case: Case, folder: str) -> None:
 
 
 def read_costs(target: Target, case: Case, compiled: jax.stages.Compiled, folder: Path) -> dict[str, Any]:
-    """Read the costs of a compiled program; entries that a target does not have are `None`.
+    """Read the costs of a compiled program; costs that are unknown for this target are `None`.
 
     Args:
       target: accelerators for which the program was compiled.

@@ -164,7 +164,7 @@ def _has_torch_form(name: str) -> bool:
 
 
 def parse_targets(settings: BenchmarkSettings, flag_names: Collection[str]) -> list[Target]:
-    """Return the accelerators for which to compile; empty if the benchmark measures on this machine.
+    """Return the accelerators to compile for; the list is empty if the benchmark measures on this machine.
 
     Args:
       settings: settings of the benchmark.

@@ -1,4 +1,4 @@
-"""Accelerators for which a run can be planned: XLA compiles for accelerators whose compiler is installed."""
+"""Target accelerators: hardware for which XLA can compile a run, given only an installed compiler."""
 
 import importlib.util
 import os
@@ -65,7 +65,7 @@ def _h100(chips: int) -> Target:
 
 
 def _one_of(counts: tuple[int, ...]) -> Callable[[str], int]:
-    """Make a parser of a number of chips."""
+    """Make a parser that accepts only the numbers of chips in `counts`."""
 
     def parse(text: str) -> int:
         if text not in map(str, counts):

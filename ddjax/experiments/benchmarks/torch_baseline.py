@@ -2,7 +2,7 @@
 
 Each device has its own `nn.Module` and optimizer; devices train one after another. The modules have ddjax's
 architectures and attribute names, so that a test can copy the parameters and compare a step. Images are channels-first.
-A PyTorch model of an included file runs as it is.
+A user's PyTorch model from `--include` runs unchanged.
 """
 
 import math
@@ -112,7 +112,7 @@ MODELS: dict[str, Any] = {"linear": Linear, "mlp": MLP, "cnn": CNN, "resnet14": 
 
 
 def _construct_model(name: str, input_shape: tuple[int, ...], torch_shape: Sequence[int], classes: int) -> nn.Module:
-    """Construct a user's own module, which returns only its first logits, or the counterpart of a built-in model."""
+    """Construct the PyTorch counterpart of a built-in model, or a user's module, made to return only its logits."""
     if not is_included(name):
         return MODELS[name](torch_shape, classes)
     model = cast(NetworkEntry, registry.MODELS[name]).source.construct(input_shape, classes)

@@ -1,7 +1,7 @@
 """Baselines `torch_batched` and `torch_compile`: dense models of all devices, stacked and differentiated by hand.
 
-One batched matrix multiplication serves all devices, and gradients are added to the parameters where they are
-computed. For `torch_compile`, PyTorch compiles the round.
+One batched matrix multiplication serves all devices, and each parameter update is fused with the computation of its
+gradient. For `torch_compile`, PyTorch compiles the round.
 """
 
 import itertools

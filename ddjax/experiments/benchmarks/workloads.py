@@ -35,7 +35,7 @@ def is_included(model: str) -> bool:
 class Case(NamedTuple):
     """Workload of one row.
 
-    Fields that the workload does not use are `None`. Execution strategies that ddjax chooses are 0 or an empty string.
+    Fields that the workload does not use are `None`. An execution strategy of 0 or an empty string lets ddjax choose.
     """
 
     work: str
@@ -59,29 +59,29 @@ class Case(NamedTuple):
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """Shape of one example: that of CIFAR-10 with a `resnet14` or a user's model, otherwise that of MNIST."""
+        """Shape of one example: CIFAR-10's shape with a `resnet14` or a user's model, otherwise MNIST's shape."""
         names = [part.partition(":")[0] for part in self.models.split("+")]
         return (32, 32, 3) if "resnet14" in names or any(map(is_included, names)) else (28, 28)
 
     @property
     def examples(self) -> int:
-        """Examples that a device uses in a round or an evaluation; in a round of `fedavg`, it uses all of its own."""
+        """Number of examples that a device uses per round or evaluation; a `fedavg` round uses all its examples."""
         if self.work == "evaluation":
             return (self.test_examples or 0) + REFERENCE_SIZE
         return self.examples_per_device if self.work == "fedavg" else self.batch_size + (self.reference_batch_size or 0)
 
     def network(self) -> Topology:
-        """Build the graph over which messages are mixed; a ring if the work mixes nothing."""
+        """Build the graph over which messages are mixed; a ring if the workload has no topology."""
         return build_topology(self.topology or "ring", self.devices, product=self.mixing_product)
 
     def graph(self) -> Topology:
-        """Build the graph of `network`, but always from links, so that no `[N, N]` array is made."""
+        """Build the same graph as `network`, but always in sparse form, so that no `[N, N]` array is made."""
         by_links = self.mixing_product if self.mixing_product not in ("", "dense") else "gather"
         return build_topology(self.topology or "ring", self.devices, product=by_links)
 
 
 def random_problem(case: Case) -> Problem:
-    """Make random data, which costs as much work as real data."""
+    """Make a problem with random data, which take as much computation as real data."""
     rng, total = np.random.default_rng(0), case.devices * case.examples_per_device
 
     def inputs(count: int) -> jax.Array:
@@ -115,7 +115,8 @@ def build_learner(name: str, input_shape: tuple[int, ...], convolution: str = ""
 def reference_pass(inner: Learner, micro_batch: int) -> Learner:
     """Build a learner whose step is only the forward and backward pass over the reference minibatch.
 
-    The parameters move by a tiny part of the gradient; if they stayed the same, XLA would move work out of the loop.
+    The parameters are updated by a tiny multiple of the gradient. If they stayed constant, XLA would move work out of
+    the loop.
     """
 
     def gradient(key, params, batch, reference, targets):
@@ -151,7 +152,7 @@ def reference_passes(population: Population, reference_batch_size: int) -> Algor
 
 
 def build_algorithm(work: str, case: Case) -> Algorithm:
-    """Build the algorithm that does `work`: one of `WORK`, or `reference_pass`, a part of distillation.
+    """Build the algorithm for `work`, which is in `WORK` or is `reference_pass` (one part of a distillation round).
 
     `evaluation` uses the devices of `local`, because prediction is the same in all algorithms. Execution strategies are
     chosen for the ambient mesh.
@@ -207,13 +208,13 @@ def device_step_costs(case: Case) -> tuple[float, float]:
     Both are means over the devices. A multiply-add counts as two operations. The operations are the matrix
     multiplications and convolutions of a plain forward pass, the gradients of their weights, the gradients of their
     inputs (except in the first layer), and the mixing over the existing links. Elementwise work is left out, and so is
-    the extra work of another formulation of a layer.
+    any extra work that an execution strategy adds to a layer.
 
-    Traffic includes parameters and gradients, each read and written once; minibatches, read once (the reference
-    minibatch once for all devices); and, in the mixing, the messages of a device and its neighbours, read once, and the
-    result, written once. In `fedavg`, a device takes all steps of an epoch, and adds its parameters to the mean.
-    Activations are left out, because they may stay in cache. An evaluation is a forward pass over the test set and the
-    reference set; it reads parameters once, and inputs once for all devices.
+    For the traffic, parameters and gradients are each read and written once. Minibatches are read once, and all devices
+    share one read of the reference minibatch. Mixing reads the messages of a device and its neighbours once, and writes
+    the result once. In `fedavg`, a device takes all steps of an epoch, and adds its parameters to the mean. Activations
+    are left out, because they may stay in cache. An evaluation is a forward pass over the test set and the reference
+    set; it reads parameters once, and inputs once for all devices.
     """
     b = case.reference_batch_size or 0
     inputs = jax.ShapeDtypeStruct((case.examples, *case.input_shape), jnp.float32)

@@ -1,8 +1,8 @@
 """Autotuning: times a run with several execution strategies, and keeps the fastest.
 
-A candidate is a value for some of the settings in `STRATEGIES`, so flags can repeat any result. The search changes one
-setting at a time. Each candidate competes with the fastest so far: the two run the first rounds in turn, from copies of
-the same initial state, so that a changing load on the machine affects both equally.
+A candidate assigns values to some of the settings in `STRATEGIES`, so any result can be reproduced with flags. The
+search changes one setting at a time. Each candidate competes with the fastest so far: the two take turns running the
+first rounds, from copies of the same initial state, so that a changing load on the machine affects both equally.
 """
 
 import contextlib
@@ -64,7 +64,7 @@ class Tuning(NamedTuple):
 
 
 class TuningOptions(NamedTuple):
-    """How autotuning reaches its caller.
+    """Options of autotuning: how it reports progress, when it stops, and whether it reuses recorded strategies.
 
     Attributes:
       say: function that is called with a line of progress before each candidate.
@@ -140,7 +140,7 @@ def autotune(default: E, rebuild: Callable[[Strategies], E], options: TuningOpti
 
 
 class _Search(Generic[E]):
-    """The fastest experiment so far, which candidates challenge.
+    """State of the search, which compares each candidate with the fastest experiment so far.
 
     Attributes:
       best: the fastest experiment.
@@ -163,7 +163,7 @@ class _Search(Generic[E]):
         self._round_seconds = seconds / self._rounds
 
     def _prepare(self, experiment: E) -> None:
-        """Check that an experiment fits into memory beside the initial state, compile it, and warm it up."""
+        """Check that an experiment fits into memory in addition to the initial state, compile it, and warm it up."""
         check_and_describe_memory(experiment.simulation)
         self._time(experiment, 1)  # the first round is slow, because it touches new memory
 
@@ -176,11 +176,11 @@ class _Search(Generic[E]):
         return max_over_processes(time.perf_counter() - start)
 
     def _elapsed(self) -> float:
-        """Return the seconds since the search began, which are the same in all processes; infinite if interrupted."""
+        """Return the seconds since the search began, equal in all processes; infinite after an interrupt."""
         return max_over_processes(math.inf if self._options.interrupted() else time.monotonic() - self._start)
 
     def challenge(self, **changes: Any) -> bool:
-        """Time the fastest strategies with changes, keep these if they are faster, and return whether they are."""
+        """Time the best strategies with `changes` applied; if that is faster, keep the changes and return true."""
         changes = {name: value for name, value in changes.items() if name in self._names}
         strategies = {**self.strategies, **changes}
         if not changes or strategies in self._tried:
@@ -227,7 +227,7 @@ class _Search(Generic[E]):
         return statistics.median(speedups)
 
     def climb(self, name: str, value: int, smallest: int, largest: int) -> None:
-        """Change a number by factors of 4, and then of 2, for as long as the rounds get faster."""
+        """Scale a numeric setting by factors of 4, and then of 2, for as long as the rounds get faster."""
         for factor in (4, 2):
             start = value
             while value < largest and self.challenge(**{name: (larger := min(value * factor, largest))}):
@@ -236,7 +236,7 @@ class _Search(Generic[E]):
                 value = smaller
 
     def store(self, path: Path | None) -> None:
-        """Write the strategies into the cache, unless the search was interrupted; a cache is optional."""
+        """Write the strategies into the cache, unless the search was interrupted; ignore write errors."""
         if math.isfinite(self._elapsed()) and path and jax.process_index() == 0:
             with contextlib.suppress(OSError):
                 path.write_text(json.dumps(self.strategies) + "\n")
@@ -251,7 +251,7 @@ class _Search(Generic[E]):
 
 
 def _try_strategies(search: _Search) -> None:
-    """Challenge the defaults with the plausible strategies, beginning with the settings that matter most."""
+    """Time plausible alternatives to the default strategies, beginning with the settings that matter most."""
     simulation, (_, settings, used) = search.best.simulation, search.best.resolved
     convolutional = any(MODELS[group.model].convolutional for group in device_groups(settings))
     devices = math.ceil(max(group.size for group in search.best.population.groups) / simulation.mesh.size)
@@ -304,7 +304,7 @@ def _identify_program(experiment: _Experiment) -> str:
 
 
 def _cache_path(default: _Experiment, names: list[str]) -> Path | None:
-    """Return the file for this program, these settings, this hardware and these versions; `None` without a cache."""
+    """Return the cache file for this program, settings, hardware and versions; `None` if there is no cache."""
     mesh = default.simulation.mesh
     accelerator = mesh.local_devices[0]
     hardware = accelerator.device_kind, mesh.size, jax.process_count(), host.cpu_name(), host.available_cores()

@@ -27,11 +27,11 @@ class ThreatModel(NamedTuple):
     kind: str = ""
 
     def through(self, mixer: Mixer, decisions: bool = False) -> Mixer:
-        """Apply the attack to a mixer's inputs; `decisions` says whether these lie on the probability simplex."""
+        """Apply the attack to a mixer's inputs; `decisions` says whether the inputs are probability vectors."""
         return mixer if self._sends_honestly else with_byzantine(mixer, self._lie(decisions), self._byzantine)
 
     def heard(self, decisions: bool, rule: Callable | None) -> Callable[..., Any]:
-        """Make `Population.heard` for a server with an aggregation rule (see `mixing.server.make_server_receiver`)."""
+        """Make `Population.heard`, which models what a server receives (see `mixing.server.make_server_receiver`)."""
         if self._sends_honestly:
             return make_server_receiver(None, None, rule)
         return make_server_receiver(self._lie(decisions), self._byzantine, rule)
@@ -65,7 +65,7 @@ ALL_HONEST = ThreatModel()
 
 
 def draw_byzantine_devices(settings: Settings, seed: Any) -> ThreatModel:
-    """Draw the Byzantine devices. A larger fraction gives a superset of the devices of a smaller one.
+    """Draw the Byzantine devices; raising the Byzantine fraction only adds devices to the set.
 
     Raises:
       InputError: the Byzantine fraction rounds to zero devices.

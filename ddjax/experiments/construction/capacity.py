@@ -30,8 +30,8 @@ _SMALLER_ROUND = "a smaller --device_chunk or --micro_batch, fewer devices, a sm
 def check_and_describe_memory(simulation: Simulation) -> str:
     """Describe the memory that a run needs, before its state exists; raise `InputError` if its peak does not fit.
 
-    The estimate from shapes is too rough to refuse a run. If it comes near the limit, the programs are compiled, and
-    the compiler's plan decides.
+    The estimate from shapes is too rough to refuse a run. If the estimate comes near the limit, the programs are
+    compiled, and the compiler's memory plan decides.
     """
     (least, peak), free = memory.estimate_run_memory(simulation), _available_memory(simulation)
     place = "free on this machine" if jax.default_backend() == "cpu" else "free on an accelerator"
@@ -46,13 +46,13 @@ def check_and_describe_memory(simulation: Simulation) -> str:
 
 
 def _shards_in_one_memory(simulation: Simulation) -> list[jax.Device]:
-    """Return the shards whose arrays count together: all of this process on a CPU, otherwise the first."""
+    """Return the JAX devices that share one memory: all local devices on a CPU, otherwise only the first."""
     shards = simulation.mesh.local_devices
     return shards if shards[0].platform == "cpu" else shards[:1]
 
 
 def _available_memory(simulation: Simulation) -> float:
-    """Return the bytes that are free, or already hold the problem, in the process that has the fewest."""
+    """Return the bytes available to the run (free, or already holding the problem), as the minimum over processes."""
     shards = _shards_in_one_memory(simulation)
     free = free_accelerator_memory(shards[0])
     parts = (part for leaf in jax.tree.leaves(simulation.problem) for part in leaf.addressable_shards)
@@ -77,8 +77,8 @@ def _planned_temporaries(simulation: Simulation, program: str) -> int:
 def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, groups: list[DeviceGroup]) -> None:
     """Reject a run that does not fit into host memory, before its dataset is generated.
 
-    The host holds the generated examples together with the private inputs that are made from them. On a CPU, it later
-    holds the problem and the state.
+    Host memory must hold the generated examples and the devices' private inputs at the same time. On a CPU, it must
+    later hold the problem and the state of the algorithm.
 
     Args:
       resolved: settings of the run.
@@ -108,7 +108,7 @@ def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, 
 
 
 def _problem_shapes(resolved: ResolvedSettings, sample: Dataset, examples: int, topology: Topology) -> Problem:
-    """Return the shapes of the problem that is made from `examples` generated examples like those of `sample`."""
+    """Return the array shapes of a problem with `examples` generated examples, each shaped as in `sample`."""
     settings, devices = resolved.settings, topology.network.devices
     reference = settings.reference_size or min(2000, examples // 4)
     private = settings.examples_per_device * devices or examples - reference - settings.validation_examples

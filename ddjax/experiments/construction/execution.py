@@ -34,8 +34,9 @@ def configure_jax(settings: Settings, warn: Callable[[str], None] = warnings.war
 
     Args:
       settings: settings of the run.
-      warn: function that is called with each note on the machine.
-      own_process: whether the process is a command's. A user's program keeps its precision and its stdout.
+      warn: function that is called with each warning about the machine.
+      own_process: whether the process belongs to a ddjax command. If false, the precision and the stdout of the process
+        are left unchanged.
 
     Raises:
       InputError: a setting is wrong, or this backend does not support it.
@@ -90,7 +91,7 @@ def precision_scope(settings: Settings) -> Iterator[None]:
 
 
 def check_backend(settings: Settings) -> None:
-    """Raise `InputError` if this backend does not support the precision, or has no CUDA graphs."""
+    """Raise `InputError` if the settings ask for a precision or for CUDA graphs that this backend lacks."""
     if settings.cuda_graph and jax.default_backend() in ("cpu", "tpu"):
         raise InputError(f"--cuda_graph is only for GPUs, but this run is on a {jax.default_backend().upper()}")
     if settings.precision not in ("tf32", "bfloat16"):
@@ -125,7 +126,7 @@ def _init_distributed(
 
 
 def _devices_here(warn: Callable[[str], None]) -> list[int] | None:
-    """Return the accelerators of this process for `jax.distributed`: `[]` for all of the node, `None` for JAX's choice.
+    """Return the accelerator ids for `jax.distributed`: `[]` to use the whole node, or `None` to let JAX choose.
 
     Under Slurm and Open MPI, JAX's choice is one GPU per process, even if only one process runs on a node.
     """
@@ -160,7 +161,7 @@ def silence_stdout() -> None:
 def _keep_memory() -> None:
     """Let glibc keep memory that XLA frees, because XLA asks for it again in the next step.
 
-    Otherwise, the kernel clears new pages in each step: a fifth of the time of a short run with `cnn`.
+    Otherwise, the kernel clears new pages in each step, which takes a fifth of the time of a short run with `cnn`.
     """
     with contextlib.suppress(OSError, AttributeError, TypeError):  # other platforms have no such function
         mallopt = ctypes.CDLL(None).mallopt
@@ -188,7 +189,7 @@ def _extend_collective_timeout() -> None:
 
 
 def _has_flag(name: str) -> bool:
-    """Decide whether XLA has a flag, by a search in its library; XLA ends the process if a flag is unknown."""
+    """Search XLA's library file for a flag; passing an unknown flag to XLA would end the process."""
     for library in Path(jaxlib.__file__).parent.glob("*jax_common.*"):
         with library.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
             return content.find(name.encode()) >= 0

@@ -42,8 +42,8 @@ class Experiment(NamedTuple):
       topology: communication graph of the devices.
       consensus_step_size: step size `ζ` of the consensus, as given or picked; `None` if the algorithm has none.
       learning_rate: learning rate `η`, as given or picked.
-      facts: metadata of the data (see `data.Prepared`), a `digest` of the data and the graph, and digests of the
-        `files` that hold the data and the graph.
+      facts: metadata of the data (see `data.Prepared`), with two more keys: `digest`, a digest of the data and the
+        graph, and `files`, the digests of their files.
       resolved: the settings that the run uses, and the entry of its algorithm.
       tuning: execution strategies that `autotune` picked, which are also in `resolved`; `None` without `autotune`.
     """
@@ -107,7 +107,7 @@ class Experiment(NamedTuple):
 
 @contextlib.contextmanager
 def _advise_on_divergence(settings: Settings) -> Iterator[None]:
-    """Let a `DivergedError` within a block name the step sizes and loss weights that the run uses."""
+    """Add the run's step sizes and loss weights to the message of a `DivergedError` that the block raises."""
     try:
         yield
     except DivergedError as error:
@@ -123,14 +123,15 @@ def build(
     *,
     tuning_options: TuningOptions | None = None,
 ) -> Experiment:
-    """Build an experiment without writing any results; only the commands use the output settings.
+    """Build an experiment. This function writes no results, and ignores the output settings.
 
     Args:
       settings: settings of the experiment.
       mesh: mesh on which to run; all accelerators if `None`.
-      like: simulation, on the same mesh, of an experiment that differs only in seed, hyperparameters and data.
-        If the shapes agree, the new experiment reuses the compiled programs of this simulation, except with `autotune`.
-      entering: function called with `data` before data are read, and with `compiling` before programs are built.
+      like: simulation, on the same mesh, of an experiment that differs only in seed, hyperparameters and data. If the
+        shapes agree, the new experiment reuses the compiled programs of this simulation, except with `autotune` or
+        `augment`.
+      entering: function that is called with the name of each phase as it begins: `data`, then `compiling`.
       tuning_options: how `autotune` reports its progress; by default, it is silent.
 
     Raises:
@@ -219,7 +220,7 @@ def _build_experiment(
     def assemble(
         resolved: ResolvedSettings, topology: Topology, problem: Problem, placed: Problem | None
     ) -> Experiment:
-        """Make the simulation; `placed` is the problem on the accelerators, if it is there already."""
+        """Make the simulation; `placed` is the problem if it is already on the accelerators, otherwise `None`."""
         speeds = None
         if profiles:  # the operations of a convolution do not depend on its execution strategy
             plain = resolved._replace(settings=dataclasses.replace(effective, convolution="native"))

@@ -54,9 +54,9 @@ _STEP = 0.05  # the default learning rate
 
 
 def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
-    """Return the settings that are inputs of the compiled program, with the mixer's defaults in place of zeros.
+    """Return the settings that are inputs of the compiled program; a 0 is replaced by the mixer's default, if any.
 
-    Those of the mixer for parameters are under the name of this mixer.
+    If the algorithm has a second mixer for parameters, that mixer's settings are nested under its name.
     """
     entry, settings, _ = resolved
     names = [name for name, field in setting_fields(Settings).items() if field.role is Role.HYPERPARAMETER]
@@ -84,7 +84,7 @@ def _build_compressor(spec: str) -> Compressor | None:
 
 
 def for_parameters(settings: Settings) -> Settings:
-    """Put the mixer and the compressor for parameters in place of those for soft decisions."""
+    """Return the settings with `parameter_mixing` and `parameter_compressor` in place of `mixing` and `compressor`."""
     return dataclasses.replace(
         settings,
         mixing=settings.parameter_mixing or settings.mixing,
@@ -93,12 +93,12 @@ def for_parameters(settings: Settings) -> Settings:
 
 
 def _mixer_defaults(mixes: str, settings: Settings) -> Mapping[str, Any]:
-    """Return the defaults of the chosen mixer for a quantity."""
+    """Return the default settings of the mixer chosen for the quantity `mixes`, such as `parameters`."""
     return MIXERS.parse(settings.mixing).entry.usual.get(mixes, {}) if mixes else {}
 
 
 def build_mixer(mixes: str, settings: Settings, values: Hyperparameters) -> Mixer | None:
-    """Build the mixer of a quantity; `None` if the algorithm mixes nothing."""
+    """Build the mixer for the quantity `mixes`, such as `parameters`; `None` if the algorithm mixes nothing."""
     if not mixes:
         return None
     choice = MIXERS.parse(settings.mixing)
@@ -156,7 +156,7 @@ def _parse_number_pair(settings: Settings, name: str, form: str) -> tuple[float,
 
 
 def consensus_step_size(resolved: ResolvedSettings, mixer: Mixer | None, topology: Topology) -> float | None:
-    """Return `ζ`: the given value or, by default, the smaller of 0.5 and three quarters of the largest stable value."""
+    """Return the consensus step size `ζ`: as given, or else the smaller of 0.5 and ¾ of the largest stable value."""
     if "consensus_step_size" not in resolved.used:
         return None
     if resolved.settings.consensus_step_size:
@@ -168,7 +168,7 @@ def consensus_step_size(resolved: ResolvedSettings, mixer: Mixer | None, topolog
 def learning_rate(
     resolved: ResolvedSettings, problem: Problem, outputs: int, groups: list[DeviceGroup], values: Hyperparameters
 ) -> float:
-    """Pick `η`: 0.05, or less for regression if the curvature requires it.
+    """Pick the learning rate `η`: 0.05, or less for regression if the curvature of the loss requires it.
 
     The value does not depend on the algorithm, so that runs of different algorithms differ only in the algorithm.
     """
@@ -191,7 +191,7 @@ def learning_rate(
 
 
 def black_pixel(facts: Mapping[str, Any]) -> float:
-    """Return the value that a black pixel has after the scaling that the metadata of a problem describe."""
+    """Return the value of a black pixel after input scaling; `facts` is the metadata of the problem."""
     scaling = facts["standardized"]["inputs"]
     return -scaling["offset"] / scaling["scale"] if scaling["how"] == "whole" else 0.0
 
@@ -225,7 +225,7 @@ def build_population(
 
     @functools.cache
     def learner(name: str, view: tuple[int, int]) -> Learner:
-        """Make one learner for all groups of an architecture, by which algorithms recognize the architecture."""
+        """Make one learner per architecture; algorithms recognize equal architectures by their shared learner."""
         shape = problem.x.shape[1:]
         built = supervised_learner(
             build_model(
@@ -281,7 +281,7 @@ def build_population(
 def drop_last_layer(
     resolved: ResolvedSettings, problem: Problem, outputs: int, name: str, values: Hyperparameters
 ) -> dict[str, Any]:
-    """Return the weights of model `name` without those of its last layer, which then starts at random."""
+    """Return the weights of model `name` without its last layer, which is then initialized randomly."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
     (group,) = build_population(plain, problem, outputs, [DeviceGroup(name, 1)], {**values, "weights": {}}).groups
     last = by_name(mark_last_layer(group.learner, problem))
@@ -293,7 +293,7 @@ def drop_last_layer(
 def weight_metadata(
     resolved: ResolvedSettings, problem: Problem, outputs: int, values: Hyperparameters
 ) -> dict[str, Any]:
-    """Say for each model with weights which parameters start at random nevertheless, and which weights are unused."""
+    """For each model with loaded weights, list the parameters that are still random and the unused weights."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
     groups = [DeviceGroup(name, 1) for name in values["weights"]]
     devices = build_population(plain, problem, outputs, groups, values)
@@ -339,7 +339,7 @@ def _build_step_sizes(settings: Settings, name: str, initial: Any) -> optax.Sche
 
 
 def _factory_arguments(resolved: ResolvedSettings, problem: Problem, values: Hyperparameters) -> dict[str, Any]:
-    """Return the settings that the factory of the algorithm takes, by parameter."""
+    """Return parameter name → value of the setting, for each setting that the algorithm's factory takes."""
     entry, settings, _ = resolved
     arguments: dict[str, Any] = {}
     for parameter, name in entry_parameters(entry, settings).items():
@@ -360,7 +360,7 @@ def _factory_arguments(resolved: ResolvedSettings, problem: Problem, values: Hyp
 def _average_model(
     population: Population, scored: jax.Array | None, state: Any
 ) -> Callable[[jax.Array], jax.Array] | None:
-    """Average the parameters of the `scored` devices, if the state has them; return how they predict."""
+    """Return the prediction function of the mean model of the `scored` devices; `None` without per-device models."""
     if not hasattr(state, "devices"):  # as in some algorithms of users
         return None
 

@@ -37,8 +37,8 @@ class DeviceGroup(NamedTuple):
     Attributes:
       model: name in `MODELS`.
       size: number of devices.
-      view: index of the part of the columns that the devices see, and the number of parts. Models that read the tokens
-        of different models also see different columns.
+      view: `(i, n)` if the input columns are split into `n` parts and the devices see part `i`. Models with different
+        tokenizers also see different columns.
     """
 
     model: str
@@ -74,7 +74,7 @@ def group_labels(settings: Settings) -> list[str]:
 
 
 def count_all_devices(settings: Settings) -> int:
-    """Count the devices that hold examples: those of the run, and new devices."""
+    """Count all devices that hold examples, including the new devices that join after training."""
     return settings.devices + count_new_devices(settings.new_devices, settings.devices)
 
 
@@ -102,7 +102,7 @@ def tokenizer_names(settings: Settings) -> list[str]:
 
 
 def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str) -> data.Dataset:
-    """Give texts the tokens of pretrained models; refuse data that a pretrained model does not take."""
+    """Tokenize texts with the pretrained models' tokenizers; reject data that a pretrained model cannot read."""
     names = [name for name in _model_names(settings) if is_pretrained(name)]
     for name in names:
         kind, takes = raw_examples(dataset).kind, load_pretrained(name).kind
@@ -122,7 +122,7 @@ def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str)
 
 
 def read_options(flags: Mapping[str, Any]) -> data.ReadOptions:
-    """Return the options with which a run reads its data, for settings by name."""
+    """Return the options with which a run reads its data; `flags` maps the names of settings to values."""
     attributes = {name: flags[name] for name in data.ReadOptions._fields if name in flags}
     owner = data.owner_key(flags["partition"]) if flags["partition"].startswith("natural") else ""  # needs no include
     return data.ReadOptions(**attributes, owner_key=owner)
@@ -140,9 +140,9 @@ def load_device_dataset(settings: Settings) -> data.Dataset:
 
 
 def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> data.Dataset | None:
-    """Load the dataset from which the reference set is drawn; `None` if this is noise or the devices' dataset.
+    """Load the dataset from which the reference set is drawn; `None` if it is noise or the devices' own dataset.
 
-    Its inputs are preprocessed as those of `dataset`, the devices' dataset, which is loaded if it is not given.
+    The inputs get the same preprocessing as the devices' `dataset`, which is loaded here if it is not given.
     """
     if settings.reference_dataset not in required_datasets(settings)[1:]:
         return None
@@ -220,13 +220,13 @@ def file_digests(settings: Settings) -> dict[str, str]:
 
 
 def auxiliary_files(flags: Mapping[str, Any]) -> list[str]:
-    """List the files of `--clock`, `--weights`, `--extra_test` and `--partition`, for settings by name."""
+    """List the files that `--clock`, `--weights`, `--extra_test` and `--partition` name in `flags`."""
     single_files = filter(None, [*filter(_is_path, [flags["extra_test"]]), index_file(flags["partition"])])
     return [*profile_files(flags["clock"]), *weight_files(flags).values(), *single_files]
 
 
 def _is_path(spec: str) -> bool:
-    """Return whether a dataset is given by its path, which may no longer exist, as opposed to its name."""
+    """Return whether a dataset is given by a path rather than by a name; the path need not exist."""
     names = [entry.name for entry in data.DATASETS.entries() if not entry.form]
     return spec.partition(":")[0] not in names or bool(data.find_dataset(spec).form)
 
@@ -247,7 +247,7 @@ def graph_files(topology: str) -> list[str]:
 
 
 def weight_files(flags: Mapping[str, Any]) -> dict[str, str]:
-    """Return model → file of `--weights`, for settings by name.
+    """Return model name → path of its weights, as given by `--weights` in `flags`.
 
     Raises:
       InputError: there are several models, and it is not clear whose weights the file has.
@@ -274,7 +274,7 @@ def read_weights(settings: Settings) -> dict[str, dict[str, Any]]:
 
 
 def check_task(settings: Settings, problem: Problem) -> None:
-    """Raise `InputError` if the task is regression but a setting for classification only is not at its default."""
+    """Raise `InputError` if the task is regression but a classification-only setting differs from its default."""
     if infer_task(problem.y) is CLASSIFICATION:
         DIVERGENCES.parse(settings.divergence)
         return

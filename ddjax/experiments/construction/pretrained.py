@@ -15,7 +15,7 @@ _legacy = contextvars.ContextVar("legacy", default=False)
 
 
 def record_models(settings: Settings) -> dict[str, Any]:
-    """Return the metadata `legacy_models` (see `is_legacy`) and, if the run has such models, `pretrained`."""
+    """Return the metadata entries `legacy_models` (see `is_legacy`) and, with pretrained models, `pretrained`."""
     origins = {name: load_pretrained(name).origin for name in _names(settings.values()) if is_pretrained(name)}
     records = {
         name: {"place": place, "revision": revision, "digests": dict(digests), "prefix": prefix}
@@ -26,7 +26,7 @@ def record_models(settings: Settings) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def use_recorded(config: Mapping[str, Any], places: Mapping[str, str]) -> Iterator[None]:
-    """Build pretrained models within a block as a stored run built them.
+    """Within the block, build pretrained models in the same way as a stored run built them.
 
     Args:
       config: content of the run's `config.json`.
@@ -53,28 +53,28 @@ def use_recorded(config: Mapping[str, Any], places: Mapping[str, str]) -> Iterat
 
 
 def is_legacy() -> bool:
-    """Return whether the run of `use_recorded` began before ddjax recorded pretrained models.
+    """Return whether the run that was passed to `use_recorded` began before ddjax recorded pretrained models.
 
-    Its checkpoints and trained models depend on what ddjax did then, so it keeps its preprocessing, its adapters, its
-    local layers in FedBN, and its use of `--weights`.
+    The checkpoints and trained models of such a run depend on the old behaviour. The run therefore keeps the old
+    preprocessing, adapters, local layers in FedBN, and handling of `--weights`.
     """
     return _legacy.get()
 
 
 def adapter_spec(adapters: str) -> str:
-    """Return the specification with which a run builds the adapters of its setting `adapters`."""
+    """Return the adapter specification to build: `adapters`, or its legacy LoRA variant if `is_legacy` is true."""
     return f"legacy_{adapters}" if is_legacy() and adapters.startswith("lora:") else adapters
 
 
 def find_new_places(stored: str, models: str) -> dict[str, str]:
-    """Return name → new place for the pretrained models that `models` names differently than a stored run.
+    """Return stored name → new location, for each pretrained model that has moved since a stored run.
 
     Args:
-      stored: setting `models` of the run.
-      models: the same groups in the same order; the numbers of devices may be left out.
+      stored: setting `models` of the stored run.
+      models: new value of that setting, with the same groups in the same order; the numbers of devices may be left out.
 
     Raises:
-      InputError: the groups differ in anything but the places of pretrained models.
+      InputError: the groups differ in anything but the locations of pretrained models.
     """
     before, after = ([group.partition(":") for group in text.split("+")] for text in (stored, models))
     pairs = [*zip(before, after, strict=False)]

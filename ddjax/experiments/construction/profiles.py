@@ -41,7 +41,7 @@ class Profile(NamedTuple):
 def phones() -> Profile:
     """Return the profile of mid-range phones on mobile networks.
 
-    - `gflops`: A Redmi Note 8 takes 588 ms for a step on 10 images with the CNN that LEAF uses for FEMNIST, which has
+    - `gflops`: A Redmi Note 8 takes 588 ms for a step on 10 images with the CNN that LEAF uses for FEMNIST, a step of
       1.02 · 10⁹ operations (FLASH, WWW 2021, https://github.com/PKU-Chengxu/FLASH).
     - `compute_watts`: all cores of this phone at full speed, according to its Android power profile
       (https://github.com/trinket-devs/device_xiaomi_ginkgo).
@@ -59,19 +59,19 @@ def broadband() -> Profile:
     - `gflops`: Linpack with a 64-bit system (https://feiereisen.net/?page_id=924).
     - `compute_watts`: 1280 mA with four busy cores, 575 mA at rest, at 5 V
       (https://linuxhint.com/power-consumption-raspberry-pi).
-    - speeds and latency: world means for fixed networks, from the source that `phones` names.
+    - speeds and latency: world means for fixed networks, from the same source as in `phones`.
     - `radio_watts`: https://raspberrypi-5.com/questions/how-much-power-does-a-raspberry-pi-4-use.
     """
     return Profile(8.0, 45.7, 85.7, 21.0, 3.5, 0.7)
 
 
 def lan() -> Profile:
-    """Return the profile of the computers of `broadband`, on a wired local network.
+    """Return the profile of Raspberry Pi 4 computers, as in `broadband`, but on a wired local network.
 
     - speeds: https://tomcore.io/docs/articles/RaspberryPI/raspberry-pi-4b-network-performance/.
     - `latency_ms`: below 1 ms in a healthy network, as in the example of
       https://www.simplified.guide/linux/network-latency-check.
-    - `radio_watts`: from the source that `broadband` names.
+    - `radio_watts`: from the same source as in `broadband`.
     """
     return Profile(8.0, 949.0, 949.0, 0.5, 3.5, 0.3)
 

@@ -1,4 +1,4 @@
-"""Comparison of a run's data with the data from which the models of `--weights` learned."""
+"""Comparison of a run's data with the data on which the models of `--weights` were trained."""
 
 import json
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ def describe_schema(facts: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def read_schema(path: str) -> dict[str, Any] | None:
-    """Return the schema of the run that wrote a file of weights; `None` if it is not known."""
+    """Return the schema (see `describe_schema`) that is stored with a file of weights; `None` if there is none."""
     file = Path(path).expanduser().absolute()
     with safe_open(file, "numpy") as content:
         metadata = content.metadata() or {}
@@ -36,10 +36,10 @@ def read_schema(path: str) -> dict[str, Any] | None:
 
 
 def compare_inputs(path: str, stored: Mapping[str, Any], schema: Mapping[str, Any]) -> list[str]:
-    """Return notes on inputs that differ from those from which the weights in `path` learned.
+    """Return notes on how the run's inputs differ from the inputs on which the weights in `path` were trained.
 
     Raises:
-      InputError: an input is at a different position than in the data of the weights.
+      InputError: an input is at a different position than in the data on which the weights were trained.
     """
     before, after = stored["inputs"], schema["inputs"]
     pairs = [(old, new) for old, new in zip(before, after, strict=False) if old != new]

@@ -74,8 +74,8 @@ def describe_strategies(
       messages: messages that are mixed over the graph, leaves `[N, …]` or their shapes; `None` if nothing is mixed.
 
     Returns:
-      `forms`, the strategy of each model; `product`, the strategy for multiplying by the mixing matrix; and
-      `forms_picked`, a sentence that describes both.
+      A dictionary with the keys `forms` (the strategy of each model), `product` (the strategy for multiplying by the
+      mixing matrix) and `forms_picked` (a sentence that describes both).
     """
     product = None if messages is None else _mixing_strategy(simulation, messages)
     return {
@@ -86,7 +86,7 @@ def describe_strategies(
 
 
 def _mixing_strategy(simulation: Simulation, messages: PyTree) -> str | None:
-    """Return the strategies for multiplying by `W`, joined by `+`; `None` for graphs that are resampled each round."""
+    """Name the strategies for multiplying by the mixing matrix, joined by `+`; `None` if each round has a new graph."""
     network = simulation.problem.network
     network = network.matrices if isinstance(network, Cycle) else network
     if isinstance(network, Dense):

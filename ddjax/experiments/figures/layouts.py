@@ -57,7 +57,7 @@ def grid_layout(devices: int, columns: int) -> np.ndarray:
 
 
 def _circular_layout(devices: int) -> np.ndarray:
-    """Return positions clockwise from the top, on several circles in turn if one circle is too small."""
+    """Place the devices clockwise from the top, alternating between concentric circles if one is too crowded."""
     angle = math.pi / 2 - 2 * math.pi * np.arange(devices) / max(devices, 1)
     circles = math.ceil(devices / _MAX_PER_CIRCLE)
     turn = np.arange(devices) % max(2 * circles - 2, 1)  # inwards and back, so that neighbours stay close
@@ -66,7 +66,7 @@ def _circular_layout(devices: int) -> np.ndarray:
 
 
 def _is_circulant(graph: nx.Graph) -> bool:
-    """Return whether the graph is circulant, like a ring: every device `n` has neighbours `n + h` for the same `h`."""
+    """Return whether the graph is circulant, like a ring: all devices have their neighbours at the same offsets."""
     devices = len(graph)
     hops = {frozenset((neighbour - device) % devices for neighbour in graph[device]) for device in graph}
     return len(hops) == 1

@@ -42,7 +42,7 @@ class Line(NamedTuple):
       curve: number of the curve.
       x: `[points]` values on the x axis.
       mean: `[points]` means over seeds.
-      half: `[points]` half the width of the interval; NaN for none.
+      half: `[points]` half the width of the confidence interval; NaN for none.
       least: `[points]` smallest values over seeds; `None` if they are not known.
       most: `[points]` largest values over seeds; `None` if they are not known.
     """
@@ -105,7 +105,7 @@ def format_mean(mean: float, half: float = math.nan) -> str:
 
 
 def legend_swatch(look: int) -> str:
-    """Return a short line with this look, as an `<svg>` element."""
+    """Return a short line in the colour and style of `look` (see `choose_looks`), as an `<svg>` element."""
     color, dashes = COLORS[look % len(COLORS)], _DASHES[look // len(COLORS) % len(_DASHES)]
     path = f'<path d="M0 4h28" stroke="{color}" stroke-width="3" stroke-dasharray="{dashes}"/>'
     return f'<svg viewBox="0 0 28 8" aria-hidden="true">{path}</svg>'
@@ -117,8 +117,8 @@ def draw_panel(panel: Panel, names: Sequence[str], looks: Sequence[int] | None =
     Args:
       panel: what to draw.
       names: names of all curves, by their numbers.
-      looks: looks of all curves (see `choose_looks`); by default, looks follow from the names, which begin with the
-        algorithm.
+      looks: looks of all curves (see `choose_looks`); by default, they are derived from the names, each of which begins
+        with the curve's algorithm.
     """
     looks = looks or choose_looks(
         [(algorithm, settings) for algorithm, _, settings in (name.partition(", ") for name in names)]
@@ -206,9 +206,9 @@ def _set_scales(axis: Axes, panel: Panel) -> None:
 
 
 def _limit_y_axis(axis: Axes, panel: Panel) -> None:
-    """Cut off intervals far beyond the values of the seeds, because wide intervals (as for two seeds) stretch axes.
+    """Limit the y axis so that wide confidence intervals, as with two seeds, do not stretch it far beyond the data.
 
-    An axis of accuracies ends at 1, and an axis reaches below 0 only if values do.
+    An accuracy axis ends at 1. An axis extends below 0 only if some values are negative.
     """
     least = np.concatenate([line.mean if line.least is None else line.least for line in panel.lines])
     most = np.concatenate([line.mean if line.most is None else line.most for line in panel.lines])
@@ -255,7 +255,7 @@ def _tooltip_points(
 
 
 def svg_element(svg: str, name: str) -> str:
-    """Turn an SVG file into an element for a page with other figures: without a size, and with unique identifiers."""
+    """Turn an SVG file into an element that can share a page with others: remove its size, and make its ids unique."""
     svg = re.sub(r"<!--.*?-->", "", svg[svg.index("<svg") :], flags=re.DOTALL)
     svg = re.sub(r' (width|height)="[\d.]+pt"', "", svg, count=2)
     svg = re.sub(r'\bid="curve-(\d+)"', r'data-curve="\1"', svg)

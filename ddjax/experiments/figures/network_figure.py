@@ -70,7 +70,7 @@ class Run(NamedTuple):
 
 
 def pick_rounds_to_draw(rounds: Sequence[int]) -> list[int]:
-    """Pick the first round, the last round, and two rounds between them, spaced by about equal ratios."""
+    """Pick the first round, the last round, and two rounds between them, about evenly spaced on a log scale."""
     rounds = sorted(rounds)
     candidates = np.array(rounds[1:])
     if len(candidates) < 3:
@@ -82,7 +82,7 @@ def pick_rounds_to_draw(rounds: Sequence[int]) -> list[int]:
 
 
 def read_devices(path: Path) -> tuple[str, pd.DataFrame]:
-    """Read a `devices.csv`, and return its metric and its table; without a score, the model is `no score`.
+    """Return the metric and the table of a `devices.csv`; a device without a score gets the model name `no score`.
 
     Raises:
       InputError: the file is missing or damaged.
@@ -199,7 +199,7 @@ def color_scale(scores: np.ndarray, metric: str) -> tuple[colors.Normalize, str]
 
 
 def assign_markers(models: Iterable[str]) -> dict[str, str]:
-    """Return a marker for each model, and the next one for devices without a score."""
+    """Return model name → marker; the placeholder `no score` is assigned its marker last."""
     return dict(zip(sorted(dict.fromkeys(models), key=UNSCORED.__eq__), itertools.cycle(MARKERS), strict=False))
 
 

@@ -44,7 +44,7 @@ def render_partition(path: Path, title: str, extension: str) -> bytes:
 
 
 def draw_partition(counts: np.ndarray, sizes: np.ndarray, names: list[str], kind: str, title: str) -> Figure:
-    """Draw the share of each class in each device's examples, below the numbers of examples.
+    """Draw the number of examples on each device and, below it, the share of each class in these examples.
 
     Args:
       counts: `[K, N]` number of examples of each class on each device.

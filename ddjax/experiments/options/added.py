@@ -46,9 +46,9 @@ def add_setting(
       minimum: smallest allowed number.
       maximum: largest allowed number.
       positive: whether the number must be above 0, and above `minimum`.
-      static: whether a float arrives as a Python number, which may decide an `if` or a shape; each value then needs a
-        compilation. Otherwise, it arrives as a traced scalar, and all values share one compiled program. Settings of
-        other types are always static.
+      static: whether a float is passed as a Python number, so that it can be used in an `if` or a shape. Each value
+        then needs its own compilation. If false, the float is passed as a traced scalar, and all values share one
+        compiled program. Settings of other types are always static.
 
     Raises:
       InputError: ddjax or another module uses the name, or the default has an unsupported type or is out of bounds.
@@ -82,7 +82,7 @@ def add_setting(
 
 
 def _check_name(name: str) -> None:
-    """Raise `InputError` for a name that no flag can have, or that ddjax uses."""
+    """Raise `InputError` if a name is not valid for a flag, or if ddjax already uses it."""
     if not (isinstance(name, str) and re.fullmatch("[a-z][a-z0-9_]*", name)):
         raise InputError(f"the name of a setting must consist of lowercase letters, digits and underscores: {name!r}")
     if stored_name(name) in Settings.__dataclass_fields__.keys() - {"added"}:

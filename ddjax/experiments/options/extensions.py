@@ -28,7 +28,7 @@ def include_files(paths: Iterable[str]) -> None:
     its folder.
 
     Raises:
-      InputError: a file does not exist, or its import fails, in which case none of its registrations remain.
+      InputError: a file does not exist, or its import fails. A failed import leaves no registrations behind.
     """
     for text in paths:
         try:
@@ -61,7 +61,7 @@ def include_files(paths: Iterable[str]) -> None:
 
 
 def _is_copy(path: Path) -> bool:
-    """Return whether a file was already included from another folder, as happens with the copies in a run's folder."""
+    """Return whether an identical file was already included from another folder, such as a run's folder."""
     digest = _source_digest(path)
     return any(path.name == file.name and digest == vars(module)["__digest__"] for file, module in _included.items())
 
@@ -73,7 +73,7 @@ def _add_lookup_folder(text: str) -> str:
 
 @contextlib.contextmanager
 def _prepend_import_path(folder: Path) -> Iterator[None]:
-    """Let a file import modules from its folder first; its functions may also import them later, after all others."""
+    """Put a folder first on `sys.path` within the block, and last afterwards, so that deferred imports still work."""
     if folders := {path.parent for path in _included} - {folder}:
         names = {path.stem for path in folder.iterdir()}
         for name in [name for name in sys.modules if name.partition(".")[0] in names and _import_root(name) in folders]:
@@ -97,7 +97,7 @@ def _import_root(name: str) -> Path | None:
 def include_digests(paths: Iterable[str]) -> str:
     """Return the names of Python files with digests of their contents, as in `mine.py:3f2a…`, to identify a run.
 
-    If a file imports modules from its folder, their digest follows, as in `mine.py:3f2a…+91bc…`.
+    If a file imports modules from its folder, a digest of those modules is appended, as in `mine.py:3f2a…+91bc…`.
 
     Raises:
       InputError: a file cannot be included.
@@ -113,7 +113,8 @@ class NamedObject(NamedTuple):
     Attributes:
       registry: registry of its kind.
       entry: entry that builds it.
-      digest: digest of its content or its code, which identifies runs as the digest of an included file does.
+      digest: digest of the object's content or code. Like the digest of an included file, it is part of a run's
+        identity.
     """
 
     registry: Registry
@@ -196,7 +197,7 @@ def _find_local_imports(path: Path) -> list[Path]:
 
 
 def _imported_names(tree: ast.AST, folder: Path, module: Path) -> Iterator[tuple[Path, str]]:
-    """Yield the name of everything that a module imports, with the folder in which the name may be a file."""
+    """Yield each name that a module imports, with the folder in which to look for a file of that name."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from ((folder, alias.name) for alias in node.names)
@@ -206,7 +207,7 @@ def _imported_names(tree: ast.AST, folder: Path, module: Path) -> Iterator[tuple
 
 
 def _locate_error(error: BaseException, path: Path) -> str:
-    """Return the message of an error, with the line of the file, or of a module beside it, that led to the error."""
+    """Return an error's message with the line that caused it, in the included file or a module in the same folder."""
     places = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)]
     if isinstance(error, SyntaxError) and error.filename:
         places.append((error.filename, error.lineno))

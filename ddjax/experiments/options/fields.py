@@ -1,4 +1,4 @@
-"""Descriptions of settings, from which flags, checks and sweeps follow."""
+"""Descriptions of settings, from which command-line flags, validation and sweep options are derived."""
 
 import dataclasses
 import enum
@@ -45,7 +45,7 @@ ESTABLISHED_NAMES = {"liars": "byzantine", "prior_adjustment": "logit_adjustment
 
 
 def stored_name(name: str) -> str:
-    """Return the name under which a setting is stored, for either of its names."""
+    """Return the name under which a setting is stored, such as `liars` for the flag `byzantine`."""
     return next((stored for stored, established in ESTABLISHED_NAMES.items() if established == name), name)
 
 
@@ -65,10 +65,10 @@ class Field:
       maximum: largest allowed value.
       positive: whether 0 is refused.
       registry: registry that holds the allowed values.
-      shared: whether runs accept the setting, and say so, if they do not use it. One flag file then serves several
-        algorithms.
+      shared: whether a run that does not use the setting accepts it with a note instead of an error, so that one flag
+        file can serve several algorithms.
       sweep: how a sweep accepts the setting.
-      alters: what differs from an ordinary run, a key of `ALTERED`; empty if nothing does.
+      alters: key of `ALTERED` that says how the setting makes a run differ from an ordinary one; empty if it does not.
     """
 
     name: str
@@ -88,12 +88,12 @@ class Field:
 
     @property
     def flag(self) -> str:
-        """Name of the setting's flag and keyword; `name` works, too."""
+        """Name of the setting's flag and keyword; the stored `name` is accepted as an alias."""
         return ESTABLISHED_NAMES.get(self.name, self.name)
 
     @property
     def choices(self) -> str:
-        """Sentence that lists the current entries of the registry, after a space; empty without a registry."""
+        """Sentence, with a leading space, that lists the entries of the registry; empty without a registry."""
         return f" One of {self.registry.usage()}." if self.registry else ""
 
     def parse(self, text: str) -> Any:
@@ -138,7 +138,7 @@ class GivenSettings(NamedTuple):
       values: value of every setting, by name.
       present: names of the settings that were given.
       arguments: arguments of a command that are not flags.
-      inherited: names of the settings that may be without effect, because only a flag file gave them.
+      inherited: names of the settings that came only from a flag file, and are therefore allowed to have no effect.
     """
 
     values: dict[str, Any]
@@ -147,7 +147,7 @@ class GivenSettings(NamedTuple):
     inherited: frozenset[str] = frozenset()
 
     def take(self, cls: Any, **overrides: Any) -> Any:
-        """Make an instance of a settings class from the values that have its fields' names, and from `overrides`."""
+        """Make an instance of the settings class `cls` from the matching `values`; `overrides` take precedence."""
         names = setting_fields(cls).keys() & self.values.keys()
         return cls(**{name: self.values[name] for name in names} | overrides)
 
@@ -158,8 +158,8 @@ def setting(default: Any, help: str, kw_only: bool = False, **about: Any) -> Any
     Args:
       default: value if the setting is not given.
       help: text that `--help` shows.
-      kw_only: whether the setting is passed only by keyword; true for a setting that a released version lacks, so that
-        positions do not change.
+      kw_only: whether the setting is keyword-only. Use this for settings added after a release, so that existing
+        positional arguments keep their positions.
       **about: the other attributes of the setting's `Field`.
     """
     return dataclasses.field(default=default, kw_only=kw_only, metadata={"help": help, **about})

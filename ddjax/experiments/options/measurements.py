@@ -32,21 +32,21 @@ class Measure(NamedTuple):
 class Measurement(Entry):
     """Measurement after the last round.
 
-    It is enabled by the setting of its name, or else by `--metrics=NAME`. `build` is
-    `(experiment, state, evaluation, *arguments) → value`.
+    A measurement is enabled by the setting with the same name or, if there is no such setting, by `--metrics=NAME`. Its
+    function `build` has the signature `(experiment, state, evaluation, *arguments) → value`.
 
     Attributes:
       columns: `(metric, value) → {column: number}`, the columns that it adds to `metrics.csv`. Before the last round,
-        `value` is `None`, and empty strings take the place of the numbers. By default, a column of the same name gets
-        the value.
-      by_device: `(metric, value) → {column: [N] numbers}`, the columns that it adds to `devices.csv`; NaN for a device
-        without a number, and `None` before the last round.
-      opening: `(experiment) → lines` that describe it at the start of a run.
+        `value` is `None`, and empty strings take the place of the numbers. By default, the value goes into one column
+        that is named after the measurement.
+      by_device: `(metric, value) → {column: [N] numbers}`, the columns that it adds to `devices.csv`. A device without
+        a number gets NaN. Before the last round, `None` takes the place of the numbers.
+      opening: `(experiment) → lines` that describe the measurement at the start of a run.
       lines: `(experiment, metric, value) → (name, number, explanation)` of each line that it adds at the end of a run;
         by default, a line for each column.
-      reported: `(metric, its name on an axis) → {name of the figure: Measure}`, what a report shows of it.
-      beside: keys of `fields.ALTERED`, the kinds of changes to a run under which the measurement stays valid; settings
-        that make any other such change are refused.
+      reported: `(metric, its name on an axis) → {name of the figure: Measure}`, the quantities that a report shows.
+      beside: keys of `fields.ALTERED`, the changes to a run under which the measurement stays valid. A setting that
+        makes any other change in `ALTERED` is rejected.
       refuse: `(ResolvedSettings) → reasons` why the measurement does not work with these settings.
       check: `(experiment)`, called before the first round; raises `InputError` if the measurement does not work with
         the experiment.
@@ -101,7 +101,7 @@ def without_measurements(settings: Any) -> Any:
 
 
 def measurement_conflicts(resolved: Any) -> Iterator[str]:
-    """Say which settings the chosen measurements refuse, and why."""
+    """Yield a message for each setting that is incompatible with an enabled measurement."""
     settings = resolved.settings
     for spec, entry, _ in enabled_measurements(settings):
         flag = f"--{spec}" if hasattr(settings, spec) else f"--metrics={spec}"

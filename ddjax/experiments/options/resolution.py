@@ -1,4 +1,4 @@
-"""Resolution of settings: what the algorithm's name fixes, and which settings affect a run, as registries declare."""
+"""Resolution of settings: which values the chosen algorithm fixes, and which settings affect a run."""
 
 import dataclasses
 import functools
@@ -45,7 +45,7 @@ class ResolvedSettings(NamedTuple):
 
     Attributes:
       entry: entry of the algorithm.
-      settings: the settings, with those that the algorithm's name fixes, such as the mixing of `choco`.
+      settings: the settings, including the values that the algorithm fixes, such as `mixing` for `choco`.
       used: names of the settings that affect the results; the values of all other settings make no difference.
     """
 
@@ -56,12 +56,12 @@ class ResolvedSettings(NamedTuple):
 
 @functools.cache
 def _builtin_entry_settings() -> frozenset[str]:
-    """Return the settings that ddjax's own entries name; entries that users register do not count."""
+    """Return the settings that built-in registry entries refer to, ignoring entries that users register."""
     return frozenset(name for registry in _NAMING for entry in registry.own.values() for name in entry.names)
 
 
 def check_entries() -> None:
-    """Refuse entries that name an unknown setting, or take a setting on which no compiled program depends.
+    """Reject registry entries that name an unknown setting, or take a setting that compiled programs ignore.
 
     Raises:
       InputError: an entry names or takes such a setting.
@@ -82,7 +82,7 @@ def check_entries() -> None:
 
 
 def entry_parameters(entry: AlgorithmEntry, settings: Settings) -> dict[str, str]:
-    """Return parameter → setting that fills it, for an algorithm's factory and for entries that its settings choose."""
+    """Return parameter name → setting name, for an algorithm's factory and the components that its settings select."""
     names = dict(entry.settings)
     for setting, registry in _OF_ALGORITHMS.items():
         if setting in entry.settings.values():
@@ -137,9 +137,9 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
 
 
 def pin_added_settings(settings: Settings) -> Settings:
-    """Set the added settings that a run uses, also at their defaults, and drop the others that are at their defaults.
+    """Keep each user-added setting that the run uses or that differs from its default, and drop the others.
 
-    The stored run then keeps its values if a default changes, and does not depend on settings that it does not use.
+    A stored run thus keeps its values even if a default changes later, and does not depend on unused settings.
     """
     if not ADDED_SETTINGS:
         return settings
@@ -171,7 +171,7 @@ def unused_settings(settings: Settings, names: Collection[str]) -> list[str]:
 
 
 def destabilizing_settings(settings: Settings) -> list[str]:
-    """List the settings of a run whose smaller values may keep it from diverging."""
+    """List the settings of a run that can be lowered to prevent divergence."""
     entry, _, used = resolve_settings(settings)
     names = [name for name in _DESTABILIZING if name in used]
     # The learning rate is not in `used` if it is part of the user's optimizer.
@@ -192,7 +192,7 @@ def describe_setting_users(name: str) -> str:
 
 
 def used_by(field: Field) -> str:
-    """Say for `--help` which choices use a setting; empty if its own help says so, or if all training uses it."""
+    """Say for `--help` which choices use a setting; empty if its help text names them or every training run uses it."""
     choices = describe_setting_users(field.name)
     sections = ("Data", "Mixing and other algorithms", "Distillation", ADDED_SECTION)
     special = field.section.startswith(sections) and field.name not in TRAINING
@@ -241,7 +241,7 @@ def _choice_ignoring(name: str, resolved: ResolvedSettings) -> str:
 
 
 def check_settings(settings: Settings) -> ResolvedSettings:
-    """Resolve settings, and refuse those that are not at their defaults but have no effect in the run.
+    """Resolve settings, and reject any setting that differs from its default but has no effect on the run.
 
     Raises:
       InputError: a setting has no effect; the message names the choices that use it.

@@ -55,7 +55,8 @@ class Settings:
     """Settings of one experiment; each is a keyword of `ddjax.train` and a flag of `ddjax train`.
 
     Where the help says so, an empty string or 0 means a default that follows from other settings. `experiments.build`
-    calls `check`, which rejects invalid values. The settings of `add_setting` are keywords and attributes, too.
+    calls `check`, which rejects invalid values. Settings that users define with `add_setting` are keywords and
+    attributes, too.
     """
 
     algorithm: str = _run("distillation", "Algorithm to run.", registry=ALGORITHMS)
@@ -825,7 +826,7 @@ class Settings:
         return targets
 
     def values(self) -> dict[str, Any]:
-        """Return every setting of ddjax, and each added one that has been set, by name, in types that JSON supports."""
+        """Return name → JSON-compatible value, for every built-in setting and every user-added setting that is set."""
         kinds = {name: field.kind for name, field in setting_fields(self).items()}
         values = {name: value for name, value in (*vars(self).items(), *self.added) if name in kinds}
         return {name: list(value) if kinds[name] is tuple else kinds[name](value) for name, value in values.items()}

@@ -1,4 +1,4 @@
-"""Settings that released versions of ddjax stored, in the names and values of this version."""
+"""Translation of the settings that earlier releases of ddjax stored into the names and values of this version."""
 
 import json
 from collections.abc import Mapping
@@ -19,15 +19,15 @@ def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     The format is recognized by the names of the flags, because the first format (commit 442a648) recorded no version of
     its own. Settings that are newer than the flags are left out: their defaults do what the older version did.
 
-    `learning_rate` keeps its value. It was 0.05 by default and is 0 today, which means 0.05 for classes, but may mean
-    less for regression; 0.05 means the same in all formats and for all data.
+    `learning_rate` keeps its value. The old default, 0.05, means the same in all formats and for all data. The current
+    default, 0, selects 0.05 for classification but may select less for regression.
 
     Args:
       flags: setting → value, as stored in `config.json`, in `sweep.json` or in a row of `results.csv`; `None` or an
         empty text if a run does not use the setting.
 
     Returns:
-      A new dictionary, equal to `flags` if these are of the current format.
+      A new dictionary, equal to `flags` if `flags` is already in the current format.
 
     Examples:
       >>> upgrade_flags({"algorithm": "fedmd", "learning_rate": 0.05})
@@ -44,7 +44,7 @@ def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def began_with_whole_owners(settings: Settings) -> bool:
-    """Return `whole_owners` of `data.prepare_problem`: true, except for a resumed run that commit de43cb1 began."""
+    """Return `whole_owners` for `data.prepare_problem`; false only when resuming a run begun at commit de43cb1."""
     if not (settings.resume and settings.output_dir and settings.new_devices):
         return True
     path = Path(settings.output_dir).expanduser() / "config.json"

@@ -36,10 +36,10 @@ def compare_with_local(sweep: Sweep, curves: Curves) -> tuple[Curves, list[Panel
     """Compare each run with the `local` run that has the same seed and agrees in all flags that both use.
 
     Returns:
-      The curves and a list with one figure. The runs of the curves get the column `devices_harmed`, the fraction of
-      devices that do better with local training (see `fraction_harmed`). The figure shows the devices at the largest x,
-      for the smallest seed of each curve. Without `local` runs or local test sets, the curves are unchanged and the
-      list is empty.
+      The curves and a list with one figure. The table `Curves.cells` gets the column `devices_harmed`, the fraction of
+      devices that do better with local training (see `fraction_harmed`). The figure shows the devices of one run per
+      curve: the run with the largest x value and the smallest seed. Without `local` runs or local test sets, the curves
+      are unchanged and the list is empty.
     """
     runs, pairs = curves.cells, _pair_with_local(sweep, curves.cells)
     if not pairs:
@@ -80,13 +80,14 @@ def compare_with_local(sweep: Sweep, curves: Curves) -> tuple[Curves, list[Panel
 def fraction_harmed(pair: Pair, metric: str) -> float:
     """Compute the fraction of devices that do better alone by more than two standard errors of the difference.
 
-    The sum of a device's differences, example by example, is compared with the root of the sum of their squares, its
-    standard error if the device does equally well alone (as in McNemar's test). Runs of earlier versions did not store
-    scores per example. For them, the standard error of an accuracy is computed as for independent examples, and that of
-    a squared error is unknown.
+    For each device, the per-example score differences between the two runs are summed. If both runs are equally good,
+    the standard error of this sum is the root of the sum of squared differences (as in McNemar's test). Runs of earlier
+    versions did not store scores per example. For such runs, accuracies are treated as independent samples, and squared
+    errors have no known standard error.
 
     Returns:
-      The fraction among the devices with at least five examples; NaN if there are none, or without a standard error.
+      The fraction among the devices with at least five local test examples; NaN if there is no such device or the
+      standard error is unknown.
     """
     alone, together = (_read_example_scores(folder / "private_test.csv", metric) for folder in pair.folders)
     scores, devices = pair.scores, pair.scores.shape[1]

@@ -28,8 +28,8 @@ class Curves(NamedTuple):
       x: flag on the x axis; empty for none.
       naming: flags whose values distinguish curves.
       labels: labels of the curves.
-      cells: the runs, with two more columns: `curve`, the number of the curve, and `x`, a number (NaN if the run does
-        not use the flag).
+      cells: table of the runs, with two more columns: `curve` (the number of the curve) and `x` (the run's value on the
+        x axis, or NaN if the run does not use that flag).
       looks: number of each curve's look, that is, its colour and line style (see `figure_style.choose_looks`).
     """
 
@@ -51,10 +51,11 @@ def _is_determined_by(runs: pd.DataFrame, name: str, by: list[str]) -> bool:
 
 
 def find_curves(sweep: Sweep, x: str = "") -> Curves:
-    """Find the curves and, unless `x` names it, the flag on the x axis.
+    """Group the runs into curves, with the flag `x` on the x axis; if `x` is empty, choose that flag automatically.
 
     If all values of `x` begin with the same name, as in `flip:0.1` and `flip:0.2`, the number after the name is used.
-    If `x` has one value and is off in other runs of the same algorithm, as in `--epsilon=0,8`, those runs are at 0.
+    If `x` has one value in some runs and is switched off in other runs of the same algorithm, as in `--epsilon=0,8`,
+    the latter are placed at 0.
 
     Raises:
       InputError: the flag `x` is not numeric, or has only one value.
@@ -133,11 +134,11 @@ def _label_curves(first_runs: pd.DataFrame, naming: list[str]) -> list[str]:
 
 
 def summarize_seeds(cells: pd.DataFrame, measures: Iterable[str]) -> pd.DataFrame:
-    """Return a row per curve and x: how many runs are `done`, `diverged` and `failed`, and each measure.
+    """Return a row per curve and x value, with each measure and the counts of `done`, `diverged` and `failed` runs.
 
     For a measure such as `accuracy`, a row also has `± accuracy` (see `confidence_interval`), and `least accuracy` and
-    `most accuracy`, the extremes over seeds. Bytes to a target (`to …`) are NaN unless all seeds that ran met the
-    target.
+    `most accuracy`, the extremes over seeds. The traffic needed to reach a target accuracy (columns `to …`) is NaN
+    unless all seeds that ran reached the target.
     """
     rows = []
     for (curve, x), group in cells.groupby(["curve", "x"], dropna=False):
@@ -158,7 +159,7 @@ def _seed_range(values: np.ndarray) -> tuple[Any, Any]:
 
 
 def pick_target(cells: pd.DataFrame) -> list[float]:
-    """Pick the largest multiple of 0.05 that all seeds of two curves reach at some x.
+    """Pick a target accuracy: the largest multiple of 0.05 that at least two curves reach with all seeds at some x.
 
     Curves that send nothing are left out. If only one curve sends, the target is the largest multiple that this curve
     reaches.
@@ -171,14 +172,14 @@ def pick_target(cells: pd.DataFrame) -> list[float]:
 
 
 def add_bytes_to_target(sweep: Sweep, curves: Curves, goals: list[float]) -> Curves:
-    """Add columns `to …`: the MB per device when a run first met each target."""
+    """Add a column `to …` per target accuracy: the MB per device that a run had used when it first reached it."""
     evaluations = {goal: sweep.evaluations[sweep.evaluations["accuracy"] >= goal] for goal in goals}
     columns = {f"to {goal:g}": rows.groupby("cell")["megabytes"].first() for goal, rows in evaluations.items()}
     return curves._replace(cells=curves.cells.assign(**columns))
 
 
 def summarize_by_round(sweep: Sweep, cells: pd.DataFrame, metric: str) -> pd.DataFrame:
-    """Return a row per curve and round at which all its seeds were evaluated, with a metric and mean costs.
+    """Return the mean metric and costs for each curve and round; only rounds evaluated with all seeds are included.
 
     The costs are `megabytes` and, with `--clock`, simulated times and energies.
     """

@@ -36,7 +36,7 @@ _CURVES, _SIDE = 24, 1.75  # largest number of panels, and the side of a panel i
 
 
 def draw_graphs(sweep: Sweep, curves: Curves) -> tuple[Panel, Drawing] | None:
-    """Draw the graph of each curve at the largest x, for the curve's smallest seed.
+    """Draw the communication graph of one run per curve: the run with the largest x value and the smallest seed.
 
     Args:
       sweep: measurements of the sweep.
@@ -103,7 +103,7 @@ def draw_graphs(sweep: Sweep, curves: Curves) -> tuple[Panel, Drawing] | None:
 
 
 def _find_links(folder: Path, flags: dict[str, Any], devices: int) -> Links:
-    """Find the links over which the devices of a run sent messages: those of the graph, those to a server, or none."""
+    """Find the links over which a run sent messages: the graph's edges, the links to a server, or no links."""
     try:
         directions = json.loads((folder / "summary.json").read_text()).get("message_bytes", {})
     except (OSError, ValueError, AttributeError):

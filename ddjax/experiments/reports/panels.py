@@ -31,7 +31,7 @@ def describe_seeds(table: pd.DataFrame) -> str:
 
 
 def _table_to_lines(rows: pd.DataFrame, measure: str, logarithmic: str = "") -> list[Line]:
-    """Return the lines of a table with columns for `curve`, `x` and a measure, without points that cannot be drawn."""
+    """Convert a table with the columns `curve`, `x` and `measure` into lines, skipping points that cannot be drawn."""
     rows = rows[np.isfinite(rows[measure])]
     for axis, column in (("x", "x"), ("y", measure)):
         if axis in logarithmic:
@@ -49,7 +49,7 @@ def _table_to_lines(rows: pd.DataFrame, measure: str, logarithmic: str = "") -> 
 
 
 def build_panels(sweep: Sweep, curves: Curves, table: pd.DataFrame, goals: list[float], picked: bool) -> list[Panel]:
-    """Return every figure that has data to show; `picked` says whether the goals were chosen automatically."""
+    """Return every figure that has data; `picked` says whether ddjax chose the target accuracies `goals`."""
     over_seeds = f" Mean of {describe_seeds(table)}; {{}}: 95 % t-interval over seeds."
     note = over_seeds if table["done"].max() > 1 else " One seed, so no interval."
     silent = silent_curves(curves.cells)

@@ -30,8 +30,8 @@ class Sweep(NamedTuple):
       cells: a row per attempted run, indexed by its name: `status` (done, diverged or failed), `reason`, and every flag
         as text. The row of a finished run also has final values: the metric (a mean over devices), the score of the
         `worst_device`, `disagreement`, `time`, and `megabytes` per device (see `total_traffic_bytes`).
-      evaluations: a row per evaluation of a finished run: `cell`, `round`, and the values of `cells` except `time`;
-        with `--clock`, also the simulated times and energies, such as `seconds_phones`.
+      evaluations: a row per evaluation of a finished run: `cell`, `round`, and the same measured values as in `cells`,
+        except `time`. With `--clock`, a row also has the simulated times and energies, such as `seconds_phones`.
       targets: mean accuracies of `--target_accuracy`.
       folders: run name → folder, for each run that stored the scores of its devices.
       picked: names of the flags that `--select` tuned.
@@ -141,9 +141,9 @@ def _read_sweep(folder: Path) -> Sweep:
 
 
 def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.DataFrame, frozenset[str]]:
-    """Return the runs with the settings that `--select` chose without a limit on bytes, and the settings' names.
+    """Return the runs with the hyperparameters that `--select` chose without a byte budget, and the tuned flags.
 
-    Settings that were chosen under a limit on bytes appear in the sweep's own figures.
+    Hyperparameters that were chosen under a byte budget appear in the sweep's own figures.
     """
     columns = list(choices)
     picked = columns[columns.index("validation") + 1 :]
@@ -159,7 +159,7 @@ def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.D
 
 
 def read_example_counts(folder: Path) -> dict[str, Any]:
-    """Read a run's numbers of examples, by purpose, from its `config.json` (see `data.metadata.describe_problem`)."""
+    """Read how many examples a run uses for each purpose from `config.json` (see `data.metadata.describe_problem`)."""
     with _explain_read_errors(folder / "config.json") as path:
         return json.loads(path.read_text(encoding="utf-8"))["data"]["examples"]
 

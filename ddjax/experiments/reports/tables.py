@@ -93,7 +93,7 @@ def build_tables(sweep: Sweep, curves: Curves, summary: pd.DataFrame, goals: lis
       sweep: the sweep.
       curves: its curves.
       summary: a row per curve and x (see `curves.summarize_seeds`).
-      goals: mean accuracies up to which bytes are counted.
+      goals: target mean accuracies; the tables give the traffic needed to reach each.
     """
     by_name = {"results": _results_table(sweep.metric, curves, summary, goals)}
     if not (failures := curves.cells[curves.cells["status"] != "done"]).empty:

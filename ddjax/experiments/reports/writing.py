@@ -68,7 +68,8 @@ def write_report(
       folders: folders of the sweeps.
       output: folder to write into; it must be new or hold only an earlier report, which is replaced.
       x: numeric setting on the x axis; empty to choose one automatically.
-      target_accuracies: mean accuracies up to which bytes are counted; by default, those of the sweeps.
+      target_accuracies: mean accuracies for which the report gives the traffic needed to reach them; by default, the
+        targets of the sweeps.
       say: function that receives lines that summarize the sweeps, before the figures are drawn.
 
     Returns:

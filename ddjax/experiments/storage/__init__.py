@@ -1,1 +1,1 @@
-"""Records of runs and the folders that hold them, resumed runs, and records without training."""
+"""Storage of runs: their records and folders, resuming them, and computing their costs without training."""

@@ -26,12 +26,12 @@ _COUNTED = ("bytes_sent_total", "bytes_sent_max", "bytes_received_max", "device_
 
 
 def build_on_one(settings: Settings) -> Experiment:
-    """Build an experiment on one accelerator, which `dry_run_costs` requires."""
+    """Build an experiment on a single accelerator, as `dry_run_costs` requires."""
     return build(settings, sharding.make_device_mesh(jax.local_devices()[:1]))
 
 
 def dry_run_costs(experiment: Experiment) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `metrics.csv` without training, so that only bytes, steps, times and energies have a meaning.
+    """Yield the rows of `metrics.csv` without training; only their bytes, steps, times and energies are meaningful.
 
     Raises:
       InputError: the messages depend on what the devices learn.

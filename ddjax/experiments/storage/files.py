@@ -46,7 +46,7 @@ def escape_formula(value: Any) -> Any:
 
 
 def is_vacant(path: Path) -> bool:
-    """Decide whether a folder is missing or empty, apart from hidden files, which a process that was killed leaves."""
+    """Return whether a folder is missing or empty, ignoring hidden files, which a killed process may leave behind."""
     return not path.exists() or (path.is_dir() and all(file.name.startswith(".") for file in path.iterdir()))
 
 
@@ -66,8 +66,8 @@ class FolderLock:
       path: path of the folder.
 
     Raises:
-      InputError: the path is a file, or the folder cannot be made, belongs to a running process, or is not empty
-        although no run continues there.
+      InputError: the path is a file, the folder cannot be made, a running process has locked it, or it is not empty and
+        `resume` is false.
     """
 
     def __init__(self, output_dir: str, default: str, resume: bool = False, hint: str = ""):

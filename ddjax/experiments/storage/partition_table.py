@@ -14,9 +14,10 @@ _TARGET_BINS = 10
 
 
 def partition_rows(experiment: Experiment) -> Iterator[dict[str, Any]]:
-    """Return a row for each class and each device that trains on examples of it; every process must call this function.
+    """Yield a row for each pair of a device and a class in its training data; every process must call this function.
 
-    In regression, the column `target` replaces `class`. It has the deciles of the first target over all devices.
+    In regression, the column `target` replaces `class`. The first target is then binned by its deciles over all
+    devices.
     """
     problem = experiment.problem
     y, indices, sizes = jax.tree.map(to_host, (problem.y, problem.private_indices, problem.private_counts))

@@ -1,4 +1,4 @@
-"""Differences between two readings of the same data, for runs that were stored by another version."""
+"""Differences between how this version of ddjax interprets a dataset and how the version of a stored run did."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,8 +14,9 @@ def changed_reading(before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
       after: metadata of the same data as this version reads them.
 
     Returns:
-      A phrase with both readings, such as `column 'day' was read as 48 categories (2024-01-01, …), and is now read as
-      numbers around 19750`; empty if the metadata are the same.
+      A phrase with the old and the new interpretation, such as
+      `column 'day' was read as 48 categories (2024-01-01, …), and is now read as numbers around 19750`; empty if the
+      metadata are the same.
 
     Examples:
       >>> from ddjax.experiments.storage.readings import changed_reading

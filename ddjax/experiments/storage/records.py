@@ -46,7 +46,7 @@ def build_config(experiment: Experiment) -> dict:
 
 
 def automatic_settings(experiment: Experiment) -> dict[str, Any]:
-    """Return setting → value that ddjax picked for the run, because the setting is 0 or empty."""
+    """Return setting → value, for the settings that were left at 0 or empty and that ddjax therefore picked."""
     (entry, effective, used), examples = experiment.resolved, experiment.facts["examples"]
     values = {
         "learning_rate": experiment.learning_rate,
@@ -62,7 +62,7 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
 
 
 def device_owners(experiment: Experiment) -> list[str]:
-    """Return the owners of each device's examples; empty if they have no names or one model learns from all data."""
+    """Return the data owners of each device; empty if owners have no names or the algorithm pools all data."""
     owners = experiment.facts.get("owners")
     return owners["devices"] if owners and "pooled" not in experiment.resolved.entry.traits else []
 
@@ -79,12 +79,12 @@ def package_versions() -> dict[str, str]:
 
 
 def _device_model_labels(settings: Settings) -> np.ndarray:
-    """Return the `[N]` models of the devices, each with the device's view if there are several views."""
+    """Return the `[N]` names of the devices' models, each with its feature view if there are several views."""
     return np.repeat(group_labels(settings), [group.size for group in device_groups(settings)])
 
 
 def scores_by_model(settings: Settings, score: np.ndarray) -> dict[str, np.ndarray]:
-    """Return model (and view) → scores of its devices that have one; empty if all devices share one model and view."""
+    """Group the devices' non-NaN scores by model and feature view; empty if all devices share one model and view."""
     labels = _device_model_labels(settings)
     names = list(dict.fromkeys(labels.tolist()))
     scores = {name: drop_nan(score[labels == name]) for name in names} if len(names) > 1 else {}
@@ -141,7 +141,7 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
 
 
 def measurement_columns(settings: Settings, evaluation: Evaluation, table: str) -> dict[str, Any]:
-    """Return column → number of all measurements after the last round, for `columns` or `by_device` (`Measurement`)."""
+    """Return the columns of all final measurements; `table` selects `Measurement.columns` or `.by_device`."""
     return {
         column: figure
         for spec, entry, _ in enabled_measurements(settings)
@@ -159,13 +159,13 @@ def measurement_tables(experiment: Experiment, last: Evaluation) -> dict[str, st
 
 
 def local_test_columns(evaluation: Evaluation) -> dict[str, Any]:
-    """Return column → number over the devices' scores on their own held-out examples; empty without such examples."""
+    """Return column → statistic of the devices' scores on their local test sets; empty without such sets."""
     score = evaluation.private_score
     return {} if score is None else score_statistics(evaluation.metric, "private", score)
 
 
 def device_rows(experiment: Experiment, evaluation: Evaluation) -> list[dict]:
-    """Return a row of `devices.csv` per device for one evaluation; the one model of pooled data counts as device 0."""
+    """Return a row of `devices.csv` per device for one evaluation; a model trained on pooled data is device 0."""
     settings = experiment.settings
     rows: list[dict[str, Any]] = [
         {
@@ -207,7 +207,7 @@ def build_summary(
       last: last evaluation of the run.
       seconds_compile: seconds spent compiling.
       rows: rows of `metrics.csv`, either new or read from the file.
-      reference: bytes of the reference sets, as in `row`.
+      reference: bytes of the reference sets, as in `metrics_row`.
     """
     messages = experiment.simulation.message_bytes
     parameters = experiment.population.parameter_counts()
@@ -236,7 +236,7 @@ def build_summary(
 
 
 def targets_reached(rows: Collection[Mapping[str, Any]], targets: list[float]) -> dict[str, dict | None]:
-    """Return target → round, bytes, times and energies of the first evaluation that met it; `None` if none did."""
+    """Map each target accuracy to the round and costs of the first evaluation that reached it, or to `None`."""
     names = ["round", "bytes_sent_total", "bytes_sent_per_device", "bytes_received_per_device"]
     names += simulated_cost_labels(next(iter(rows), ()))
     evaluations: dict[str, dict | None] = {}

@@ -101,7 +101,7 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
 
 
 def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
-    """Return the strategies that `autotune` picked for a resumed run; `None` if it picked none for such hardware."""
+    """Return the strategies that `autotune` picked for a resumed run; `None` if it was not tuned on this hardware."""
     if not (settings.resume and settings.output_dir):
         return None
     config = saved_config(Path(settings.output_dir).expanduser())
@@ -112,9 +112,9 @@ def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
 
 @contextlib.contextmanager
 def recorded_models(settings: Settings) -> Iterator[Settings]:
-    """Use the pretrained models of a resumed run within a block, and yield the settings with their names in the run.
+    """Within the block, use the pretrained models of a resumed run; yield settings with the models' stored names.
 
-    The settings `models` and `proxy` may name new places of these models.
+    The settings `models` and `proxy` may give new locations of these models.
     """
     if not (settings.resume and settings.output_dir):
         yield settings
@@ -175,7 +175,7 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
 
 
 def find_moved_files(settings: Settings, config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the settings that name different files from the saved run, with the run's values."""
+    """Return setting → saved value, for the settings whose files may have moved since the run was saved."""
     data, saved = config.get("data", {}), config["flags"]
     files = ("dataset", "reference_dataset", "extra_test")
     names = [name for name in files if saved[name] in data.get("files", ())]
@@ -253,7 +253,7 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
 
 
 def note_changed_messages(experiment: Experiment, snapshot: Snapshot, last: Evaluation) -> str:
-    """Write a note if the messages of a resumed run have other sizes than when it was saved; otherwise return ""."""
+    """Return a note if a resumed run's message sizes have changed since it was saved; otherwise an empty string."""
     total = accounting.count_bytes(
         snapshot.messages, experiment.simulation.message_bytes, experiment.problem.network
     ).total
@@ -266,7 +266,7 @@ def note_changed_messages(experiment: Experiment, snapshot: Snapshot, last: Eval
 
 
 def upgrade_state(experiment: Experiment, state: Any) -> Any:
-    """Turn the state of an algorithm, as the first format (commit 442a648) stored it, into a state of this version.
+    """Convert an algorithm's state from the first storage format (commit 442a648) to the current format.
 
     Raises:
       InputError: the state lacks something that a round needs.

@@ -86,11 +86,11 @@ class RunFolder:
         return broadcast_from_first_process(lambda: check_data(self._settings, metadata, saved_config(self.path)))
 
     def complete(self) -> bool:
-        """Decide whether the run to resume is complete, and has no checkpoint from which its end could be repeated.
+        """Return whether the run to resume is complete and has no checkpoint from which to continue.
 
         Raises:
-          InputError: there is no such checkpoint, but a different number of rounds is requested, or the run was killed
-            during the measurements after its last round.
+          InputError: the run ended without a checkpoint, and either a different number of rounds is requested or the
+            run was killed during the measurements after its last round.
         """
         if not ((self.path / "summary.json").exists() and self.checkpoints.latest() is None):
             return False
@@ -196,7 +196,7 @@ class RunFolder:
 
 
 def _append_rows(path: Path, rows: Sequence[dict]) -> None:
-    """Append rows to a table, after a header if the file is new; the table of an earlier version gets new columns."""
+    """Append rows to a table; write a header if the file is new, and add columns that an older table lacks."""
     with errors_with_filename(path):
         with path.open("a+", newline="") as file:
             file.seek(0)
@@ -212,7 +212,7 @@ def _append_rows(path: Path, rows: Sequence[dict]) -> None:
 
 
 def _round_offsets(path: Path, head: bytes) -> dict[float, int]:
-    """Map each round of a table to the byte at which its first row begins, and infinity to the end of the full rows.
+    """Map each round of a table to the byte offset of its first row, and infinity to the end of the last full row.
 
     The map is empty if there is no file: runs of earlier versions have no `devices.csv`. Raise `InputError` if the file
     is damaged.

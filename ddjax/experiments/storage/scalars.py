@@ -84,7 +84,7 @@ class Scalars:
     def _start(self) -> None:
         """Open the file, and write the settings as text and as hyperparameters.
 
-        The earlier files of a resumed run lose this round and later rounds, which are written anew.
+        In a resumed run, the current round and later rounds are cut from earlier event files, and written again.
         """
         from tensorboard.plugins.hparams.summary_v2 import hparams_pb
         from tensorboard.plugins.text.summary_v2 import text_pb
@@ -139,7 +139,7 @@ def _to_hparam(value: Any) -> bool | int | float | str:
 
 
 def _utf8(text: str) -> str:
-    """Replace the bytes of a file name that are not UTF-8, which Python stores as surrogates, by escapes."""
+    """Escape the non-UTF-8 bytes of a file name, which Python stores as surrogates."""
     return text.encode(errors="backslashreplace").decode()
 
 

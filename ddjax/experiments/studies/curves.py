@@ -51,7 +51,7 @@ def group_differing_in(cells: Sequence[SweepRun], name: str) -> list[list[int]]:
 
 
 def has_closed_form(cell: SweepRun, problem: Problem) -> bool:
-    """Return whether the solution is known: for linear models with squared loss and not too many coefficients."""
+    """Return whether the solution has a closed form: linear models, squared loss and not too many coefficients."""
     models = {name.split(":")[0] for name in cell.settings.models.split("+")}
     unknowns = len(problem.private_indices) * (math.prod(problem.x.shape[1:]) + 1)
     linear = models == {"linear"} and not cell.settings.proxy
@@ -59,7 +59,7 @@ def has_closed_form(cell: SweepRun, problem: Problem) -> bool:
 
 
 def effective_distillation_weight(cell: SweepRun) -> float:
-    """Return `ρ`, or 0 for local training and for parameter averaging."""
+    """Return the distillation weight `ρ`, or 0 for local training and for parameter averaging."""
     return cell.settings.distillation_weight if convergence_measure(cell) is measure_distillation else 0.0
 
 
@@ -70,7 +70,7 @@ def is_full_batch(cell: SweepRun) -> bool:
 
 
 def reached_solution(cell: SweepRun, distance: np.ndarray) -> bool:
-    """Return whether a curve has reached the solution, to the precision of its runs.
+    """Return whether a curve has reached the solution, up to the floating-point precision of its runs.
 
     Args:
       cell: a run of the curve.
@@ -80,20 +80,21 @@ def reached_solution(cell: SweepRun, distance: np.ndarray) -> bool:
 
 
 def mixes_plainly(settings: Settings) -> bool:
-    """Return whether soft decisions are mixed only by `W`."""
+    """Return whether soft decisions are mixed by plain weighted averaging, without compression or delay."""
     return settings.mixing == "average" and not settings.compressor and not settings.message_delay
 
 
 def step_sizes(settings: Settings, name: str, rounds: np.ndarray) -> np.ndarray:
-    """Compute the `learning_rate` or `consensus_step_size` in `[T]` rounds, as a fraction of its first value."""
+    """Compute the schedule of `learning_rate` or `consensus_step_size` at `[T]` rounds, relative to its first value."""
     factor = build_schedule(getattr(settings, f"{name}_schedule")).step_sizes(1.0, settings.rounds)
     return np.broadcast_to(factor(rounds), rounds.shape)
 
 
 def is_time_invariant(cell: SweepRun, topology: Topology) -> bool:
-    """Return whether every round applies the same linear map to linear models, except that `ζ` may change.
+    """Return whether every round applies the same linear map to linear models, apart from the consensus step size.
 
-    This holds only if each round takes one SGD step on all data with a constant step size, and mixes with the same `W`.
+    This holds only if each round takes one SGD step on all data with a constant step size, and uses the same mixing
+    matrix.
     """
     settings = cell.settings
     step = (settings.optimizer, settings.learning_rate_schedule, settings.local_steps, settings.local_epochs)

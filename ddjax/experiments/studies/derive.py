@@ -70,6 +70,6 @@ def prepare_curve(
 
 
 def consensus_rule(cell: SweepRun, experiment: Experiment) -> tuple[str, np.ndarray, float]:
-    """Return the consensus rule, `W` and `ζ`; `local` is treated as `neighbors` with weight 0 for the targets."""
+    """Return the consensus rule, mixing matrix and consensus step size; `local` counts as the rule `neighbors`."""
     consensus = cell.settings.consensus if cell.settings.algorithm == "distillation" else "neighbors"
     return consensus, experiment.topology.matrices[0].toarray(), experiment.consensus_step_size or 0.0

@@ -54,7 +54,7 @@ def _draw_over_rounds(
     name: str,
     quantity: str,
 ) -> Figure:
-    """Draw the geometric mean over seeds, a band from the smallest to the largest value, and the fit in its window."""
+    """Draw the geometric mean over seeds, a band for their range, and the fitted line over the fitted rounds."""
     fig = Figure(figsize=(7.2, 4.2 + 0.2 * len(curves)), layout="constrained")
     axis = fig.subplots()
     for curve, result, look, values in zip(curves, summary["curves"], looks, series, strict=True):

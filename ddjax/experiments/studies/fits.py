@@ -30,7 +30,7 @@ def mask_rounding_noise(curve: Curve, name: str) -> np.ndarray:
 
 
 def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
-    """Fit the rates of all quantities in the rounds `window` and, for each seed, the slopes of single devices."""
+    """Fit the convergence rate of each quantity over the rounds in `window`, and the slope of each device per seed."""
     late = math.sqrt(window[0] * window[1]), window[1]
     fits: dict[str, Any] = {}
     for name in curve.values:

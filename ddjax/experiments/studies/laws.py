@@ -18,24 +18,24 @@ def predict_slopes(
 ) -> dict[str, dict[str, Any]]:
     """Predict the slope of each quantity: its `scale`, its `value`, and whether the value is an upper `bound`.
 
-    If a quantity falls like a power of step sizes, the slope of this power is fitted over the rounds in which the
-    quantity is fitted, because `(1 + t/τ)^−a` reaches the slope `−a` only later. For consensus errors of stochastic
-    methods, the orders below rest on our own arguments, not on theorems.
+    In round `t`, `η_t` is the learning rate, `ζ_t` is the consensus step size, and `z_n` is the distillation target of
+    device `n`. A schedule `(1 + t/τ)^−a` reaches the log-log slope `−a` only asymptotically. If a quantity falls like a
+    power of the step sizes, the prediction is therefore the slope of that power, fitted over the same `window`. For
+    consensus errors of stochastic methods, the orders below rest on our own arguments, not on theorems.
 
-    - `tracking` with linear models, full batches and constant steps: in each round, the distance shrinks by the factor
-      `least_squares_rates.contraction_factor`, and squared quantities shrink by its square.
+    - `tracking` with linear models, full batches and constant steps: in each round, the distance to the solution
+      shrinks by the factor `least_squares_rates.contraction_factor`, and squared quantities shrink by its square.
     - The `gradient` rule has predictions under two conditions: `ζ_t` decays but is not summable, and the run is long
-      enough for `mean_n z_n` to reach the mean soft decision `s̄` (for `1/t`, this needs `ζ_0 τ ≥ 10`). With full
-      batches, targets of devices differ by the order of `ζ_t` times the difference of their soft decisions, so the
+      enough for the mean target `z̄` to reach the mean soft decision `s̄` (for `1/t`, this needs `ζ_0 τ ≥ 10`). With
+      full batches, targets of devices differ by the order of `ζ_t` times the difference of their soft decisions, so the
       consensus error falls like `ζ_t²` or faster. For linear models that end at different points, the consensus error
       and the squared gradient norm at `z̄` fall exactly like `ζ_t²`, and the distance to the solution falls like `ζ_t`
-      (`least_squares.target_matrix`). Stochastic gradients move `s̄` by the order of `η_t` per round, and `mean_n z_n`
-      averages these moves over `1/ζ_t` rounds. The consensus error then falls like `η_t² / ζ_t`, if this is more than
-      `ζ_t²`.
+      (`least_squares.target_matrix`). Stochastic gradients move `s̄` by the order of `η_t` per round, and `z̄` averages
+      these moves over `1/ζ_t` rounds. The consensus error then falls like `η_t² / ζ_t`, if this is more than `ζ_t²`.
     - Averaging of parameters, and `tracking` with stochastic gradients: devices differ by at most the order of `η_t`.
     - Averaging with stochastic gradients on non-convex losses: the squared gradient norm, averaged over rounds with
       weights `η_t`, is at most of the order of `(1 + Σ η_t²) / Σ η_t` (Ghadimi and Lan 2013; for D-SGD, Lian et al.
-      2017 and Koloskova et al. 2020). If `η_t` falls like `t^−a`, this order is `t^−min(a, 1 − a)` in the end.
+      2017 and Koloskova et al. 2020). If `η_t` falls like `t^−a`, this order is `t^−min(a, 1 − a)` asymptotically.
     """
     settings, laws = cell.settings, {}
     distills = settings.algorithm == "distillation" and mixes_plainly(settings)
@@ -45,7 +45,7 @@ def predict_slopes(
     averages = settings.algorithm in ("dsgd", "choco", "push_sum") and preserves_mean
 
     def predict(name: str, *curves: np.ndarray, bound: bool = False) -> None:
-        """Predict that a quantity falls like the sum of the curves, and therefore like the curve that falls least."""
+        """Predict that a quantity falls like the sum of `curves`, that is, like the slowest of them."""
         fits = [rates.fit_slope(rounds, curve[None], window).value for curve in curves]
         laws[name] = {"scale": "log-log", "value": max(fits), "bound": bound}
 
@@ -74,7 +74,7 @@ def predict_slopes(
 
 
 def _step_sum_diverges(settings: Settings, facts: dict[str, Any]) -> bool:
-    """Return whether `ζ_t` falls so slowly that its sum diverges and, for `1/t`, becomes large within this run."""
+    """Return whether the consensus step sizes decay but have a divergent sum; a `1/t` decay needs `ζ_0 τ ≥ 10`."""
     decay = build_schedule(settings.consensus_step_size_schedule)
     if decay.power == 1:
         return facts["consensus_step_size"] * decay.tau(settings.rounds) >= 10

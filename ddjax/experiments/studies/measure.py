@@ -108,7 +108,7 @@ def run_curve(
 def _collect_measurements(
     cell: SweepRun, experiment: Experiment, points: np.ndarray, recorded: tuple, facts: dict[str, Any]
 ) -> tuple[Values, Values]:
-    """Add to `facts`, and return what was measured with one seed: values for all devices, and values per device."""
+    """Return one seed's measurements, as aggregates over devices and per device; add its metadata to `facts`."""
     quantities, coefficients = recorded
     per_device = {name: np.asarray(value, np.float64) for name, value in quantities._asdict().items()}
     mean = per_device["gradient_norm_sq"].mean(-1)
@@ -179,8 +179,8 @@ def compare_with_solution(
 ) -> tuple[np.ndarray, dict[str, float]]:
     """Compute distances to the solution, and predictions for a run with constant steps on all data.
 
-    The predictions are `predicted_distance`, the distance of the fixed point, and, if the fixed point is
-    the solution, `predicted_rate`, the logarithm of the factor by which the distance shrinks per round.
+    `predicted_distance` is the distance from the iteration's fixed point to the solution. If the two coincide, there is
+    also `predicted_rate`, the logarithm of the factor by which the distance shrinks per round.
     """
     if convergence_measure(cell) is measure_averaging:
         return _distance_to_centralized(experiment.problem, coefficients), {}
@@ -204,7 +204,7 @@ def compare_with_solution(
 
 
 def fit_window(rounds: np.ndarray, text: str) -> tuple[int, int]:
-    """Return the first and the last round of the fits, from `--window`; by default, for the last nine tenths."""
+    """Parse `--window` into the first and last round of the fits; the default is the last 90 % of the rounds."""
     last = int(rounds[-1])
     if not text:
         return max(last // 10, 1), last

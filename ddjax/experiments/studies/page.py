@@ -104,7 +104,7 @@ def _mean(values: Sequence[float]) -> float:
 
 
 def _format_slope_range(slopes: Sequence[float]) -> str:
-    """Write the first and the last slope, or only one of them if both have the same text."""
+    """Format the first and the last slope as a range, or as one number if they round to the same text."""
     return " to ".join(
         dict.fromkeys(
             f"{value:.2f}" if abs(value) > 0.1 else f"{value:.2e}" for value in slopes[:: max(len(slopes) - 1, 1)]
@@ -113,7 +113,7 @@ def _format_slope_range(slopes: Sequence[float]) -> str:
 
 
 def _short_label(name: str) -> str:
-    """Return the label of a quantity without the words on how it is averaged."""
+    """Return the label of a quantity without the part that says how it is averaged."""
     return QUANTITIES[name].split(",")[0]
 
 

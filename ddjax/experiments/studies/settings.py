@@ -68,7 +68,7 @@ def check_algorithm(name: str) -> None:
 
 
 def study_fields() -> dict[str, Field]:
-    """Return the flags of a study: its own flags, some flags of a sweep, and lists of the settings that affect a study.
+    """Return the flags of a study: its own, some sweep flags, and a list-valued flag for each relevant setting.
 
     A study stores no run and evaluates nothing on the test set. Settings that are used only by algorithms whose
     convergence is not measured are left out.

@@ -16,7 +16,7 @@ QUANTITIES = {
 
 
 def group_by_x(dependence: Sequence[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
-    """Group the fitted dependences by the quantity over which they are fitted."""
+    """Group the results of `fit_dependence` by their independent variable."""
     return {x: [group for group in dependence if group["x"] == x] for x in dict.fromkeys(g["x"] for g in dependence)}
 
 

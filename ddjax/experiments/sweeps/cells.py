@@ -28,7 +28,7 @@ class Report(NamedTuple):
 
     Attributes:
       round: number of completed rounds.
-      row: row of the run's `metrics.csv`, if it is for TensorBoard; otherwise empty.
+      row: latest row of the run's `metrics.csv` if TensorBoard is to record it; otherwise empty.
       note: line of progress from autotuning; otherwise empty.
     """
 
@@ -65,7 +65,7 @@ def failed_outcome(error: Exception) -> Outcome:
 
 
 class _Reporter(Callback):
-    """Pass the progress of a run on to the sweep, and keep its state, so that its metrics survive divergence."""
+    """Callback that forwards a run's progress to the sweep, and keeps its metrics in case the run diverges."""
 
     def __init__(self, report: Callable[[Report], None]):
         self._report = report

@@ -50,15 +50,16 @@ def connect_cluster(
     """Connect to the workers of a Dask cluster, and cancel their runs when the context exits.
 
     Args:
-      address: address of the scheduler, or `local` for a worker on this machine that ends with the context.
-      threads: number of runs that the worker of `local` executes at the same time on a CPU.
+      address: address of the scheduler, or `local` to start a worker on this machine, which stops when the context
+        exits.
+      threads: number of runs that the local worker executes at the same time on a CPU.
       todo: runs to execute.
-      check: called with path → digest of the files that the runs read, as each worker sees them; raises `InputError`
-        if one is wrong.
+      check: called with path → digest of the files that the runs read, as each worker sees them; raises `InputError` if
+        a digest is wrong.
       warn: called with each note on workers that are lost, refused or awaited.
 
     Raises:
-      InputError: Dask is not installed, no scheduler answers at the address, or the worker of `local` does not start.
+      InputError: Dask is not installed, no scheduler answers at the address, or the local worker does not start.
     """
     try:
         import dask  # an optional extra, like the next module
@@ -111,7 +112,7 @@ def connect_cluster(
 
 
 def _close_connection(connection: Any) -> None:
-    """Close a client or a cluster; if that times out, it ends with this process."""
+    """Close a client or a cluster; after a timeout, leave it to end with this process."""
     with contextlib.suppress(OSError):  # the scheduler may already have exited
         connection.close(timeout=_CLOSE)
 

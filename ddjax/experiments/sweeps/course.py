@@ -49,7 +49,7 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
 
 
 def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter: Reporter = SILENT) -> list[Program]:
-    """Group runs by compiled program, with estimates, and report a description of their data.
+    """Group runs by compiled program, estimate their costs, and report a description of their data.
 
     One run of each program is built here, before any run starts, so that mistakes in the settings are reported early.
     With `autotune`, that run is timed, and all runs of its program get its strategies but keep their names.
@@ -81,7 +81,7 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
 def plan_from_command_line(
     command_line: GivenSettings, settings: SweepSettings, as_then: bool = False
 ) -> list[SweepRun]:
-    """Plan the runs of a command line; `as_then` interprets it as the first format of sweeps did."""
+    """Plan the runs of a command line; with `as_then`, interpret it as in the first sweep format (see `legacy`)."""
     common = {name: command_line.values[name] for name in WHOLE}
     lists = {name: command_line.values[name] for name in LISTED if name in command_line.present}
     if as_then:
@@ -92,7 +92,7 @@ def plan_from_command_line(
 def plan_or_continue(
     command_line: GivenSettings, settings: SweepSettings, reporter: Reporter = SILENT
 ) -> tuple[SweepSettings, list[SweepRun]]:
-    """Plan the runs; if their folder holds a sweep of the first format, the command keeps its original meaning.
+    """Plan the runs; if their folder holds a sweep in the first format (see `legacy`), use that format's rules.
 
     Returns:
       The settings and the runs. If the command names no folder, but a sweep of the first format has the same runs, the

@@ -14,7 +14,7 @@ _SYSTEM = ("algorithm", "consensus")  # settings that tell lines apart; other se
 
 
 def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
-    """Draw the table of `selection.test_table`, with a figure per dataset, number of devices and so on.
+    """Draw the table from `selection.test_table`, with one figure per condition, such as dataset or device count.
 
     An algorithm that sends nothing is drawn as a horizontal line.
 
@@ -47,7 +47,7 @@ def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
 
 
 def _facet_combinations(results: pd.DataFrame, facets: list[str]) -> list[dict[str, Any]]:
-    """List the combinations of settings that have a figure: those that are not part of a larger combination."""
+    """List the combinations of `facets` values that get a figure, omitting any that is a subset of another."""
     if not facets:
         return [{}]
     records = results[facets].drop_duplicates().to_dict("records")

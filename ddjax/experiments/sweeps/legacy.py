@@ -16,7 +16,7 @@ FIRST = "442a648"  # commit of the first format, which had a different `fedmd` a
 
 
 def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    """Return the values that a stored run has in this version (see `SweepRun.values`), and its `target_accuracy`.
+    """Translate a stored run's settings into this version's `SweepRun.values`, including `target_accuracy`.
 
     Args:
       saved: the run's settings in `sweep.json`.
@@ -36,8 +36,8 @@ def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]
 def _run_flags(folder: Path) -> dict[str, Any]:
     """Return the flags of a run that is stored in the first format; empty for other runs.
 
-    When the second format continued a sweep of the first, it recorded the old `fedmd` in `sweep.json` as if it were the
-    new one.
+    `sweep.json` is unreliable here. When a later version continued a first-format sweep, it recorded the old algorithm
+    `fedmd` as if it were the current algorithm of that name.
     """
     try:
         flags = json.loads((folder / "config.json").read_text())["flags"]
@@ -69,7 +69,7 @@ def upgraded_run_names(path: Path) -> set[str]:
 
 
 def translate_legacy_lists(lists: Mapping[str, Any], sweep: SweepSettings) -> tuple[dict[str, Any], SweepSettings]:
-    """Translate the lists and exclusions of a command from the meaning that they had in the first format."""
+    """Translate the lists and exclusions of a first-format sweep command into their current equivalents."""
     lists = {**lists, "learning_rate": lists.get("learning_rate", "0.05")}
     if "algorithm" in lists:
         lists["algorithm"] = _rename_fedmd(",".join(np.atleast_1d(lists["algorithm"])), "")
@@ -78,5 +78,5 @@ def translate_legacy_lists(lists: Mapping[str, Any], sweep: SweepSettings) -> tu
 
 
 def _rename_fedmd(text: str, prefix: str) -> str:
-    """Rename `fedmd` in a comma-separated text, where it stands after `prefix`."""
+    """Replace the old algorithm name `fedmd` wherever it follows `prefix` in a comma-separated text."""
     return ",".join(f"{prefix}server_distillation" if part == f"{prefix}fedmd" else part for part in text.split(","))

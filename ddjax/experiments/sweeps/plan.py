@@ -127,7 +127,7 @@ def plan_runs(
       lists: setting → its values as texts, or one text that separates them by commas.
       common: settings of the sweep as a whole, such as `target_accuracy`, by name.
       sweep: seeds, lists whose values are paired, and exclusions.
-      inherited: settings that no run needs to use.
+      inherited: settings from a flag file, which are accepted even if no run uses them.
 
     Raises:
       InputError: a list, a zip or an exclusion is wrong, no run is left, or no run uses a setting.
@@ -164,7 +164,7 @@ def plan_runs(
 
 
 def runs_from_settings(settings_list: Iterable[Settings]) -> list[SweepRun]:
-    """Make one run for each of these settings, without duplicates, with labels that tell the runs apart."""
+    """Make one run per distinct item of `settings_list`, with labels that tell the runs apart."""
     by_name: dict[str, tuple[Settings, dict[str, Any]]] = {}
     for settings in map(pin_added_settings, settings_list):
         values = used_values(settings)
@@ -288,7 +288,7 @@ def parse_byte_budgets(sweep: SweepSettings) -> list[float]:
 
 
 def _grid_axes(lists: dict[str, list[str]], zips: Iterable[str]) -> list[list[dict[str, str]]]:
-    """Return, for each list or group of zipped lists, the settings that each of its values stands for."""
+    """Return the axes of the grid, one per list or group of zipped lists; each point maps settings to values."""
     partners: dict[str, list[str]] = {}
     for text in zips:
         names = [*map(stored_name, text.split(","))]
@@ -331,8 +331,8 @@ def _parse_exclusion(text: str) -> dict[str, Any]:
 def hashed_run_name(values: Mapping[str, Any]) -> str:
     """Name a run by its algorithm and a hash of the settings that differ from their defaults.
 
-    If a later version adds a setting, runs that have its default keep their names. The settings of users always count
-    if the run uses them, because their defaults may change.
+    If a later version adds a setting, runs that have its default keep their names. User-added settings are always
+    hashed if the run uses them, because their defaults may change.
     """
     changes = {
         name: value

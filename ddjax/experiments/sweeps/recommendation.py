@@ -57,12 +57,12 @@ class Limits:
 
 
 def peak_device_megabytes(row: Mapping[str, Any], devices: int) -> float:
-    """Return the most MB that any device has sent, or received including the reference set, up to an evaluation."""
+    """Return the peak MB per device up to an evaluation: the larger of sent and received (with the reference set)."""
     return max(row["bytes_sent_max"], row["bytes_received_max"] + row["bytes_reference"] / devices) / 1e6
 
 
 def adapt_to_task(cells: Sequence[SweepRun], flag_names: frozenset[str]) -> tuple[list[SweepRun], str]:
-    """Adapt the settings other than `flag_names` to the data and the algorithm; return the runs and the metric."""
+    """Adapt the settings not in `flag_names` to the data and the algorithm; return the runs and the metric."""
     targets = inputs.load_device_dataset(cells[0].settings).y_train
     task = infer_task(targets)
     changes: dict[str, Any] = {"validation_examples": min(len(targets) // 5, 2000)}
@@ -161,7 +161,7 @@ class Answer(NamedTuple):
       score: mean score on the test set.
       half: half the width of its 95 % t-interval over seeds; NaN for one seed.
       seeds: number of seeds whose runs finished.
-      megabytes: most MB that any device has sent, or received including the reference set.
+      megabytes: peak traffic of any device in MB (see `peak_device_megabytes`).
     """
 
     text: str
@@ -175,7 +175,7 @@ class Answer(NamedTuple):
 def collect_answers(
     path: Path, choices: Sequence[selection.Choice], tested: pd.DataFrame, seeds: Sequence[int], metric: str
 ) -> list[Answer]:
-    """Return an answer for each choice of which at least one run on the test set finished.
+    """Return an `Answer` for each choice that has at least one finished run on the test set.
 
     Args:
       path: folder of the runs on the test set.
@@ -221,8 +221,8 @@ def rank_answers(answers: Sequence[Answer], metric: str) -> tuple[list[Answer], 
     """Sort the algorithms from the worst to the recommended one, and explain the recommendation.
 
     Algorithms within one standard error of the best score count as equally good (the one-standard-error rule of Breiman
-    et al., 1984), and the one with the least traffic is recommended. An algorithm is called the best only if its
-    confidence interval overlaps with no other.
+    et al., 1984), and among them the algorithm with the least traffic is recommended. An algorithm is called the best
+    only if its confidence interval overlaps with no other.
     """
     order = sorted(answers, key=lambda answer: answer.score, reverse=TASKS[metric].best == "min")
     *weaker, best = order

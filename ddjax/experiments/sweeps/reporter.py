@@ -45,11 +45,11 @@ class Reporter:
     def display(
         self, total: int, done: int, works: Mapping[str, float], stage: str
     ) -> contextlib.AbstractContextManager[SweepDisplay]:
-        """Open a display for `total` runs, of which `done` are finished; `works` maps the others to their seconds."""
+        """Open a display for `total` runs, `done` of them finished; `works` has the estimated seconds of the rest."""
         return contextlib.nullcontext(SweepDisplay())
 
     def conclude(self, path: Path, finished: int, total: int, failures: pd.DataFrame) -> None:
-        """Report that `finished` of `total` runs are in a folder, with the rows of `failures.csv` for this process."""
+        """Report that `finished` of `total` runs are stored in `path`, and list the `failures` of this process."""
         for status, reasons in failures.groupby("status")["reason"]:
             self.warn(f"{len(reasons)} of {format_count(total, 'run')} {status}; the first because {reasons.iloc[0]}")
 

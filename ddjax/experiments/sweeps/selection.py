@@ -25,8 +25,8 @@ class Choice(NamedTuple):
 
     Attributes:
       system: setting → value, for the settings that distinguish the algorithm from the others, including `algorithm`.
-      budget: bytes that all devices and the server may send together, with the reference sets that devices receive
-        first; infinite for the whole run.
+      budget: bytes that all devices and the server may send together, including the initial download of the reference
+        set; infinite for no limit.
       trials: number of hyperparameter trials, that is, of configurations that were tried.
       lost: number of these trials in which a run diverged or failed.
       value: value of the column that `--select` names, averaged over the seeds of the trials.
@@ -62,7 +62,7 @@ def plan_trials(cells: Sequence[SweepRun], sweep: SweepSettings) -> list[SweepRu
 
 
 def metric_of(column: str) -> str:
-    """Find the metric of the task in which a column is measured: `accuracy` or `mse`."""
+    """Return the task metric, `accuracy` or `mse`, to which a column belongs."""
     name = column.removeprefix("ensemble_")
     return next(
         (metric for additional, (metric, _) in ADDITIONAL_METRICS.items() if name.startswith(additional)),
@@ -268,7 +268,7 @@ def _rows_by_run(results: pd.DataFrame) -> dict[str, pd.DataFrame]:
 def _byte_budgets(tables: Sequence[pd.DataFrame], requested: list[float]) -> list[float]:
     """List the requested communication budgets in bytes; empty if no run sends anything.
 
-    By default, these are the numbers 1, 2, 5, 10, … between the smallest and the largest number of bytes of any run.
+    By default, these are the numbers 1, 2, 5, 10, … between the smallest and the largest traffic at any evaluation.
     """
     rows = pd.concat(tables)
     sent = rows.loc[rows["bytes_sent_total"] > 0, "bytes_in_all"]

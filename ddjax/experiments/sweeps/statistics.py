@@ -9,9 +9,9 @@ from scipy import stats
 
 
 def total_traffic_bytes(results: pd.DataFrame) -> pd.Series:
-    """Return the bytes by which algorithms are compared: what all devices and a server send, and the reference sets.
+    """Return the total traffic by which algorithms are compared: bytes sent by devices and server, plus reference sets.
 
-    In results of earlier versions, which did not count the reference sets, these count as 0 bytes.
+    Earlier versions did not record the reference sets, so in their results the reference sets count as 0 bytes.
     """
     reference = pd.Series(results.get("bytes_reference", 0), results.index)
     return results["bytes_sent_total"].astype(float) + pd.to_numeric(reference).fillna(0)

@@ -83,7 +83,7 @@ class Store:
             raise InputError(f"{path_text!r} is damaged; restore it, or name a new sweep_dir") from None
 
     def _saved_digests(self) -> dict[str, str]:
-        """Return path → digest that the file had when a finished run read it."""
+        """Return path → digest of each input file, as recorded by the finished runs."""
         digests: dict[str, str] = {}
         for run in filter(self.holds, self.cells):
             config_path = self._folder(run.name) / "config.json"
@@ -144,7 +144,7 @@ class Store:
         return outcome.result
 
     def put(self, cell: SweepRun, texts: Mapping[str, str]) -> None:
-        """Store the texts of a finished run, given by file name: either all of them or none."""
+        """Store the files of a finished run, either all or none; `texts` maps file names to contents."""
         temporary = self.path / "cells" / f".{cell.name}-{uuid.uuid4().hex[:8]}"
         try:
             temporary.mkdir()

@@ -33,7 +33,7 @@ from ddjax.types import Device, Learner, PyTree
 
 
 class UnknownDeviceError(InputError, KeyError):
-    """A run has no model with this name; a mapping raises a `KeyError` for this."""
+    """A run has no model with the requested name; this is a `KeyError`, as the mapping protocol requires."""
 
     __str__ = InputError.__str__  # without the quotes of a KeyError
 
@@ -64,10 +64,10 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
       folder: folder of the run.
       config: content of its `config.json`.
       read: function that converts new examples to model inputs.
-      included: whether the user's files with architectures are included.
-      places: name of a pretrained model → its new place.
+      included: whether the user's Python files that define architectures have been imported.
+      places: name of a pretrained model → its new folder or its new name on the hub.
       objects: models that the run got as Python objects.
-      contents: results of a run that has just ended, in place of those in the folder.
+      contents: in-memory results of a run that has just ended, which are used instead of the folder's files.
 
     Raises:
       InputError: the run has no trained models.
@@ -126,7 +126,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return self._functions.setdefault(device, model)
 
     def label(self, device: str | int) -> str | int:
-        """Return a device's label in tables; this is its owner's name if its number could be mistaken for an owner."""
+        """Return a device's label in tables: its number, or its owner's name if the number names another owner."""
         if isinstance(device, str) or self._numbers.get(str(device), device) == device:
             return device
         return next((name for name, number in self._numbers.items() if number == device), device)
@@ -185,9 +185,9 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return complete_state_dict(network, weights)
 
     def arrange_inputs(self, x: np.ndarray, device: str | int | None) -> np.ndarray:
-        """Give inputs `[M, …]` the columns and the axes with which the PyTorch model of a device takes them.
+        """Select and reshape inputs `[M, …]` into the layout that the PyTorch model of a device expects.
 
-        For `None`, all columns remain, and the axes are those of the first model.
+        If `device` is `None`, all columns are kept, and the layout of the first model is used.
         """
         trained = self._models[0] if device is None else self.select(device)[0]
         if device is not None and trained.view != (0, 1):
@@ -201,7 +201,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return channels_first(x)
 
     def _can_construct(self, trained: Trained) -> bool:
-        """Return whether a model is a PyTorch model whose file, if it has one, the user has named."""
+        """Return whether a model is a PyTorch model that can be built; a user's model needs its file included."""
         entry = MODELS[trained.model] if self._included or not trained.included else None
         return isinstance(entry, NetworkEntry) and "rngs" not in entry.source.parameters
 
@@ -232,7 +232,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     def decisions(self, device: str | int, x: np.ndarray) -> np.ndarray:
         """Predict from inputs `[M, …]`: probabilities of classes, or numbers in the unit of the targets, `[n, M, K]`.
 
-        `device` is as in `TrainedRun.predict`, and `n` is the number of devices with `each`, and otherwise 1.
+        `device` is as in `TrainedRun.predict`, and `n` is 1 unless `device` is `each`, in which case it is the number
+        of devices.
         """
         models, metadata = self.select(device), self._config["data"]
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
@@ -247,7 +248,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return decisions * scaling.scale + scaling.offset
 
     def _make_learner(self, model: str, view: tuple[int, int]) -> Learner:
-        """Make the learner of an architecture, with the predictions that it had in training."""
+        """Make a learner for an architecture that predicts in the same way as during training."""
         task = CLASSIFICATION if self._config["data"]["task"] == "classification" else REGRESSION
         temperature = self._config["flags"]["temperature"]
         return supervised_learner(self._constructor(model, view), optax.identity(), task=task, temperature=temperature)

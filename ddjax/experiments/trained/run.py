@@ -42,24 +42,24 @@ class TrainedRun:
 
     The methods accept new examples as an array, a tensor, a list of texts, or any dataset or path that `ddjax.train`
     takes. If a dataset has a test split, only this split is read. New examples need no targets, and get the
-    preprocessing that was fitted to the training data. If `ddjax features` made the training data, its model computes
-    their features.
+    preprocessing that was fitted to the training data. If the training data came from `ddjax features`, the same
+    feature extractor is applied to new examples.
 
     Args:
       folder: output folder of `ddjax train`.
       include: the user's Python files that define architectures of the run. The copies in the run's folder are never
         imported automatically, because a folder from someone else could then execute code.
       say: function that is called with each note on new examples; by default, a note is a warning.
-      models: if pretrained models have moved since the run, its `--models` with their new paths; otherwise empty.
+      models: the run's `--models` with updated paths, if pretrained models have moved since the run; otherwise empty.
       objects: models that the run got as Python objects.
-      contents: results of a run that has just ended, in place of those in the folder.
+      contents: in-memory results of a run that has just ended, which are used instead of the folder's files.
 
     Attributes:
       path: path of the folder; `None` if the run has none.
       classes: names of the classes; empty for regression.
 
     Raises:
-      InputError: the folder holds no run, or a file of `include` is not the one with which the models were trained.
+      InputError: the folder holds no run, or a file in `include` differs from the file that was used in training.
     """
 
     def __init__(
@@ -209,10 +209,10 @@ class TrainedRun:
 
         The PyTorch model expects the scaled inputs that `tensor` returns, not the raw examples.
 
-        All keys of the model are there, so strict loading works: adapters are merged into their weights, a tied
-        weight has all its names, and frozen parameters and buffers are those of the constructor. For a model that is
-        defined in a Python file, this needs `include`; without it, the result has only what the run trained, each
-        tensor under one name.
+        The result has every key of the model, so strict loading works. Adapters are merged into their weights, a tied
+        weight appears under all its names, and frozen parameters and buffers get their values from the model's
+        constructor. If the model is defined in a Python file, that file must be in `include`. Otherwise, the result has
+        only the tensors that the run trained, each under one name.
 
         Raises:
           InputError: there is no such model, it has adapters but its file is not included, or its frozen parameters
@@ -224,7 +224,8 @@ class TrainedRun:
         """Convert new examples to the scaled inputs of a PyTorch model; images are `[M, channels, height, width]`.
 
         A model that is defined in a Python file gets the axis order that it had in training, such as
-        `[M, channels, length]` for signals. This needs `include`; without it, inputs with several axes count as images.
+        `[M, channels, length]` for signals. If that file is not in `include`, inputs with several axes are treated as
+        images.
 
         Args:
           data: new examples.
@@ -264,7 +265,7 @@ def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> T
         moved since the run, pass the run's setting `models` with their new paths instead.
 
     Raises:
-      InputError: the folder holds no run, or a file of `include` is not the one with which the models were trained.
+      InputError: the folder holds no run, or a file in `include` differs from the file that was used in training.
 
     Examples:
       >>> import tempfile
@@ -305,7 +306,7 @@ class RunCollector(Callback):
         self.run = TrainedRun(run.folder, objects=self._objects, contents=Contents(config, summary, run.rows, models))
 
     def on_interrupt(self, run: RunState) -> None:
-        """Evaluate the round that an interrupted run has reached, so that its scores are those of its models."""
+        """Evaluate the round that an interrupted run has reached, so that the scores match the kept models."""
         if run.summary:  # an error after the last round, which reaches the caller
             return
         experiment, reference = run.experiment, reference_bytes(run.experiment)

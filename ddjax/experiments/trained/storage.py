@@ -1,6 +1,6 @@
-"""Trained models in the folder of a run: a file of stacked parameters for each architecture, in the format safetensors.
+"""Trained models in the folder of a run: one safetensors file of stacked parameters for each architecture.
 
-Reading such a file executes no code. Its metadata say whose model each row is.
+Reading such a file executes no code. The file's metadata say which device each row of parameters belongs to.
 """
 
 import json
@@ -34,9 +34,9 @@ class Trained(NamedTuple):
 
     Attributes:
       model: name in `MODELS`.
-      view: number of the part of the features that the models see, and the number of parts.
+      view: `(i, k)` if the features are split into `k` parts and the models see part `i`.
       devices: numbers of the `n` devices whose models these are; empty for the one model that a server has.
-      owners: owners of the examples of these devices or, with a server, of all devices; empty if they have no names.
+      owners: data owners of these devices (of all devices for a server's model); empty if the owners have no names.
       included: whether the architecture comes from a user's file, without which no model can be built.
       params: name → array `[n, …]`, as in `models.by_name`.
       schema: what the inputs and outputs mean (see `describe_schema`); `None` in files of earlier versions.
@@ -61,12 +61,13 @@ class Contents(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """Devices that keep their models.
+    """Devices whose trained models are saved.
 
     Attributes:
-      devices: numbers of these devices; with a server, whose model all devices have, the number 0.
-      trained: number of models that the run trains; 0 for an algorithm such as a closed form.
-      megabytes: size of all these models.
+      devices: numbers of these devices; only 0 if all devices share a server's model.
+      trained: number of models that the run trains; 0 if the algorithm's state has no parameters, as with a closed-form
+        solution.
+      megabytes: total size of all trained models.
     """
 
     devices: np.ndarray
@@ -78,7 +79,7 @@ class Selection(NamedTuple):
         return {"kept": len(self.devices), "trained": self.trained, "megabytes": round(self.megabytes, 3)}
 
     def __str__(self) -> str:
-        """Say how many models are kept and, if these are not all, why."""
+        """Say how many models are kept and, if some are dropped, why."""
         if not self.trained:
             return "none, because this algorithm has none"
         few = f" of {self.trained:,}, because all need {self.megabytes:,.0f} MB (--model_megabytes)"
@@ -86,7 +87,7 @@ class Selection(NamedTuple):
 
 
 def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Selection:
-    """Select the devices that keep their models: all or, if these need too much space, every second, third, … one.
+    """Select the devices whose models are saved: all of them or, if space is too limited, every k-th device.
 
     Args:
       experiment: the experiment.
@@ -173,7 +174,7 @@ def _sort_safetensors_header(content: bytes) -> bytes:
 
 
 def remove_models(folder: Path) -> None:
-    """Remove the parameters of a run that goes on; its Python files stay, because `--include` may name them."""
+    """Remove the saved parameters of a resumed run; its Python files stay, because `--include` may name them."""
     for path in (folder / _FOLDER).glob("*.safetensors"):
         path.unlink()
 
