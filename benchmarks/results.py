@@ -6,6 +6,7 @@ Run it in the folder that holds the data files. Sweeps go to `runs/FLAGFILE`, an
 """
 
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -44,13 +45,18 @@ LABELS = {
 }
 
 
+def run_ddjax(*arguments: object) -> None:
+    """Run a command of ddjax, and exit if it fails."""
+    command = [sys.executable, "-m", "ddjax", *map(str, arguments)]
+    if subprocess.run(command, check=False).returncode not in (0, 3):  # 3 means that some trials diverged
+        sys.exit(f"{shlex.join(command[2:])} failed")
+
+
 def run_sweep(flagfile: str) -> pd.DataFrame:
     """Run what is missing of a sweep; return the evaluations of its finished runs, with their traffic in `MB`."""
     folder = RUNS / flagfile
     if not (folder / "tested.csv").exists():
-        command = [sys.executable, "-m", "ddjax", "sweep", f"--flagfile={flagfile}", f"--sweep_dir={folder}"]
-        if subprocess.run(command, check=False).returncode not in (0, 3):  # 3 means that some trials diverged
-            sys.exit(f"the sweep {flagfile} failed")
+        run_ddjax("sweep", f"--flagfile={flagfile}", f"--sweep_dir={folder}")
     results = pd.read_parquet(folder / "results.parquet")
     if (results.status != "done").any():
         sys.exit(f"runs of {flagfile} with the selected settings did not finish; see {folder / 'failures.csv'}")
@@ -171,8 +177,7 @@ def convergence() -> None:
     """Draw the distance of linear devices to the centralized solution."""
     folder = RUNS / "convergence_centralized"
     if not (folder / "summary.json").exists():
-        command = ["-m", "ddjax", "convergence", "--flagfile=convergence_centralized", f"--output_dir={folder}"]
-        subprocess.run([sys.executable, *command], check=True)
+        run_ddjax("convergence", "--flagfile=convergence_centralized", f"--output_dir={folder}")
     curves = pd.read_csv(folder / "convergence.csv").assign(algorithm=lambda rows: rows.curve.str.split(",").str[0])
     names = {
         "dual_distillation": "dual distillation (predictions)",
@@ -238,11 +243,21 @@ def simulated_time() -> None:
         figure.savefig(DOCS / "time_fashion.png", dpi=150)
 
 
+def tutorial() -> None:
+    """Draw the figure of the federated tutorial, with the flag file on that page."""
+    flags = re.findall(r"^--\S+$", (DOCS / "federated_tutorial.md").read_text("utf-8"), re.MULTILINE)
+    folders = [RUNS / "fedavg", RUNS / "scaffold"]
+    for folder in folders:
+        if not (folder / "summary.json").exists():
+            run_ddjax("train", *flags, f"--algorithm={folder.name}", f"--output_dir={folder}")
+    run_ddjax("plots", DOCS / "tutorial.png", *folders)
+
+
 RESULTS = {
     function.__name__: function
     for function in (
         *(logits_against_dsgd, different_architectures, ablation, convergence),
-        *(byzantine_devices, lost_messages, differential_privacy, simulated_time),
+        *(byzantine_devices, lost_messages, differential_privacy, simulated_time, tutorial),
     )
 }
 

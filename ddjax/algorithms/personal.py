@@ -124,7 +124,7 @@ def build_personalized(
 
     def check(problem: Problem) -> None:
         population.check(problem)
-        check_no_dp_sgd(population, "this algorithm", "a device has several local phases in a round")
+        check_no_dp_sgd(population, "this algorithm", "the accountant does not cover personalized models")
         if mixer:
             check_mixing(mixer, problem.network)
 

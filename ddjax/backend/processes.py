@@ -26,9 +26,10 @@ def broadcast_from_first_process(function: Callable[[], str]) -> str:
             answer = f"+{function()}"
         except InputError as error:
             answer = f"-{error}"
-    buffer = np.zeros(4096, np.uint8)
-    buffer[: len(answer.encode())] = list(answer.encode())
-    message = bytes(np.asarray(multihost_utils.broadcast_one_to_all(buffer))).rstrip(b"\0").decode()
+    encoded = np.frombuffer(answer.encode(), np.uint8)
+    buffer = np.zeros(int(multihost_utils.broadcast_one_to_all(np.int32(len(encoded)))), np.uint8)
+    buffer[: len(encoded)] = encoded
+    message = bytes(np.asarray(multihost_utils.broadcast_one_to_all(buffer))).decode()
     if message[0] == "-":
         raise InputError(message[1:])
     return message[1:]

@@ -47,7 +47,7 @@ class _Console(Reporter):
 
     def conclude(self, path: Path, finished: int, total: int, failures: pd.DataFrame) -> None:
         draws = f"{command_invocation('report')} {shlex.quote(str(path))} plots the results"
-        self.say(f"{finished} of {format_count(total, 'cell')} in {path}; {draws}")
+        self.say(f"{finished} of {format_count(total, 'run')} in {path}; {draws}")
         if len(failures):
             reasons = ", ".join(f"{number} {status}" for status, number in failures["status"].value_counts().items())
             self.warn(f"{reasons}; {path}/failures.csv says why")

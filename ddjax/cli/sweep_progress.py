@@ -108,7 +108,7 @@ class Display(SweepDisplay):
         self._running: dict[str, str] = {}  # name → what the run is doing
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._tick_until_closed, daemon=True)
-        self._bar = open_progress_bar(total=1.0, bar_format="{desc} |{bar}| {elapsed}{postfix}", desc=self._cells())
+        self._bar = open_progress_bar(total=1.0, bar_format="{desc} |{bar}| {elapsed}{postfix}", desc=self._count())
         self._said, self._lines = self._start, self._bar.disable
 
     def __enter__(self) -> "Display":
@@ -172,7 +172,7 @@ class Display(SweepDisplay):
             return
         spent, remaining = self._now() - self._start, self._pace.seconds_left(self._now())
         self._bar.n = 0.0 if remaining is None else spent / (spent + remaining) if spent + remaining else 1.0
-        self._bar.set_description_str(self._cells(), refresh=False)
+        self._bar.set_description_str(self._count(), refresh=False)
         self._bar.set_postfix_str(
             "" if self._done == self._total else "; ".join([*self._time_left(remaining), self._doing()])
         )
@@ -181,10 +181,10 @@ class Display(SweepDisplay):
         if self._lines:
             self._said = self._now()
             remaining = [] if self._done == self._total else self._time_left(self._pace.seconds_left(self._said))
-            print(f"{', '.join([self._cells(), *remaining])}; {text}", file=sys.stderr, flush=True)
+            print(f"{', '.join([self._count(), *remaining])}; {text}", file=sys.stderr, flush=True)
 
-    def _cells(self) -> str:
-        return f"{self._done}/{self._total} cells"
+    def _count(self) -> str:
+        return f"{self._done}/{self._total} runs"
 
     def _time_left(self, seconds: float | None) -> list[str]:
         return [] if seconds is None else [f"about {format_duration(seconds)} left{self._stage}"]

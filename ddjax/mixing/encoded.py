@@ -1,6 +1,7 @@
 """Compression of another mixer's messages."""
 
 import jax
+import numpy as np
 
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
@@ -41,4 +42,7 @@ def encoded(inner: Mixer, compressor: Compressor) -> Mixer:
             up={kind: size - savings for kind, size in sizes.up.items()},
         )
 
-    return inner._replace(mix=mix, message_bytes=message_bytes, traits={*inner.traits, "compressed"})
+    def among(members: np.ndarray) -> Mixer:
+        return encoded(inner.among(members) if inner.among else inner, compressor)
+
+    return inner._replace(mix=mix, message_bytes=message_bytes, among=among, traits={*inner.traits, "compressed"})

@@ -190,7 +190,7 @@ def build_graph(spec: str, devices: int, seed: int = 0) -> "nx.Graph":
     """
     choice = TOPOLOGIES.parse(spec)
     if choice.entry.whole:
-        raise InputError(f"topology {spec!r} changes from round to round, but a fixed graph is needed here")
+        raise InputError(f"topology {spec!r} is a matrix or changes between rounds, but a fixed graph is needed here")
     from networkx import NetworkXException  # slow to import
 
     from ddjax.networks.graphs import normalize_graph

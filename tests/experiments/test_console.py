@@ -458,16 +458,16 @@ def test_a_sweep_says_how_long_it_takes_before_a_cell_has_ended(capsys):
     display.round(first, 10)
     display.tick()
     display.tick()
-    assert capsys.readouterr().err == "1/3 cells, about 40 s left for the trials; rounds=10: round 10/10\n"
+    assert capsys.readouterr().err == "1/3 runs, about 40 s left for the trials; rounds=10: round 10/10\n"
     display.end(first, "accuracy 0.9", True)
-    assert capsys.readouterr().err == "2/3 cells, about 40 s left for the trials; rounds=10: accuracy 0.9\n"
+    assert capsys.readouterr().err == "2/3 runs, about 40 s left for the trials; rounds=10: accuracy 0.9\n"
     time.pass_by(31.0)
     display.tick()
-    assert capsys.readouterr().err == "2/3 cells, about 40 s left for the trials; no run is active\n"
+    assert capsys.readouterr().err == "2/3 runs, about 40 s left for the trials; no run is active\n"
     display.begin(second)
     display.train(second)
     display.end(second, "failed", False)
-    assert capsys.readouterr().err == "3/3 cells; rounds=20: failed\n"
+    assert capsys.readouterr().err == "3/3 runs; rounds=20: failed\n"
 
 
 def test_a_display_ticks_by_itself_until_it_is_closed(monkeypatch):

@@ -214,7 +214,7 @@ def test_combinations_run_and_their_links_add_up_to_what_the_tables_say(tmp_path
         (["--topology=random_match"], "did you mean 'random_matching'"),
         (
             ["--topology=alternating:ring+random_matching"],
-            "topology 'random_matching' changes from round to round, but a fixed graph is needed",
+            "topology 'random_matching' is a matrix or changes between rounds, but a fixed graph is needed",
         ),
         (["--mixing=choco", "--consensus=neighbors"], "keeps no estimate"),
         (["--mixing=server", "--consensus_step_size=1.5"], "unstable here: it must be below 1"),

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 from commands import FAST, call, summary
 from scipy.optimize import minimize
-from small import matrix_of, one_round
+from small import compressor, matrix_of, one_round
 
 import ddjax
 from ddjax.errors import InputError
@@ -117,6 +117,15 @@ def test_liars_change_only_what_they_send(kind):
     mixed = np.asarray(mix(jax.random.key(0), x[some], mixer.init(x[some], 1), one_round(np.eye(4)))[0])
     np.testing.assert_array_equal(mixed[0], x[1])
     np.testing.assert_allclose(mixed[1], mixed[3])
+
+
+def test_compression_also_applies_among_the_devices_of_one_architecture():
+    x = np.random.default_rng(1).normal(size=(4, 5)).astype(np.float32)
+    honest = with_byzantine(ddjax.weighted_average(), ATTACKS["flip"].build(2 / 7), jnp.zeros(DEVICES, bool))
+    mixer = ddjax.encoded(honest, compressor("top_k:1")).among(np.array([1, 2, 3, 5]))
+    mixed = mixer.mix(jax.random.key(0), x, mixer.init(x, 1), one_round(np.full((4, 4), 0.25)))[0]
+    sent = np.where(np.abs(x) == np.abs(x).max(1, keepdims=True), x, 0)
+    np.testing.assert_allclose(mixed, sent.mean(0) + x - sent, atol=1e-6)
 
 
 @pytest.mark.parametrize("spec", ["average", "median"])
