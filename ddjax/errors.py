@@ -33,7 +33,7 @@ class DivergedError(FloatingPointError):
         self.round, self.device, self._reason = round, device, reason
 
     def advise(self, settings: Sequence[str]) -> None:
-        """Let the message suggest smaller values of these settings; without settings, it only gives the reason."""
+        """Make the message suggest smaller values of `settings`; if there are none, it only gives the reason."""
         names = [name.replace("_", " ") for name in settings]
         listing = f"{', '.join(names[:-1])} or {names[-1]}" if len(names) > 1 else "".join(names)
         self.args = (f"{self._reason}; try a smaller {listing}" if names else self._reason,)
@@ -68,7 +68,7 @@ def check_number(
     Args:
       name: name of the setting, for the error message.
       value: value to check; only Python numbers are checked, so a schedule or a traced value passes.
-      minimum: the smallest accepted value, unless `positive` excludes it.
+      minimum: lower bound, which is itself accepted unless `positive` is true.
       maximum: the largest accepted value.
       positive: whether the number must be greater than `minimum`.
 

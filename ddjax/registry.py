@@ -1,10 +1,9 @@
 """Registries of named components, such as algorithms, mixers and topologies.
 
-Each component is registered once, with its usage, the bounds of its arguments and its settings.
-
-A specification is a name followed by arguments, each after a colon, such as `watts_strogatz:4:0.1`. To add your own
-component, add an `Entry` to the registry of its kind (`ddjax.mixing.MIXERS`, `ddjax.networks.TOPOLOGIES`, …) in a file
-that `--include=FILE.py` imports.
+Each component is registered once, with the arguments that it takes, their bounds, and the settings that it uses. Users
+choose a component by a *specification*: its name followed by colon-separated arguments, such as `watts_strogatz:4:0.1`.
+To add your own component, add an `Entry` to the registry of its kind (`ddjax.mixing.MIXERS`,
+`ddjax.networks.TOPOLOGIES`, …) in a file that `--include=FILE.py` imports.
 """
 
 import contextlib
@@ -73,11 +72,12 @@ class Entry:
 
     Attributes:
       name: name with which a specification begins.
-      build: function that makes the component; its inputs besides the arguments depend on the kind of component.
+      build: function that makes the component; it takes the arguments of the specification, and further parameters that
+        depend on the kind of component.
       arguments: the arguments in a specification, in order. If `parse` of the last argument is `str`, this argument
         takes the rest of the specification, colons included.
-      uses: settings that have an effect if the component is chosen. A setting that any entries list has an effect only
-        if one of these entries is chosen.
+      uses: settings that have an effect if the component is chosen. A setting that appears in the `uses` of some
+        entries has no effect unless one of those entries is chosen.
     """
 
     name: str
@@ -159,7 +159,7 @@ def atomic_registration() -> Iterator[None]:
 
 
 def mark_as_builtin() -> None:
-    """Mark the current entries as built-in, in each registry that has none yet; users may override them."""
+    """Mark the current entries as built-in, so that users may override them; skip registries already marked."""
     for registry in _registries:
         registry.own = registry.own or dict(registry._entries)
 
@@ -187,8 +187,8 @@ class Registry(Generic[E]):
       kind: name of the kind in error messages, such as `topology`.
 
     Attributes:
-      own: ddjax's own entries (see `mark_as_builtin`), by name, also if a user's entries replace them.
-      find: function that returns an entry for a name that nobody has registered, or `None`.
+      own: ddjax's own entries (see `mark_as_builtin`), by name, including those that a user's entries have replaced.
+      find: fallback for a name that is not registered: a function that returns an entry for the name, or `None`.
     """
 
     def __init__(self, kind: str):
@@ -266,7 +266,7 @@ class Registry(Generic[E]):
         return tuple(self._entries.values())
 
     def usage(self) -> str:
-        """List the forms of all specifications, for a help text."""
+        """List the `usage` of every entry, for a help text."""
         return ", ".join(entry.usage for entry in self._entries.values())
 
     def parse(self, spec: str) -> Choice[E]:

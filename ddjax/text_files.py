@@ -25,7 +25,7 @@ _READ_ERRORS = (OSError, EOFError, RuntimeError, ValueError, zlib.error, lzma.LZ
 
 
 def check_not_special_file(path: str) -> None:
-    """Raise `InputError` for a pipe or a device, because files are read twice, and the second read could never end."""
+    """Raise `InputError` for a pipe or a device file, because ddjax reads files twice and could block forever."""
     file = os.path.expanduser(path)
     if os.path.exists(file) and not (os.path.isfile(file) or os.path.isdir(file)):
         raise InputError(f"{path} is a pipe or a device; save its content as a file")
@@ -38,7 +38,7 @@ def read_text(path: str, kind: str, encoding: str = "") -> str:
       path: path of the file.
       kind: what the file should be, for messages, such as `.csv`.
       encoding: encoding of the file; empty to detect it from the byte-order mark. A file without a mark is read as
-        UTF-8.
+        UTF-8, unless its zero bytes indicate UTF-16.
 
     Raises:
       InputError: the file is missing or cannot be read, or is not in this encoding.
@@ -117,7 +117,7 @@ def _read_head(path: Path, size: int) -> tuple[str, bool]:
 
 
 def _detect_encoding(content: bytes) -> str:
-    """Detect an encoding from the byte-order mark, or unmarked UTF-16 from the zero bytes of ASCII characters."""
+    """Detect the encoding from the byte-order mark; UTF-16 without a mark is recognized by its zero bytes."""
     for mark, name in _BYTE_ORDER_MARKS:
         if content.startswith(mark):
             return name

@@ -68,13 +68,13 @@ def train(
 
     Args:
       *positional: not accepted; every setting is a keyword.
-      callbacks: instances of `Callback`, or functions that get the metrics of each evaluation as a dictionary. Either
-        kind returns `True` to stop training early.
+      callbacks: instances of `Callback`, or functions that get the metrics of each evaluation as a dictionary. A
+        callback of either kind can return `True` to stop training early.
       verbose: whether to print how ddjax understood the settings and the data, and to show a progress bar.
       **settings: the settings; `flagfile` reads more settings from a flag file.
 
     Returns:
-      A `TrainedRun` with the results and the trained models, like that of `load_run`.
+      A `TrainedRun` with the results and the trained models, as `load_run` returns for a stored run.
 
     Raises:
       InputError: a setting, the data or the folder is unsuitable.
@@ -116,7 +116,7 @@ def _is_callback(value: Any) -> bool:
 
 
 class _Reporter(Reporter):
-    """Report a sweep in terms of keywords."""
+    """Reporter of a sweep whose messages name Python keywords instead of command-line flags."""
 
     def __init__(self, verbose: bool):
         self._verbose = verbose
@@ -135,21 +135,23 @@ class _Reporter(Reporter):
 
 
 def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.DataFrame:
-    """Run every combination of the values in lists, as the command `ddjax sweep` does.
+    """Train with every combination of the listed values of the settings, as the command `ddjax sweep` does.
 
-    The keywords are those of `train`, and a list gives several values. A nested list is a single value, with the
-    meaning that a list has in `train`: `models=["mlp", ["mlp", Net]]` compares one architecture with a mixture of two.
-    Files are written only if you set `output_dir`; repeating the call then resumes the sweep. After an interrupt, the
-    function returns the finished runs, with a warning. Runs that fail or diverge cause a warning, too.
+    The keywords are those of `train`, but a list gives several values to try. A list inside that list is a single
+    value, which means what a list means in `train`. For example, `models=["mlp", ["mlp", Net]]` compares one
+    architecture with a mixture of two. Files are written only if you set `output_dir`; repeating the call then resumes
+    the sweep. After an interrupt, the function returns the finished runs, with a warning. Runs that fail or diverge
+    cause a warning, too.
 
     Args:
       *positional: not accepted; every setting is a keyword.
       verbose: whether to print the plan of the sweep, and to show a progress bar.
-      **settings: the settings; `flagfile` reads more settings from a flag file, and `output_dir` is `sweep_dir`.
+      **settings: the settings; `flagfile` reads more settings from a flag file. `output_dir` is another name for
+        `sweep_dir`.
 
     Returns:
       The table of `results.csv`: a row for each run and evaluation, with a column for each setting and each metric.
-        With `select`, it has the test results of the selected configurations.
+        With `select`, the table has the test results of the selected configurations.
 
     Raises:
       InputError: a setting, the data or the folder is unsuitable.

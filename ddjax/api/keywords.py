@@ -1,4 +1,4 @@
-"""Keywords of `ddjax.train` and `ddjax.sweep` for editors and type checkers; `Settings` has their defaults and help."""
+"""Types of the keywords of `ddjax.train` and `ddjax.sweep`; their defaults and help texts are in `Settings`."""
 
 from collections.abc import Sequence
 from os import PathLike

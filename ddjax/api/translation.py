@@ -1,4 +1,4 @@
-"""Translation between Python and the settings: keywords become settings, and flags in messages become keywords."""
+"""Translation of Python keywords into settings, and of the flags in messages into Python keywords."""
 
 import contextlib
 import difflib
@@ -41,7 +41,7 @@ _FLAG = re.compile(
 
 
 def in_keywords(message: str) -> str:
-    """Write the flags in a message as keywords.
+    """Rewrite the command-line flags in a message as Python keywords.
 
     Examples:
       >>> in_keywords("--rounds=5 does not suit --algorithm=idkd; see --resume")
@@ -61,7 +61,7 @@ def in_keywords(message: str) -> str:
 
 @contextlib.contextmanager
 def errors_in_keywords() -> Iterator[None]:
-    """Let an `InputError` within a block speak of keywords instead of flags."""
+    """Rewrite the message of an `InputError` raised in the `with` block, so that it names keywords, not flags."""
     try:
         yield
     except InputError as error:
@@ -71,11 +71,11 @@ def errors_in_keywords() -> Iterator[None]:
 
 @contextlib.contextmanager
 def read_keywords(keywords: Mapping[str, Any], sweeping: bool) -> Iterator[tuple[GivenSettings, ObjectNames]]:
-    """Turn keywords into settings, whose Python objects are registered for the duration of the block.
+    """Turn keywords into settings; Python objects among the values are registered until the `with` block ends.
 
     Args:
       keywords: keyword → value; `None` stands for the default.
-      sweeping: whether the keywords are those of a sweep, in which a list stands for the values of an axis.
+      sweeping: whether the keywords are those of a sweep, in which a list gives several values to try.
 
     Raises:
       InputError: a keyword is unknown, or its value has the wrong type.
@@ -113,7 +113,7 @@ def read_keywords(keywords: Mapping[str, Any], sweeping: bool) -> Iterator[tuple
 
 
 def _find_included_files(keywords: Mapping[str, Any]) -> Sequence[str]:
-    """List the files that the keyword `include` names or, without this keyword, the flag file."""
+    """List the Python files to include: from the keyword `include` if it is given, otherwise from the flag file."""
     if "include" in keywords or "flagfile" not in keywords:
         return _convert("include", keywords.get("include", ()), ObjectNames())
     from ddjax.cli.flags import included_files  # loads absl
@@ -129,7 +129,7 @@ def _read_flag_file(name: Any, accepted: Mapping[str, Field]) -> dict[str, Any]:
 
 
 def _check_name(keyword: str, accepted: Mapping[str, Field]) -> str:
-    """Return the stored name of a keyword; raise `InputError` if the function has no such keyword."""
+    """Return the name under which a keyword's setting is stored; raise `InputError` if it is not in `accepted`."""
     if (name := stored_name(keyword)) in accepted:
         return name
     if name in _FIELDS:
@@ -143,7 +143,7 @@ def _check_name(keyword: str, accepted: Mapping[str, Field]) -> str:
 
 
 def _axis(name: str, value: Any, sweeping: bool) -> list[Any]:
-    """List the values that a keyword stands for: several if it is an axis of a sweep, and otherwise one."""
+    """List the values of a keyword: several if a sweep varies this setting, and otherwise one."""
     if not (sweeping and name in LISTED):
         return [value]
     if name in ("dataset", "reference_dataset", "extra_test"):

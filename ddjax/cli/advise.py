@@ -2,8 +2,9 @@
 
     ddjax advise --dataset=mine.csv --devices=50 --megabytes_per_day=2 --days=7 --clock=phones
 
-The command runs a sweep that selects hyperparameters on validation data (see `sweep.select`). The search space is
-`published/advice.flags`, unless flags replace it. Each run has as many rounds as the limits allow.
+The command runs a sweep that selects hyperparameters on validation data (see `sweep.select`). The default search space
+is in `published/advice.flags`, and flags on the command line override its values. Each run has as many rounds as the
+limits allow.
 """
 
 import dataclasses
@@ -48,7 +49,7 @@ def default_search_space() -> CommandLine:
 
 
 def advice_fields() -> dict[str, Field]:
-    """Return the flags of the command: the limits, and the flags of a sweep with the defaults of the search."""
+    """Return the command's flags: the limits, and a sweep's flags with their defaults taken from the search space."""
     flags = {
         name: dataclasses.replace(
             field, default=field.default if name in ADDED_SETTINGS else default_search_space().values[name]
@@ -60,7 +61,7 @@ def advice_fields() -> dict[str, Field]:
 
 
 def add_search_defaults(command_line: CommandLine) -> CommandLine:
-    """Add the flags of the default search space that are not given and that at least one algorithm uses.
+    """Fill in omitted flags from the default search space, if at least one candidate algorithm uses them.
 
     Raises:
       InputError: a flag that describes the project has several values, or an algorithm is unknown.

@@ -4,46 +4,48 @@
     ddjax benchmark --work=local_sgd --include=net.py --models=Net --devices=1 --batch_size=32 --baseline=torch
     ddjax benchmark --target=v5e:4 --work=distillation,evaluation --models=mlp --devices=4096
 
-The command prints a row for each combination of the lists and writes all rows as JSON. It measures each row in a fresh
-process, on random data, with the compiled loop of `ddjax train`. One repeat runs as many rounds as fit into
-`--seconds`. A *device-step* is one round of one device: one optimizer step and, with distillation and D-SGD, the
-device's share of the mixing. The workload `evaluation` is not a round; it evaluates all devices on `--test_examples`
-examples and the reference set.
+The command prints a row for each combination of the comma-separated values and writes all rows as JSON. It measures
+each row in a fresh process, on random data, with the compiled loop of `ddjax train`. Each measurement is repeated, and
+one repeat runs as many rounds as fit into `--seconds`. A *device-step* is one round of one device: one optimizer step
+and, with distillation and D-SGD, the device's share of the mixing. The workload `evaluation` is not a round; it
+evaluates all devices on `--test_examples` examples and the reference set.
 
 - `us_per_device_step`: median over the repeats, in microseconds; `us_per_device_step_repeats` lists all repeats.
-- `seconds_compile`: time to trace and compile the loop over rounds; for evaluations, time of the first evaluation,
-  including compilation.
-- `examples_per_second`: examples that all devices process; a reference example counts once per device.
+- `seconds_compile`: time to trace and compile the loop over rounds. For the workload `evaluation`, it is the time of
+  the first evaluation, including compilation.
+- `examples_per_second`: examples that all devices together process per second; a reference example counts once per
+  device.
 - `flops_per_second`, `bytes_per_second`: useful FLOPs and minimum memory traffic (see `workloads.device_step_costs`).
 - `peak_flops_per_second`, `peak_bytes_per_second`: rates of a large matrix multiplication and of a large copy (bytes
   read plus bytes written), measured after the workload, in the same process, on all of JAX's devices. A workload that
-  fits into cache may exceed the peak of the copy.
+  fits into cache may exceed `peak_bytes_per_second`.
 - `peak_memory_bytes`: peak memory of the process up to the first repeat, including libraries and compilation; on a GPU,
   peak memory of the arrays.
-- `ratio_to_parts`: time of a distillation round divided by the time of its parts: the local step of `local_sgd`, and
-  the forward and backward pass over a reference minibatch, without sampling, mixing or an optimizer. The parts are
-  measured after each repeat. The value is the median; `ratios_to_parts` lists all ratios.
-- `ratio_to_torch`, and likewise for each other baseline: its time divided by the time of the same work in ddjax.
-  Repeats alternate, and each pair gives a ratio. The value is the median; `ratios_to_torch` lists all ratios.
-  `processor_ratio_to_torch` compares CPU times, which are less sensitive to other processes on the machine.
+- `ratio_to_parts`: time of a distillation round divided by the time of its two parts. One part is the local step of
+  `local_sgd`. The other is the forward and backward pass over a reference minibatch, without sampling, mixing or an
+  optimizer. The parts are measured after each repeat. The value is the median; `ratios_to_parts` lists all ratios.
+- `ratio_to_torch`, and likewise for each other baseline: the baseline's time divided by the time of the same work in
+  ddjax. The baseline and ddjax are timed in turn, and each pair of repeats gives a ratio. The value is the median;
+  `ratios_to_torch` lists all ratios. `processor_ratio_to_torch` compares CPU times, which are less sensitive to other
+  processes on the machine.
 
-With `--target`, nothing is allocated or run. The command compiles the same programs from shapes, each in a fresh
-process. A row describes the compiled program on one chip, for one round or one evaluation. docs/execution.md says
-how far to trust the rows.
+With `--target`, nothing is allocated or run. The command compiles the same programs from the shapes of their arrays,
+each in a fresh process. A row describes the compiled program on one chip, for one round or one evaluation.
+docs/execution.md says how far to trust the rows.
 
-- `fits`: whether `held_bytes` (problem and state) and `temporary_bytes` fit into `available_bytes`. If the compiler
-  refuses the program, `refusal` holds the compiler's message, and other values are missing. `ddjax_estimate_bytes` is
-  the peak that `ddjax train` predicts.
+- `fits`: whether `held_bytes` (the data and the training state) and `temporary_bytes` fit into `available_bytes`. If
+  the compiler refuses the program, `refusal` holds the compiler's message, and other values are missing.
+  `ddjax_estimate_bytes` is the peak memory that `ddjax train` predicts.
 - `estimate_ms`: time that a TPU's compiler estimates, without collectives, gathers, scatters and sorts.
-  `unestimated_bytes` is the size of the results of the gathers, scatters and sorts. For GPUs, there is no estimate, but
-  a lower bound, `floor_ms`: the time that the memory needs to transfer `traffic_bytes`.
+  `unestimated_bytes` is the size of the results of the gathers, scatters and sorts. For GPUs, a row has a lower bound
+  instead of an estimate: `floor_ms` is the time to transfer `traffic_bytes` at the GPU's memory bandwidth.
 - `collectives`, `collective_bytes`: number of collectives and size of their results; `collective_kinds` counts the
   collectives of each kind.
 - `kernels`: number of operations that are launched; `sorts` is the number of distinct sorts. On GPUs, `graphs` is the
-  number of CUDA graphs, which contain `kernels_in_graphs` of the `different_kernels`. `host_in_loop` says whether the
-  host steps through a loop.
-- `forms`, `product`, `forms_picked`: the execution strategy of each model, the strategy for multiplying by `W`, and a
-  sentence that describes both.
+  number of CUDA graphs, `different_kernels` is the number of distinct kernels, and `kernels_in_graphs` says how many of
+  those kernels are inside a graph. `host_in_loop` says whether the host drives the iterations of a loop.
+- `forms`, `product`, `forms_picked`: the execution strategy of each model, the strategy for multiplying by the mixing
+  matrix `W`, and a sentence that describes both.
 
 `--save=FILE` stores the rows. `--compare=FILE` lists the rows that are worse than the stored ones; the exit code is 1
 if there are any.
@@ -74,7 +76,7 @@ from ddjax.experiments.storage.files import write_atomically
 
 
 def run_benchmark(command_line: CommandLine) -> int:
-    """Measure or plan the rows that the command line describes; return 1 if a row is worse than in `--compare`."""
+    """Measure or predict the requested rows; return 1 if a row is worse than in the file given by `--compare`."""
     settings = command_line.take(BenchmarkSettings)
     accelerators, workloads = parse_targets(settings, command_line.present), expand_cases(settings)
     planned = [(target, case) for target in accelerators for case in workloads]

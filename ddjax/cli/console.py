@@ -16,7 +16,8 @@ def print_overview(built: Experiment, flag_names: Collection[str] = ()) -> None:
 
     Args:
       built: the experiment.
-      flag_names: names of the settings that the user gave; those without effect are listed.
+      flag_names: names of the settings that the user gave; the overview lists any of these settings that have no
+        effect.
     """
     print("\n".join(describe_experiment(built, flag_names)))
 
@@ -36,7 +37,7 @@ def print_results(experiment: Experiment, last: Evaluation, summary: dict, model
 
 
 def print_wall_time(seconds: Mapping[str, float], width: int = 14) -> None:
-    """Print where the wall time went, in tenths of seconds that add up to the printed total.
+    """Print the wall time of each phase, rounded to 0.1 s, and the sum of the rounded times.
 
     Args:
       seconds: seconds of each phase and their `total` (see `stopwatch.Clock.seconds`).
@@ -49,7 +50,7 @@ def print_wall_time(seconds: Mapping[str, float], width: int = 14) -> None:
 
 @contextlib.contextmanager
 def tolerate_figure_errors(script: str, figures: str, remedy: str) -> Iterator[None]:
-    """Let a command continue, with one line on stderr, if a figure cannot be drawn or Matplotlib cannot be loaded.
+    """Print one line on stderr instead of failing if a figure cannot be drawn or Matplotlib cannot be loaded.
 
     Args:
       script: name of the command.

@@ -1,10 +1,11 @@
-"""Study convergence: measure the quantities of the theory exactly at log-spaced rounds, and fit their rates.
+"""Study convergence: measure the quantities that the theory bounds, at log-spaced rounds, and fit their rates.
 
     ddjax convergence --topology=ring,directed_ring --consensus=tracking --precision=float64
 
-A study takes the flags of `ddjax train`, as comma-separated lists like those of `ddjax sweep`. A *curve* is one
-combination of flags, run with every seed. The study writes into --output_dir: convergence.csv (a row per curve, seed
-and round), devices.csv (a row per curve, seed, round and device), summary.json, summary.md, and figures (PNG and PDF).
+A study measures these quantities exactly. It takes the flags of `ddjax train`, as comma-separated lists like those of
+`ddjax sweep`. A *curve* is one combination of flags, run with every seed. The study writes into --output_dir:
+convergence.csv (a row per curve, seed and round), devices.csv (a row per curve, seed, round and device), summary.json,
+summary.md, and figures (PNG and PDF).
 """
 
 import datetime

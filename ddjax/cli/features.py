@@ -1,4 +1,4 @@
-"""Features that a pretrained model computes from texts, images or audio, as a dataset.
+"""Compute features of texts, images or audio with a pretrained model, and save them as a dataset.
 
 ddjax features MODEL DATA --output=FILE.npz
 """
@@ -41,7 +41,7 @@ _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
 
 @dataclasses.dataclass(frozen=True)
 class FeatureSettings:
-    """Settings of `ddjax features`, besides those with which a run reads its data."""
+    """Settings of `ddjax features`, apart from the settings for reading data, which `ddjax train` also has."""
 
     output: str = setting(
         "features.npz", "New .npz file for the features; pass it to --dataset to train on them.", section="Features"
@@ -80,7 +80,7 @@ def _run_features(command_line: CommandLine) -> None:
         atomic_output_path(output) as temporary,
         errors_with_filename(output),
         temporary.open("wb") as file,
-    ):  # first, in case that it fails
+    ):  # opened first, so that an unwritable output fails before the computation
         compute, origin = _load_model(model, examples, dataset)
         progress = _Progress(len(examples.train) + len(examples.test))
         x_train, x_test = (
@@ -116,7 +116,7 @@ def _print_dataset(source: str, dataset: data.Dataset, examples: RawExamples) ->
 def _load_model(
     model: str, examples: RawExamples, dataset: data.Dataset
 ) -> tuple[Callable[[Sequence[Any]], np.ndarray], Sequence[Any]]:
-    """Return a function that computes the features `[B, D]` of `B` examples, and the origin of a pretrained model."""
+    """Return a function from `B` examples to features `[B, D]`, and the model's `Origin` fields if it is pretrained."""
     if not is_pretrained(model):
         return module_features(model, examples.kind, dataset.x_train.shape[1:], dataset.outputs), ()
     pretrained = Pretrained(model, examples.kind)
@@ -130,7 +130,7 @@ def _load_model(
 
 
 def _labels_to_names(names: Sequence[str], numbers: np.ndarray) -> np.ndarray:
-    """Return the names of classes or owners, as integers if they are such; return numbers without names unchanged."""
+    """Replace the indices `numbers` by their `names`, if there are names; names that are all integers become ints."""
     if not names:
         return numbers
     integers = all(name.removeprefix("-").isdecimal() and str(int(name)) == name for name in names)

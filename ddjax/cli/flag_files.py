@@ -1,6 +1,7 @@
-"""Flag files: flags as one types them, comments on lines that begin with `#` or `//`, and nested files.
+"""Flag files, which hold command-line flags, comment lines that begin with `#` or `//`, and further `--flagfile`s.
 
-absl could read them, too. But it uses the encoding of the locale, and its error messages do not name the line.
+ddjax does not use absl's reader of flag files, because that reader uses the encoding of the locale, and its error
+messages do not name the line.
 """
 
 import os
@@ -43,19 +44,20 @@ def expand_flag_files(arguments: Sequence[str]) -> list[str]:
 
 
 def _by_stored_name(argument: str) -> str:
-    """Write a flag such as `--byzantine=flip:0.2` with the name under which its setting is stored."""
+    """Rename a flag, such as `--byzantine=flip:0.2`, to the name under which `config.json` stores its setting."""
     return re.sub(r"^(--?)(\w+)(?==|$)", lambda flag: flag[1] + stored_name(flag[2]), argument)
 
 
 def names_in_files(arguments: Sequence[str]) -> frozenset[str]:
-    """Return the names of the flags that only files give."""
+    """Return the names of the flags that are set in flag files but not on the command line itself."""
     return frozenset(_count_flags(expand_flag_files(arguments)).keys() - _count_flags(arguments).keys())
 
 
 def inherited_flags(arguments: Sequence[str]) -> frozenset[str]:
-    """Return the names of the flags that only files give, if the arguments replace other flags of these files.
+    """Return the names of the flags set only in flag files; empty unless the command line overrides a file's flag.
 
-    A user who overrides the algorithm of a flag file does not want the settings that only its original algorithm uses.
+    For example, a user who overrides the algorithm in a flag file does not want the file's settings that only the
+    original algorithm uses.
     """
     line_names = _count_flags(arguments)
     replaced = (_count_flags(expand_flag_files(arguments)) - line_names).keys() & line_names.keys()
@@ -112,14 +114,14 @@ def _read_flags(name: str, parents: tuple[Path, ...]) -> Iterator[str]:
 
 
 def _resolve_include(flag: str, folder: Path) -> str:
-    """Complete the path of an included file that is not in the current folder, but in that of the flag file."""
+    """Look for the file of an `--include` flag in the flag file's `folder` if it is not in the current folder."""
     name, _, file = flag.partition("=")
     sibling = os.path.join(folder, file)
     return f"{name}={sibling}" if name == "--include" and not os.path.exists(file) and os.path.isfile(sibling) else flag
 
 
 def _find_flag_file(name: str, parents: tuple[Path, ...]) -> Path:
-    """Find a flag file: the user's file, a file beside the one that names it, or ddjax's file of that name."""
+    """Find a flag file: at the given path, else beside the flag file that includes it, else among ddjax's files."""
     path = Path(name).expanduser()
     siblings = [parents[-1].parent / path] if parents else []
     for candidate in (path, Path(f"{path}.flags"), *siblings):
@@ -133,7 +135,7 @@ def _find_flag_file(name: str, parents: tuple[Path, ...]) -> Path:
 
 
 def _logical_lines(text: str) -> list[tuple[int, str]]:
-    """Split a text into numbered lines, and join a line that is continued in the middle of a value to the next one."""
+    """Split a text into numbered lines; if a value continues on the next line, join the two lines."""
     lines: list[tuple[int, str]] = []
     continued = False
     for number, line in enumerate(re.split(r"\r\n|\r|\n", text), 1):

@@ -1,4 +1,4 @@
-"""Command lines, whose flags are made from the fields of settings classes; only this file imports absl."""
+"""Parsing of command lines, with one flag per field of a settings class. Only this file imports absl."""
 
 import itertools
 import os
@@ -27,7 +27,7 @@ CommandLine = GivenSettings
 
 
 def _reword_flag_error(message: str) -> str:
-    """Replace the words with which Python reports a value of the wrong type, and absl a flag of sweeps."""
+    """Reword the error messages for a value of the wrong type, and for `--seeds` outside a sweep."""
     for pattern, replacement in (
         ("invalid literal for int.*", "must be a whole number"),
         ("could not convert string to float.*", "must be a number"),
@@ -39,7 +39,7 @@ def _reword_flag_error(message: str) -> str:
 
 
 def _add_sweep_hint(message: str, fields: Mapping[str, Field], flag_values: Mapping[str, Any]) -> str:
-    """Name `ddjax sweep` in an error about a value that looks like a list, if only a sweep takes such lists.
+    """Add a hint about `ddjax sweep` to an error if the flag got a list of values, which only a sweep accepts.
 
     Args:
       message: message of the error.
@@ -56,7 +56,7 @@ def _add_sweep_hint(message: str, fields: Mapping[str, Field], flag_values: Mapp
 
 
 def _expand_switches(arguments: Sequence[str], fields: Mapping[str, Field]) -> list[str]:
-    """Write out the values of switches, such as `--audit`, because a sweep takes lists of them, which are texts."""
+    """Expand a switch such as `--audit` to `--audit=true`, because a sweep defines its switches as string flags."""
     switches = [name for name, field in fields.items() if field.default in ("True", "False")]
     values = {f"--{name}": f"--{name}=true" for name in switches}
     opposites = {f"--no{name}": f"--{name}=false" for name in switches}
@@ -67,7 +67,7 @@ def _expand_switches(arguments: Sequence[str], fields: Mapping[str, Field]) -> l
 
 
 def _overridden_arguments(definitions: flags.FlagValues, arguments: Sequence[str]) -> list[str]:
-    """List the arguments whose values a flag file replaces, because it comes after them."""
+    """List the command-line arguments whose values a later `--flagfile` overrides."""
     last = dict(argument.lstrip("-").partition("=")[::2] for argument in arguments if "=" in argument)
     return [
         f"--{name}={text}"
@@ -117,7 +117,7 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
 
 
 def included_files(arguments: Sequence[str]) -> list[str]:
-    """List the files that `--include` names among arguments and in their flag files, before other flags are known."""
+    """List the `--include` files in the arguments and in their flag files, without parsing the other flags."""
     files: list[str] = []
     remainder = itertools.takewhile(lambda argument: argument != "--", expand_flag_files(arguments))
     for argument in remainder:
@@ -135,7 +135,7 @@ def run_with_flags(
     arguments: str = "",
     hint: str = "what was written is kept",
 ) -> int:
-    """Read a command line and run `body` with its contents.
+    """Parse a command line and pass the result to `body`.
 
     Args:
       body: function that runs the command and returns its exit code, or `None` for 0.
@@ -194,7 +194,7 @@ def _requested_help(argv: Sequence[str], fields: Mapping[str, Field], summary: s
 def run_guarded(
     body: Callable[[list[str]], int | None], argv: Sequence[str] | None, hint: str = "what was written is kept"
 ) -> int:
-    """Run a command; mistakes and signals end it with a one-line message, but lost output does not end it.
+    """Run a command, which ends with a one-line message on a user's mistake or a signal, but survives output errors.
 
     Args:
       body: function that takes the command line and returns an exit code, or `None` for 0.

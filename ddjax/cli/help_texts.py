@@ -1,4 +1,4 @@
-"""Help of the commands, made from the fields of settings classes."""
+"""Help texts of the commands, generated from the fields of settings classes."""
 
 import re
 import textwrap
@@ -27,7 +27,7 @@ def full_help(summary: str, fields: Mapping[str, Field]) -> str:
 
 
 def main_help(summary: str, fields: Mapping[str, Field]) -> str:
-    """Return the text of `--help`: the main settings, those that the user has extended, and the section titles.
+    """Return the text of `--help`: the main settings, those that the user added or extended, and the sections.
 
     Args:
       summary: what the command does, and an example.
@@ -56,7 +56,7 @@ def main_help(summary: str, fields: Mapping[str, Field]) -> str:
 
 
 def _brief_choices(field: Field) -> str:
-    """List all algorithms, but only the first few of other components, unless the user has added some."""
+    """List a flag's choices; a long list is shortened, unless it lists algorithms or has a user's components."""
     if field.registry is None or field.name == "algorithm" or field.registry.additions() or len(field.registry) <= 8:
         return field.choices
     first = [entry.name for entry in field.registry.entries() if entry.usage == entry.name][:6]
@@ -91,7 +91,7 @@ def _section_title(field: Field) -> str:
 
 
 def _title_keywords(title: str) -> set[str]:
-    """Return the words of a title by which a section is known."""
+    """Return the words of a section title that `--help=TOPIC` can match."""
     return {*re.findall(r"[^\W_]+", title.lower())} - {"and", "for", "or", "other", "the", "to"}
 
 

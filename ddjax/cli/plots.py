@@ -6,8 +6,7 @@
     ddjax plots --confusion FIGURE.png RUN_DIR
 
 Learning curves show accuracy or mean squared error against rounds, against bytes per device and, for runs with
-`--clock`, against simulated time and energy. Runs that differ only in their seed are drawn as one curve, which is their
-mean.
+`--clock`, against simulated time and energy. Runs that differ only in their seed are averaged into one curve.
 """
 
 import dataclasses

@@ -24,7 +24,7 @@ _WARM_UP = 0.5  # seconds of training that do not count for the rate
 
 
 def open_progress_bar(hidden: bool = False, **options: Any) -> Any:
-    """Open a bar of tqdm with its `options`; it is disabled unless the user watches a terminal or a notebook."""
+    """Open a tqdm bar with the given `options`; the bar is shown only in a terminal or a notebook."""
     in_notebook = "ipykernel" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel")
     kind: Any = tqdm
     if in_notebook and importlib.util.find_spec("ipywidgets"):
@@ -36,8 +36,9 @@ def open_progress_bar(hidden: bool = False, **options: Any) -> Any:
 class Pace:
     """Rate of a run so far, and the time left at this rate.
 
-    Costs that occur once would be multiplied by all remaining rounds. The rate therefore leaves out the first scans,
-    which allocate memory and hold few rounds, and the time of an evaluation leaves out the slowest one so far.
+    One-time costs must not be extrapolated to the remaining rounds. The rate therefore ignores the first scans
+    (compiled loops over rounds), which allocate memory and contain few rounds. Likewise, the mean time per evaluation
+    ignores the slowest evaluation so far.
 
     Args:
       rounds: number of rounds of the whole run.
@@ -70,13 +71,13 @@ class Pace:
         self._slowest = max(self._slowest, seconds)
 
     def rate(self) -> float:
-        """Compute the rounds per second of training; 0 until a scan has followed the warm-up."""
+        """Compute the rounds per second of training; 0 until a scan has finished after the warm-up."""
         warm = self._warm or self._latest
         seconds = self._latest.seconds_train - warm.seconds_train
         return (self._latest.round - warm.round) / seconds if seconds > 0 else 0.0
 
     def seconds_left(self) -> float | None:
-        """Compute the seconds that remain if training, evaluating and saving go on as before; `None` without a rate."""
+        """Estimate the seconds left for training, evaluating and saving; `None` while the rate is unknown."""
         if not (rate := self.rate()):
             return None
         evaluation = self._seconds_evaluate
@@ -87,12 +88,13 @@ class Pace:
 
 
 class WaitDisplay:
-    """Shows on stderr what a run waits for, and for how long, when it is given to `observe_waits`.
+    """Observer for `observe_waits` that shows on stderr what a run is waiting for, and for how long.
 
-    In a terminal, it is a line that disappears after the wait; otherwise, a line after every ten seconds of silence.
+    In a terminal, it shows one line that disappears after the wait. Otherwise, it prints a line whenever nothing has
+    been printed for ten seconds.
 
     Attributes:
-      said: moment of the latest line on stderr.
+      said: time (`time.monotonic`) at which the latest line was printed on stderr.
     """
 
     def __init__(self) -> None:
@@ -140,7 +142,7 @@ class Display:
       eval_every: as in `Pace`.
 
     Attributes:
-      waits: display of the waits in between.
+      waits: display of what the run waits for between updates of the progress.
     """
 
     def __init__(self, rounds: int, start: int, eval_every: int = 0):

@@ -1,6 +1,6 @@
 """Signals that ask a command to end: Ctrl-C, the end of a batch job or of a spot machine, or a closed terminal.
 
-Slurm sends SIGUSR1 some time before the end of a job that asks for it.
+If a job requests it, Slurm sends SIGUSR1 some time before the job ends.
 """
 
 import contextlib
@@ -50,14 +50,14 @@ _state = _State()
 def pending_signal() -> int:
     """Return the number of the signal that asks the command to end; 0 for none.
 
-    From the first call on, a signal raises no exception, because the command goes on calling this function.
+    After the first call, signals no longer raise `Interrupted`: the command is expected to keep polling this function.
     """
     _state.polls = True
     return _state.number
 
 
 def set_interrupt_message(text: str) -> None:
-    """Set what a message says from now on if a signal ends the command: what remains, and how to continue."""
+    """Set the hint to print if a signal ends the command; the hint says what was saved and how to continue."""
     _state.hint = text
 
 
@@ -70,14 +70,16 @@ def describe_signal(number: int) -> str:
 def handle_signals(script: str, ends: bool, second_raises: bool = False) -> Iterator[None]:
     """Let a signal end a command cleanly.
 
-    The signal raises `Interrupted` or, if the command polls, makes `pending_signal` return the number of the signal.
+    The signal raises `Interrupted` or, if the command polls `pending_signal`, makes that function return the number of
+    the signal.
 
     Ignored signals stay ignored, as under nohup. Outside the main thread, this function changes nothing.
 
     Args:
       script: name of the command, for messages.
-      ends: whether the process ends after the command. If so, a second signal ends the process immediately, and the
-        first signal ends it after a few seconds if the main thread is in a long call and the command does not poll.
+      ends: whether the process ends after the command. If so, a second signal ends the process immediately. The first
+        signal also ends the process, after a few seconds, if the command does not poll and the main thread is stuck in
+        a long call.
       second_raises: whether a second signal raises `Interrupted` even if the caller polls.
     """
     if threading.current_thread() is not threading.main_thread():
@@ -109,7 +111,7 @@ def handle_signals(script: str, ends: bool, second_raises: bool = False) -> Iter
 
 @contextlib.contextmanager
 def _watch_signals(script: str, event: threading.Event, handlers: Mapping[int, Any]) -> Iterator[None]:
-    """Run a thread that notices a signal immediately, and ends the process if the main thread does not do so."""
+    """Run a thread that notices a signal immediately, and ends the process if the main thread does not react."""
     inbox, outbox = socket.socketpair()
     outbox.setblocking(False)
 

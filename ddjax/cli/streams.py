@@ -1,4 +1,4 @@
-"""Stdout and stderr of a command, which may be closed, full, unread, or unable to encode Greek letters."""
+"""Stdout and stderr of a command, which may be closed, on a full disk, a broken pipe, or limited to ASCII."""
 
 import contextlib
 import errno
@@ -27,7 +27,7 @@ class _Stream:
         return getattr(self._stream, name)
 
     def write(self, text: str) -> int:
-        """Write a text, or drop it if the stream is lost."""
+        """Write a text, or drop it if a write has failed."""
         if self._lost:
             return len(text)
         try:
@@ -41,7 +41,7 @@ class _Stream:
         return len(text)
 
     def flush(self) -> None:
-        """Write the buffered text, or drop it if the stream is lost."""
+        """Write the buffered text, or drop it if a write has failed."""
         if self._lost:
             return
         try:

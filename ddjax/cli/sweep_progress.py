@@ -18,7 +18,7 @@ _SAY_EVERY = 30.0  # seconds between two lines if stderr is not a terminal and n
 
 @dataclasses.dataclass
 class _Run:
-    """Active run: its start time, its first report `(time, fraction of rounds)`, and the fraction that is done."""
+    """Active run: start time, first progress report `(time, fraction of rounds)`, and fraction of rounds done."""
 
     begun: float
     first: tuple[float, float] | None = None
@@ -56,7 +56,7 @@ class Pace:
         run.first, run.share = run.first or (moment, share), share
 
     def end(self, name: str, moment: float, ran: bool) -> None:
-        """Record that a run has ended; it counts for the rate if it finished."""
+        """Record that a run has ended; its time enters the rate only if `ran` says that it finished."""
         run = self._running.pop(name)
         if ran:
             self._measured.append((self._works[name], moment - run.begun))
@@ -83,15 +83,16 @@ class Pace:
 
 
 class Display(SweepDisplay):
-    """Live progress on stderr: in a terminal, a line that is redrawn; otherwise, a line per ended run and every 30 s.
+    """Live progress of a sweep on stderr.
 
-    As a context manager, it calls `tick` every second, also while runs compile or do not report their rounds.
+    In a terminal, one line is redrawn. Otherwise, a line is printed whenever a run ends, and at least every 30 s. As a
+    context manager, the display calls `tick` every second, even while runs compile or report no rounds.
 
     Args:
       total: number of runs of the sweep, or of this shard.
       done: number of these runs that were done before.
       works: name → estimated work of each remaining run, in any unit.
-      stage: words that follow "about … left".
+      stage: text appended to the estimate "about … left", if these runs are only one stage of the sweep.
       timer: function that returns the time in seconds, from a monotonic clock.
     """
 
@@ -147,7 +148,7 @@ class Display(SweepDisplay):
             self._running[cell.name] = f"{cell.label}: round {number:,}/{rounds:,}"
 
     def train(self, cell: SweepRun) -> None:
-        """Show that a run begins to train, if it does not report its rounds."""
+        """Show that a run begins to train; this is for runs that do not report their rounds."""
         with self._lock:
             self._running[cell.name] = f"{cell.label}: {format_count(cell.settings.rounds, 'round')}"
             self._draw()

@@ -28,7 +28,7 @@ from ddjax.simulation import Checkpoints
 
 
 class _Console(Callback):
-    """Keep the message of a signal up to date, and print the results.
+    """Callback that prints the results, and updates the hint on how to resume that an interrupted run prints.
 
     Attributes:
       started: whether the run has begun.

@@ -29,10 +29,10 @@ _BYTES_PER_LETTER = 8  # of a text while it is split into words
 
 
 def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
-    """Make a dataset of splits, whichever reader returned them.
+    """Make a dataset from the splits that any reader returned.
 
-    The test set is the first of the splits `test` and `validation` that has labels, or else a random fifth of the
-    training split. With `options.unlabeled`, there is none.
+    The test set is the split `test` if it has labels, else the split `validation` if it has labels, else a random fifth
+    of the training split. With `options.unlabeled`, there is no test set.
 
     Raises:
       InputError: a split cannot be read, or a column, a shape or a value is unsuitable.
@@ -72,7 +72,7 @@ def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
 
 
 def _read_test_split(splits: Splits, training: str, roles: Roles | None) -> tuple[Any, tuple[str, ...]]:
-    """Return the first test split whose labels are not hidden, or `None`; also return notes."""
+    """Return the first test split that has labels (or `None`), and notes for the user."""
     notes: tuple[str, ...] = ()
     read = [training]
     for name in splits.test_splits():
@@ -93,7 +93,7 @@ def _has_labels(table: Table, target: str) -> bool:
 
 
 def _role_notes(roles: Roles, options: ReadOptions) -> tuple[str, ...]:
-    """Say which columns are the input and the target, if the user did not, and which columns have no use."""
+    """Return notes that name the input column, the inferred target column, and the unused columns."""
     if not roles.input:
         return (f"the target is the column {roles.target!r}",) if roles.target and not options.target_column else ()
     target = f", and the target is {roles.target!r}" if roles.target else ""
@@ -102,7 +102,7 @@ def _role_notes(roles: Roles, options: ReadOptions) -> tuple[str, ...]:
 
 
 def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, notes: tuple[str, ...]) -> Dataset:
-    """Make a dataset of columns of numbers and categories, or of one of texts; `rows` rows come before the test set."""
+    """Make a dataset from numeric and categorical columns, or one text column; test rows follow the first `rows`."""
     path, target = table.path, roles.target
     texts = table.texts(roles.input) if roles.input else []
     check_memory(path, _BYTES_PER_LETTER * sum(map(len, texts)) + 16 * table.rows * len(roles.used))
@@ -186,7 +186,7 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
 
 
 def _name_classes(path: str, labels: tuple[str, ...], names: tuple[str, ...]) -> tuple[str, ...]:
-    """Replace the labels 0, 1, … by the class names that the files state, if they state any."""
+    """Replace the labels 0, 1, … by the class names in the dataset's files, if the files have such names."""
     if not names:
         return labels
     if "-1" in labels:

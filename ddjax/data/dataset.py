@@ -13,12 +13,12 @@ class Column(NamedTuple):
 
     Attributes:
       name: name in the header.
-      kind: `number`, `category` (one input with the values 0 and 1 for each different text), `text` or `ignored`.
+      kind: `number`, `category` (one-hot encoded), `text` or `ignored`.
       missing: number of rows without a value.
       filled: median over the training rows, which replaces missing numbers; `None` if the column holds no numbers.
       categories: texts of a `category` column, in sorted order.
       why: reason why the column is ignored (`asked` if the user requested it); empty if the column is used.
-      decimal: decimal separator of the numbers; empty if it cannot be inferred from them.
+      decimal: decimal separator of the numbers; empty if the numbers do not show it.
       form: how dates and numbers with units are written (see `columns.ParsedColumn`).
     """
 
@@ -33,13 +33,13 @@ class Column(NamedTuple):
 
 
 class Raw(NamedTuple):
-    """Inputs before they became token ids or spectrograms, as pretrained models take them.
+    """Texts or audio before their conversion to token ids or spectrograms; pretrained models take this form.
 
     Attributes:
       train: `M` training texts, or audio clips `[M, S]`.
       test: test texts or audio.
       sample_rate: sample rate of audio, in Hz; 0 for texts.
-      notes: those notes of the dataset that are about token ids.
+      notes: the subset of `Dataset.notes` that is about token ids.
     """
 
     train: Sequence[str] | np.ndarray
@@ -57,19 +57,19 @@ class Dataset(NamedTuple):
       x_test: test inputs `[T, …]`.
       y_test: test targets, in the same form as `y_train`.
       outputs: number `K` of classes, or of numbers to predict.
-      owner: owner of each training example `[M]`, such as its writer or speaker, for the partition `natural`: an index
-        into `owners` or, if `owners` is empty, the number of the device for which the example was generated. `None` if
-        the owners are unknown.
+      owner: owner of each training example `[M]`, such as its writer or speaker, for the partition `natural`. Each
+        value is an index into `owners`. If `owners` is empty, it is the number of the device for which the example was
+        generated. `None` if the owners are unknown.
       tokens: whether integer inputs are token ids, which stay integers.
       scaled: whether floating-point numbers already have their intended scale, so that ddjax leaves them unchanged.
       classes: names of the labels 0 to K − 1; empty if the labels have no names.
       columns: interpretation of each column of a table, except the target column.
       notes: messages to the user about anything that may be unexpected.
       owners: names of the owners, such as speakers, in sorted order.
-      missing: for `x_train` and `x_test`, whether each number of a table is missing, so that a median replaces it;
-        `None` if none is missing.
+      missing: Boolean masks for `x_train` and `x_test` that mark the missing values of a table, which medians replace;
+        `None` if no value is missing.
       source: JSON-serializable details of how texts, audio or LIBSVM columns were converted to inputs.
-      raw: texts or audio from which the inputs were made; `None` if they were neither.
+      raw: texts or audio from which the inputs were made; `None` for other kinds of input.
     """
 
     x_train: np.ndarray
@@ -95,13 +95,13 @@ class Dataset(NamedTuple):
 
 
 def unlabeled_dataset(x: np.ndarray, **attributes: Any) -> Dataset:
-    """Make a dataset of inputs `[M, …]` alone, for a reference set. All targets are 0, and the test set is empty."""
+    """Make a dataset from only inputs `[M, …]`, for a reference set. All targets are 0, and the test set is empty."""
     y = np.zeros(len(x), np.int32)
     return Dataset(x, y, x[:0], y[:0], outputs=1, **attributes)
 
 
 def draw_test_split(rows: int, seed: int, source: str) -> tuple[np.ndarray, np.ndarray, tuple[str]]:
-    """Draw a fifth of the rows of `source` for testing.
+    """Draw a fifth of `rows` examples for testing; `source` names the dataset in messages.
 
     Returns:
       The row numbers for training and for testing, and a note for the user.

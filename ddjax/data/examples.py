@@ -23,14 +23,15 @@ class Examples(NamedTuple):
 
     Attributes:
       path: source of the examples, for messages.
-      x: inputs `[M, …]`: numbers or texts, or what `kind` says.
-      y: targets `[M, …]` as they are written; `None` if there are none.
+      x: inputs `[M, …]`: numbers, texts, image files or audio clips (see `kind`).
+      y: targets `[M, …]` as the files store them; `None` if there are none.
       owner: owner of each example `[M]`, a number or a name; `None` if the owners are unknown.
-      kind: `arrays`; `fixed` for the numbers of a format that fixes their dtype and axes, such as IDX; `image files`
-        for an array of objects that Pillow opens; or `audio` for an array of clips that may differ in length.
-      files: name of the file of each example; empty if one file holds all.
+      kind: form of `x`. The default, `arrays`, means numbers or texts. `fixed` means numbers whose dtype and axes are
+        fixed by the file format, such as IDX. `image files` means objects that Pillow can open, and `audio` means clips
+        that may differ in length.
+      files: name of the file of each example; empty if one file holds all examples.
       classes: names of the labels 0, 1, …, if the files state them.
-      source: what else the files say about the inputs, with the keys of `metadata.Inputs`.
+      source: further metadata of the inputs, such as the sample rate, with the keys of `metadata.Inputs`.
       notes: messages to the user about anything that may be unexpected.
     """
 
@@ -86,7 +87,7 @@ class Splits(NamedTuple):
 def find_split_word(name: str) -> str:
     """Return the word of `SPLIT_WORDS` in a name, such as `train` in `KDDTrain+`; empty if there is none.
 
-    In `dev_7_train`, the word for training or testing counts.
+    If a name has several such words, as `dev_7_train` does, a word for training or testing takes precedence.
     """
     words = re.findall("[a-z]+", re.sub("(?<=[A-Za-z])(?=[A-Z][a-z])", " ", name).lower())
     words = [word for word in words if word in SPLIT_WORDS]
@@ -123,5 +124,5 @@ def concatenate_examples(path: str, parts: Sequence[Examples]) -> Examples:
 
 
 def object_array(items: Sequence[Any]) -> np.ndarray:
-    """Make an array `[M]` of Python objects, also if they are arrays of equal length."""
+    """Make an array `[M]` of Python objects; even arrays of equal length are not stacked."""
     return np.fromiter(items, object, len(items))

@@ -37,12 +37,12 @@ def check_task(task: str) -> None:
 def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], task: str = "") -> Targets:
     """Decide whether the task is classification or regression, and encode classes as the labels 0 to K − 1.
 
-    If no task is set, texts, Boolean values, integers and one-hot rows are classes. Floating-point numbers are classes
-    if there are only two values, or if the values are 0 to K − 1 or 1 to K with K at most 20; each value must occur at
-    least five times on average. All other floating-point numbers are numbers to predict. (By contrast, scikit-learn's
-    `type_of_target` treats all whole numbers as classes.) A note tells the user if one-hot rows or floating-point
-    numbers are taken for classes by these rules. Classes are numbered in sorted order, so the labels in the data may
-    start at any number and have gaps.
+    If no task is set, the targets are taken as classes if they are texts, Boolean values, integers or one-hot rows.
+    Floating-point targets are classes only if they are whole numbers and each value occurs at least five times on
+    average. In addition, they must have exactly two values, or the values 0 to K − 1 or 1 to K with K at most 20. All
+    other floating-point targets are regression targets. (By contrast, scikit-learn's `type_of_target` treats all whole
+    numbers as classes.) A note tells the user if one-hot rows or floating-point numbers are taken for classes by these
+    rules. Classes are numbered in sorted order, so the labels in the data may start at any number and have gaps.
 
     Args:
       train: training targets `[M]`, `[M, 1]` or `[M, K]`: texts, Boolean values, integers or floating-point numbers.
@@ -99,7 +99,7 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
 
 
 def _clean_targets(y: np.ndarray, name: str) -> np.ndarray:
-    """Drop a second axis of length 1, and tidy texts; convert the texts to numbers if all of them are numbers."""
+    """Drop a second axis of length 1, and tidy texts; if all texts spell numbers, convert them to numbers."""
     if y.ndim == 2 and y.shape[1] == 1:
         y = y[:, 0]
     y = decode_utf8(y, name)
@@ -169,7 +169,7 @@ def _classification_targets(train: np.ndarray, test: np.ndarray, names: tuple[st
 
 
 def check_classes(dataset: Dataset, source: str) -> None:
-    """Raise `InputError` if no test example has a class that training examples have, as for `no.` beside `no`."""
+    """Raise `InputError` if the test and training sets share no class, as when one writes `no.` and the other `no`."""
     if dataset.classes and len(dataset.y_test) and not np.isin(dataset.y_test, dataset.y_train).any():
         train, test = (
             join_names([dataset.classes[label] for label in np.unique(y).tolist()])

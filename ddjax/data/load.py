@@ -33,7 +33,7 @@ _READERS = {
 
 
 def find_dataset(spec: Any) -> DatasetEntry:
-    """Find the entry that reads the dataset with a given name or path, or an in-memory table or arrays.
+    """Find the entry of `DATASETS` that can read `spec`, which is a name, a path or in-memory data.
 
     Args:
       spec: specification, as in `load_dataset`.
@@ -128,7 +128,7 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
 
 
 def open_dataset(spec: Any, options: ReadOptions) -> Splits | None:
-    """Return the splits of a dataset before any preprocessing; `None` if its entry can only build a `Dataset`."""
+    """Return the splits of a dataset before any preprocessing; `None` if its registry entry has no `read` function."""
     entry = find_dataset(spec)
     if not entry.read:
         return None
@@ -137,7 +137,7 @@ def open_dataset(spec: Any, options: ReadOptions) -> Splits | None:
 
 
 def _with_column_names(options: ReadOptions) -> ReadOptions:
-    """Write the names of columns as texts, because a program may name those of a `DataFrame` by numbers."""
+    """Convert the column names in `options` to strings, because a `DataFrame` may have numbers as column names."""
     names = ("target_column", "ignore_columns", "input_key", "owner_key")
     texts: dict[str, Any] = {name: str(getattr(options, name)) for name in names}
     return options._replace(**texts)

@@ -15,7 +15,7 @@ from ddjax.types import Problem
 
 
 class Inputs(TypedDict):
-    """Form of the inputs, and what determined it besides the columns of a table.
+    """Shape, dtype and encoding of the inputs; the encoding of a table's columns is in `Metadata.columns`.
 
     Attributes:
       shape: shape of one input, as the models take it.
@@ -23,11 +23,11 @@ class Inputs(TypedDict):
       tokens: whether the inputs are token ids.
       tokenizer: pretrained models whose tokenizers made the ids, joined by `+`; an empty name stands for hashed words.
       next_token: present if the target of an example is the token that follows it.
-      vocabulary_size: bound of the token ids that the data supplied.
+      vocabulary_size: number of possible token ids, if the data came as token ids.
       sample_rate: sample rate of audio, in Hz.
       samples: number of samples to which an audio clip is cut or padded.
-      full_scale: largest possible sample of the audio.
-      first_column: number of the first column in a file of LIBSVM, 0 or 1.
+      full_scale: largest possible amplitude of an audio sample.
+      first_column: number of the first column in a LIBSVM file, 0 or 1.
       names: names of the columns of a DataFrame that was given as the array `x`.
       feature_extractor: fields of the `FeatureExtractor` with which `ddjax features` computed the inputs.
     """
@@ -47,7 +47,7 @@ class Inputs(TypedDict):
 
 
 class ExampleCounts(TypedDict):
-    """Name of the partition, and the number of examples for each use; `evaluated_on` is `test` or `validation`."""
+    """Name of the partition, and sizes of the sets of examples; `evaluated_on` is `test` or `validation`."""
 
     partition: str
     private_least: int
@@ -71,13 +71,13 @@ class ReferenceSet(TypedDict):
 
 
 class Owners(TypedDict):
-    """Owners whose examples the devices hold.
+    """Owners of examples, such as writers or speakers, and their assignment to devices.
 
     Attributes:
-      count: number of owners from whom devices learn.
+      count: number of owners with examples on the devices that train.
       devices: owners of each device, as a text.
-      new_devices: owners of each new device, as a text.
-      shared: number of owners with examples on both kinds of devices.
+      new_devices: owners of each new device (a device that joins after training, to be tested), as a text.
+      shared: number of owners with examples both on a device that trains and on a new device.
       whole: as `whole_owners` in `SplitOptions`.
     """
 
@@ -91,27 +91,29 @@ class Owners(TypedDict):
 class Metadata(TypedDict):
     """How ddjax read, preprocessed and divided the data of a run; this is the entry `data` of `config.json`.
 
-    `preprocessing.transform.Preprocessing` restores the fitted preprocessing from it.
+    `preprocessing.transform.Preprocessing` restores the fitted preprocessing from this metadata.
 
     Attributes:
       task: `classification` or `regression`.
       classes: names of the classes; `None` for regression.
       outputs: number of classes, or of numbers to predict.
       inputs: shape, dtype and encoding of the inputs.
-      columns: fields of the `Column` of each column of a table, except the target.
-      standardized: fields of the `Scaling` of the `inputs` and of the `targets`.
+      columns: for each column of a table except the target, its `Column` as a dictionary.
+      standardized: the `Scaling` of the inputs and of the targets, as dictionaries under the keys `inputs` and
+        `targets`.
       examples: numbers of examples.
       reference: the reference set.
       duplicates: number of test examples with the same input and target as a private or reference example.
       notes: messages to the user about anything that may be unexpected.
       owners: owners of each device's examples, if the partition is by owner and the owners have names.
-      digest: digest of the data and the graph. An experiment adds this entry and those that follow.
+      digest: digest of the data and the graph. This entry and the entries below it are added when an experiment is
+        built.
       files: path → digest of each file that the run reads.
       legacy_models: whether the run began before ddjax recorded pretrained models.
       pretrained: name → origin of each pretrained model.
-      frozen: name → digest of the frozen parameters of each model that has some.
-      weights: name of each model → the parameters that the file of `--weights` lacks, and the weights that the model
-        does not use.
+      frozen: name → digest of the frozen parameters of each model that has frozen parameters.
+      weights: name of each model → the model's parameters that the `--weights` file lacks, and the weights in that file
+        that the model does not use.
     """
 
     task: str
@@ -137,9 +139,9 @@ class Rows(NamedTuple):
     """Rows of a dataset, by their use.
 
     Attributes:
-      training: training examples without those for validation, in random order.
+      training: training examples, excluding the validation examples, in random order.
       private: examples from which devices learn, in the order of the devices.
-      reference: reference set; empty if it has another source.
+      reference: reference set; empty if it is not drawn from this dataset.
       test: test examples.
     """
 
@@ -162,7 +164,7 @@ def describe_problem(
       dataset: dataset of the devices.
       problem: problem that was made from it.
       rows: rows that the problem uses.
-      scalings: scaling of the inputs, `None` for token ids, and of the targets, `None` for classes.
+      scalings: scaling of the inputs (`None` for token ids), and scaling of the targets (`None` for classes).
       options: choices with which the dataset was divided.
     """
     inputs, targets = ({"how": "none"} if scaling is None else scaling.record() for scaling in scalings)
@@ -207,7 +209,7 @@ def describe_owners(
     Args:
       dataset: the dataset.
       parts: for each device, the rows of its examples.
-      new: rows that new devices hold `[P]`, and the new devices that hold them `[P]`, in ascending order.
+      new: the rows `[P]` that new devices hold, and for each row the number of its new device `[P]`, sorted by device.
       whole_owners: as in `SplitOptions`.
     """
     owner, (rows, holders) = np.asarray(dataset.owner), new
@@ -233,7 +235,7 @@ def _join_owner_names(names: Sequence[str]) -> str:
 
 
 def _describe_reference(dataset: Dataset, problem: Problem, source: str) -> ReferenceSet:
-    """Describe the reference set: its source, its size in memory, and the bytes with which devices receive it."""
+    """Describe the reference set: its source, its size in memory, and the bytes needed to send it to devices."""
     size, labels = len(problem.reference), problem.reference_labels
     if not size:
         return {"source": source, "known": 0, "labels": False, "bytes_per_device": 0, "bytes_to_distribute": 0}
@@ -299,7 +301,7 @@ def collect_notes(
 
 
 def _count_duplicates(dataset: Dataset, training: np.ndarray, tests: np.ndarray) -> int:
-    """Count the test rows `tests` that have the same input and target as one of the training rows `training`."""
+    """Count the test examples (rows `tests`) whose input and target equal those of an example in rows `training`."""
 
     def codes(x: Any, y: np.ndarray, rows: np.ndarray) -> Iterator[int]:
         return (hash((example.tobytes(), y[row].tobytes())) for row, example in _iterate_examples(x, rows))
@@ -310,6 +312,6 @@ def _count_duplicates(dataset: Dataset, training: np.ndarray, tests: np.ndarray)
 
 
 def _iterate_examples(x: Any, rows: np.ndarray) -> Iterator[tuple[int, np.ndarray]]:
-    """Iterate over the numbers and contents of the rows `rows`, in no particular order."""
+    """Yield `(row, x[row])` for each row number in `rows`, in no particular order."""
     for block, places, offsets in locate_rows(x, rows):
         yield from zip(rows[places], block[offsets], strict=True)

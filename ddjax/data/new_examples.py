@@ -1,4 +1,4 @@
-"""Examples that pass through the preprocessing of a training set: to predict, to test on, or as a reference set."""
+"""Reading of examples for prediction, testing or a reference set, with the preprocessing of the training data."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -28,8 +28,8 @@ class NewExamples(NamedTuple):
       x: inputs `[M, …]`, as the models of the run take them.
       names: names of the files that hold the examples; empty unless each example is a file.
       notes: messages to the user about anything that may be unexpected.
-      identifiers: name → texts `[M]` of what else tells the examples apart: their `file` in a folder, and the columns
-        of a table that are neither inputs nor the target.
+      identifiers: name → texts `[M]` that identify the examples. The names are `file`, for examples from several files,
+        and the columns of a table that are neither inputs nor the target.
     """
 
     x: np.ndarray
@@ -54,11 +54,11 @@ class ExtraTest(NamedTuple):
 
 @renamed_parameters(facts="metadata", request="options")
 def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptions) -> NewExamples:
-    """Read examples to predict, with the columns, categories, medians and scales of the training examples.
+    """Read examples for prediction, and preprocess them in the same way as the training examples.
 
     Args:
-      data: what `ddjax.train` takes as its dataset, of which the test split is read if there is one; an array
-        `[M, …]`; or a list of texts.
+      data: an array `[M, …]`, a list of texts, or any dataset that `ddjax.train` accepts. If the dataset has a test
+        split, only that split is read.
       metadata: metadata of the training data.
       options: settings with which the training data were read.
 
@@ -86,11 +86,11 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
 
 @renamed_parameters(facts="metadata", request="options")
 def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions) -> ExtraTest:
-    """Read an extra test set with the columns, classes and scales of the training examples.
+    """Read an extra test set, and preprocess its inputs and targets in the same way as the training examples.
 
     Args:
-      data: what `ddjax.train` takes as its dataset, of which the test split is read if there is one. A `.npz` has the
-        arrays `x_test` and `y_test`, or `x` and `y`.
+      data: any dataset that `ddjax.train` accepts. If it has a test split, only that split is read. A `.npz` file must
+        have the arrays `x_test` and `y_test`, or `x` and `y`.
       metadata: metadata of the training data.
       options: settings with which the training data were read.
 
@@ -119,10 +119,10 @@ def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions
 
 
 def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
-    """Read the training inputs of another dataset, from which the reference set of `dataset` is drawn.
+    """Read the training inputs of the dataset `spec`, as the source of the reference set for `dataset`.
 
-    Tables, audio and the raw examples of a feature extractor are encoded as `dataset` was. Nothing is fitted to other
-    inputs before they are scaled, so `load_dataset` reads them.
+    Tables, audio, and examples that need a feature extractor are encoded with the preprocessing that was fitted to
+    `dataset`. Other inputs need no fitted encoding before they are scaled, so `load_dataset` reads them.
 
     Args:
       spec: name or path of the other dataset.
@@ -153,7 +153,7 @@ def _name(data: Any) -> str:
 
 
 def _open_splits(spec: str | Path, options: ReadOptions) -> Splits:
-    """Return the splits of a path or a name; an entry that only builds a `Dataset` supplies its test set."""
+    """Return the splits of a dataset; if its registry entry has no `read` function, return only its test set."""
     if splits := open_dataset(spec, options):
         return splits
     dataset = load_dataset(spec, **_attributes_for(spec, options))
@@ -169,13 +169,13 @@ def _attributes_for(spec: str | Path, options: ReadOptions) -> dict[str, Any]:
 
 
 def _read_test_split(splits: Splits) -> tuple[Examples | Table, tuple[str, ...]]:
-    """Read the test split, or else the only split; also return notes on everything that is not read."""
+    """Read the test split, or else the training split; also return notes on everything that is not read."""
     name = next(iter(splits.test_splits()), "") or splits.training_split()
     return splits.readers[name](), splits.notes + splits.unused_notes(name)
 
 
 def _find_target(table: Table, fitted: Preprocessing, options: ReadOptions) -> str:
-    """Return `target_column`, or else the first column of classes or of single values that training did not use."""
+    """Return `target_column`, or else the first column that was not an input in training, preferring a `ClassLabel`."""
     if options.target_column:
         return find_column("column", str(options.target_column), table.names)
     raw = Preprocessing.from_metadata(fitted.extractor.raw) if fitted.extractor else fitted
@@ -191,7 +191,7 @@ def _find_target(table: Table, fitted: Preprocessing, options: ReadOptions) -> s
 
 
 def _read_targets(table: Table, fitted: Preprocessing, name: str) -> np.ndarray:
-    """Return the targets of a table as they are written; labels have the names of their classes if training had."""
+    """Return the unencoded targets of a table; labels become class names if the training data had these names."""
     table.check_columns([name])
     if table.kind(name) != "values" or {*table.classes.get(name, ())} & {*fitted.classes}:
         return read_array(table, name, table.rows) if name not in table.classes else np.array(table.texts(name))

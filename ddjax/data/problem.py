@@ -84,22 +84,24 @@ def make_problem(
       network: communication graph, as in `prepare_problem`.
       partition: specification in `PARTITIONS`; if empty, `dirichlet` for classification and `iid` for regression. The
         "Dirichlet" partition of PFLlib, NIID-Bench and Flower is `class_shares`. With `indices:FILE`, the validation
-        examples and the reference set come first from the examples that the file does not list.
+        examples and the reference set are taken, as far as possible, from examples that the file does not list.
       dirichlet_alpha: concentration of the partitions `dirichlet`, `class_shares` and `quantity`.
-      examples_per_device: mean number of private examples per device or, with `natural` and `indices`, the largest
-        number; 0 to divide all training examples that are not used for the reference set or for validation.
-      reference_size: number `R` of reference examples; 0 for the smallest of three numbers: a quarter of the training
-        data, 2,000, and the number of training examples of `reference_dataset` or of those that an index file does not
-        list.
+      examples_per_device: mean number of private examples per device. With the partitions `natural` and `indices`, it
+        is the maximum instead. Use 0 to divide all training examples that are not used for the reference set or for
+        validation.
+      reference_size: number `R` of examples in the reference set (the public dataset). With 0, it is a quarter of the
+        training data, but at most 2,000. This default is also limited by the number of training examples in
+        `reference_dataset` or, with `indices:FILE`, by the number of examples that the file does not list.
       eval_examples: number of test examples, drawn at random; 0 for all.
-      standardize: way to scale inputs: `columns`, `whole` or `none`; empty to decide from the data.
+      standardize: way to scale inputs: `columns`, `whole`, `pixels` or `none` (see `scaling.Scaling`); empty to decide
+        from the data.
       seed: seed of all random draws.
-      feature_shift: specification in `shifts.SHIFTS` of a shift that changes the inputs of each device differently;
-        empty for no shift. Each reference and test example gets the shift of a randomly drawn device.
-      reference_source: name of the reference set in messages if it is not drawn from the training data: `noise`, or the
-        name of `reference_dataset`. With `none`, the reference set is empty.
-      reference_dataset: dataset from whose training inputs the reference set is drawn; `None` for the training data,
-        or for noise if `reference_source` is set.
+      feature_shift: feature shift from `shifts.SHIFTS`, such as `rotation:30`, which changes the inputs of each device
+        differently; empty for no shift. Each reference and test example gets the shift of a randomly drawn device.
+      reference_source: source of a reference set that is not drawn from the training data, as messages name it:
+        `noise`, or the name of `reference_dataset`. With `none`, the reference set is empty.
+      reference_dataset: dataset from whose training inputs the reference set is drawn. With `None`, the reference set
+        is drawn from the training data, or is noise if `reference_source` is set.
       reference_classes: names of the classes from which the reference set is drawn; empty for all classes.
       reference_alpha: concentration of the Dirichlet distribution from which the class shares of the reference set are
         drawn; 0 to use the class shares of the training data.
@@ -112,16 +114,17 @@ def make_problem(
       shards: number of accelerators (or host devices of a CPU) over which the devices will be spread. If it is above 1
         and there is no `feature_shift`, private inputs are prepared only when they are needed (see `rows.LazyRows`).
       private_test: share of each device's examples that is held out as its local test set.
-      new_devices: number of additional devices that do not train, as a fraction of the training devices. They get
-        examples by the same partition. Nothing is fitted to these examples, not even the scaling or the imputation of
-        missing values.
-      audit: whether each example enters the local test set independently, as a membership-inference attack requires.
-      whole_owners: whether an owner with examples on a new device has none on the participating devices. Runs of
-        commit de43cb1 are resumed without this rule.
+      new_devices: number of additional devices that do not train, as a fraction of the training devices. They get their
+        examples from the same partition as the training devices. Nothing is fitted to these examples, not even the
+        scaling or the imputation of missing values.
+      audit: whether each example is assigned to the local test set by an independent random draw, as a
+        membership-inference attack requires.
+      whole_owners: whether to keep the owners of examples (such as writers) on the new devices disjoint from the owners
+        on the training devices. Runs that were started at commit de43cb1 are resumed without this rule.
       extra_test: a second test set, which is read, scaled and labelled like the first: arrays `(x, y)`, a pandas
-        `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. They are left out with
+        `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. This set is not used with
         `evaluate_on="validation"`.
-      reading: settings with which the dataset was read, for a path in `extra_test`.
+      reading: settings with which the dataset was read; a path in `extra_test` is read with the same settings.
 
     Raises:
       InputError: `prepare_problem` refuses an argument.
@@ -292,7 +295,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
 def _with_reference_size(options: SplitOptions, dataset: Dataset, total: int, unlisted: int) -> SplitOptions:
     """Fill in the default size of the reference set, and check the dataset from which it is drawn.
 
-    There are `total` training examples, and no file of indices gives `unlisted` of them to a device.
+    `total` is the number of training examples. `unlisted` is the number of these examples that the file of the
+    partition `indices:FILE` gives to no device; with any other partition, it equals `total`.
     """
     source = options.reference_dataset
     if options.reference_source == "none":
@@ -339,8 +343,8 @@ def _check_split_options(options: SplitOptions, dataset: Dataset, total: int, te
 def pool(problem: Problem) -> Problem:
     """Give all private examples to a single device, so that the algorithm `local` is centralized training.
 
-    The `Population` of this device should have `N` times the batch size of the original population. A round then
-    processes as many examples as before.
+    The `Population` of this device should have `N` times the original batch size, where `N` is the original number of
+    devices. A round then processes as many examples as before.
 
     Examples:
       >>> problem = ddjax.make_problem(dataset, network, reference_size=437)

@@ -113,7 +113,7 @@ def known_by_device(devices: int, size: int, share: float, rng: np.random.Genera
 
 
 def check_reference_source(dataset: Dataset, source: Dataset, size: int, name: str) -> None:
-    """Raise `InputError` if `source` has fewer than `size` inputs, or inputs of a different kind from the devices'."""
+    """Raise `InputError` if `source` has fewer than `size` inputs, or if they differ in kind from `dataset`'s."""
     inputs, candidates = dataset.x_train, source.x_train
     if not 0 < size <= len(candidates):
         raise InputError(

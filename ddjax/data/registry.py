@@ -18,21 +18,21 @@ class ReadOptions(NamedTuple):
       devices: number of devices `N`, for synthetic data.
       train: number of training examples to generate, for synthetic data.
       target_column: name of the column of a table that contains the targets.
-      task: `classification` or `regression`; empty to decide from the targets.
+      task: `classification`, `regression` or `next_token`; empty to decide from the targets.
       ignore_columns: names of columns of a table that are not inputs, joined by `+`.
-      input_key: feature of a TensorFlow dataset that is the input (or several features, joined by `+`), or column of
-        texts that is the only input of a table.
+      input_key: for a TensorFlow dataset, the input feature, or several features joined by `+`. For a table, the column
+        that is the only input.
       target_key: feature of a TensorFlow dataset that is the target.
       owner_key: column of a table, feature of a TensorFlow dataset, or array in a NumPy archive that contains the
         owner of each example.
       encoding: encoding of the file of a table.
       comment: prefix of the lines that are skipped in a table.
-      data_dir: folder in which TensorFlow Datasets keeps prepared datasets.
+      data_dir: folder with local copies of standard datasets, or with the prepared datasets of TensorFlow Datasets.
       sample_rate: sample rate of audio, in Hz.
       unlabeled: whether only the training inputs are needed, for a reference set.
       streamed: whether large training inputs may be streamed from disk (see `rows.Streamed`) instead of loaded.
       paths: whether to return the paths of images instead of their pixels, so that the images may differ in size.
-      new: whether the examples are new ones for a trained model, so that no accompanying test file is read.
+      new: whether the examples are read for an already trained model; if so, no accompanying test file is read.
     """
 
     seed: int = 0
@@ -64,20 +64,21 @@ def _no_second_file(path: Path) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class DatasetEntry(Entry):
-    """Entry for a dataset with a name, or for a kind of path.
+    """Registry entry for a named dataset, such as `digits`, or for a file format, such as CSV.
 
-    `build` is `(options, *arguments) → Dataset` for a name, and `(options, path) → Dataset` for a kind of path.
+    `build` is `(options, *arguments) → Dataset` for a named dataset, and `(options, path) → Dataset` for a file format.
 
     Attributes:
-      form: form of the path, such as `FILE.csv`; empty for a name.
-      suffixes: extensions of files of this kind, in lower case and without the suffix of an archive, such as `.gz`.
-      recognize: function that returns whether an existing path is of this kind, for paths without such an extension.
-      beside: function that returns the second file that is read along with a path of this kind; `None` if there is no
-        second file.
+      form: form of the path in help texts, such as `FILE.csv`; empty for a named dataset.
+      suffixes: extensions of files in this format, in lower case and without a compression suffix such as `.gz`.
+      recognize: function that returns whether an existing path has this format; it is used for paths without one of the
+        `suffixes`.
+      beside: function that maps a path to a second file that is read along with it, such as a test file, or to `None`
+        if there is no such file.
       generated: whether the dataset is generated, with as many training examples as `ReadOptions.train` says.
-      yields_to_path: whether a readable file or folder with this name is read instead of the dataset with this name.
-      read: function with the parameters of `build` that returns the splits before any preprocessing, from which new
-        examples are taken; `None` to take them from the test set of `build`.
+      yields_to_path: whether a readable file or folder with the same name takes precedence over the named dataset.
+      read: function that takes the same parameters as `build` and returns the splits before any preprocessing. Examples
+        for prediction are read with it. With `None`, they are taken from the test set that `build` returns.
     """
 
     form: str = ""
@@ -112,7 +113,7 @@ class PartitionEntry(Entry):
 
 class _Partitions(Registry[PartitionEntry]):
     def parse(self, spec: str) -> Choice[PartitionEntry]:
-        """Parse a specification; for one such as `dirichlet:0.1`, the error names the setting for the number."""
+        """Parse a specification; the error for a mistake such as `dirichlet:0.1` points to `--dirichlet_alpha`."""
         name, _, text = spec.partition(":")
         if text and not self[name].arguments and "dirichlet_alpha" in self[name].uses:
             raise InputError(

@@ -44,11 +44,10 @@ def map_blocks(x: Any, change: Callable[[np.ndarray], np.ndarray]) -> Any:
 
 
 def locate_rows(x: Any, rows: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """Find the rows of `x` with the numbers `rows` `[m]`, in one pass over the blocks of `x`.
+    """Locate the rows of `x` whose indices are in `rows` `[m]`, in one pass over the blocks of `x`.
 
     Yields:
-      For each block: the block, the positions in `rows` of the row numbers that fall in the block, and the positions
-        of these rows in the block.
+      A tuple `(block, places, offsets)` for each block, such that `x[rows[places]]` equals `block[offsets]`.
     """
     order = np.argsort(rows, kind="stable")
     ascending, start = rows[order], 0

@@ -19,11 +19,11 @@ def synthetic_classification(
 ) -> Dataset:
     """Generate data for classification: all devices share one labelling rule, but their inputs differ.
 
-    The data are similar to Synthetic(α, β) of FedProx (Li et al., MLSys 2020), but all devices share `A` and `b`.
-    Device `n` draws `x ~ N(v_n, Σ)` with `v_n ~ N(0, h² I)` and diagonal `Σ_jj = j^−1.2`. The label is
-    `argmax(A x + b)`, with standard normal `A` and `b`.
-    A heterogeneity `h = 0` gives all devices the same distribution. With larger `h`, the inputs of different devices
-    are further apart, and each device has fewer classes. Test examples come from all devices in equal parts.
+    The data are similar to Synthetic(α, β) of FedProx (Li et al., MLSys 2020), but all devices share the weights `A`
+    and the bias `b`. Device `n` draws `x ~ N(v_n, Σ)` with `v_n ~ N(0, h² I)` and diagonal `Σ_jj = j^−1.2`, where `h`
+    is the heterogeneity. The label is `argmax(A x + b)`, with standard normal `A` and `b`. With `h = 0`, all devices
+    have the same distribution. With larger `h`, the inputs of different devices are further apart, and each device has
+    fewer classes. Test examples come from all devices in equal parts.
 
     Args:
       seed: seed of all randomness.
@@ -59,12 +59,12 @@ def synthetic_regression(
     noise: float = 0.1,
     heterogeneity: float = 0.5,
 ) -> Dataset:
-    """Generate data for regression: targets are linear in inputs, plus noise; inputs and functions differ by device.
+    """Generate data for regression: each device has its own input distribution and its own noisy linear target.
 
     Device `n` draws `x = S (h c_n + ε)` with diagonal `S_jj² = j^−1.2 / ((1 + h²) Σ_i i^−1.2)`, so that the mean of
     `‖x‖²` is 1. The number to predict is `y = (w + h u_n)ᵀ x + b + σ e`. All of `c_n, ε, w, u_n, b, e` are standard
     normal; all devices share `w` and `b`. Heterogeneity `h = 0` gives all devices the same distribution. With larger
-    `h`, the inputs of different devices are further apart, as are the devices' own solutions. Test examples come from
+    `h`, the inputs of different devices are further apart, as are the devices' optimal weights. Test examples come from
     all devices in equal parts.
 
     Args:
@@ -99,7 +99,8 @@ def _draw_examples(
 ) -> tuple[Any, np.ndarray, np.ndarray]:
     """Draw inputs and compute their targets, one block at a time, so that memory holds the inputs only once.
 
-    If there are several processes, each draws training inputs again when it needs them, so that none holds all inputs.
+    If there are several processes, each process regenerates the training inputs whenever it needs them, so that no
+    process holds all inputs.
 
     Args:
       rng: generator, from which all inputs are drawn.

@@ -34,10 +34,10 @@ class Numbers(NamedTuple):
 
     Attributes:
       values: numbers `[M]` float64; NaN where the text is not a number.
-      missing: whether each text is a sign of a missing value, `[M]` bool.
-      strange: positions of the texts that are neither numbers nor signs of a missing value.
+      missing: whether each text marks a missing value, as `NA` does, `[M]` bool.
+      strange: positions of the texts that are neither numbers nor markers of a missing value.
       like: number of `strange` texts that look like numbers, such as `34%`.
-      decimal: the decimal sign, a point or a comma; empty if the texts do not show it.
+      decimal: the decimal separator, a point or a comma; empty if the texts do not show it.
     """
 
     values: np.ndarray
@@ -69,7 +69,7 @@ def decode_utf8(values: np.ndarray, name: str) -> np.ndarray:
     """Decode an array of UTF-8 bytes; return other arrays unchanged.
 
     Raises:
-      InputError: the bytes are not UTF-8; `name` says in the message which array it is.
+      InputError: the bytes are not UTF-8; the message refers to the array as `name`.
     """
     try:
         return np.char.decode(values, "utf-8") if values.dtype.kind == "S" else values
@@ -78,7 +78,7 @@ def decode_utf8(values: np.ndarray, name: str) -> np.ndarray:
 
 
 def no_text(texts: Sequence[str]) -> np.ndarray:
-    """Return which tidied texts in a column of texts are signs of a missing value, `[M]` bool."""
+    """Return a mask `[M]` of the tidied texts that mark a missing value in a text column, such as `NA`."""
     signs = {text for text in set(texts) if _NO_TEXT.fullmatch(text)}
     return np.array([text in signs for text in texts], bool)
 
@@ -97,8 +97,8 @@ def read_numbers(texts: Sequence[str], decimal: str = "") -> Numbers:
 
     Args:
       texts: texts `[M]`.
-      decimal: decimal sign, a point or a comma; empty for the sign with which more texts are numbers. If numbers such
-        as `1,234` would then have two meanings, they count as strange, unless they are plain numbers in Python.
+      decimal: decimal separator, a point or a comma; empty to choose the separator with which more texts can be parsed.
+        In a tie, ambiguous texts with a comma, such as `1,234`, are listed in `Numbers.strange`.
     """
     if (plain := None if decimal == "," else _parse_plain_numbers(texts)) is not None:
         return Numbers(plain, np.zeros(len(texts), bool), [], 0, "" if _has_thousands_separators(texts) else ".")
@@ -115,14 +115,14 @@ def read_numbers(texts: Sequence[str], decimal: str = "") -> Numbers:
 
 
 def _has_thousands_separators(texts: Sequence[str]) -> bool:
-    """Return whether all points and commas in texts may separate thousands, as in `1.234`."""
+    """Return whether all points and commas in the texts could be thousands separators, as in `1.234`."""
     joined = "".join(texts)
     marked = "." in joined or "," in joined  # a quick look, because most columns have whole numbers
     return not marked or all(_GROUPED.fullmatch(text) for text in texts if "." in text or "," in text)
 
 
 def _parse_numbers(texts: Sequence[str], decimal: str) -> Numbers:
-    """Read texts as numbers with a given decimal sign; each different text is read once."""
+    """Read texts as numbers with a given decimal separator; each distinct text is read once."""
     meanings = {text: _parse_number(text, decimal) for text in set(texts)}
     read = [meanings[text] for text in texts]
     values, missing = np.array(read, float), np.array([value is None for value in read], bool)
@@ -132,7 +132,7 @@ def _parse_numbers(texts: Sequence[str], decimal: str) -> Numbers:
 
 
 def _parse_number(text: str, decimal: str) -> float | None:
-    """Read a number; return `None` for a sign of a missing value, and NaN for any other text."""
+    """Read a number; return `None` for a marker of a missing value, and NaN for any other text."""
     if text.lower() in _NO_NUMBER or _NO_TEXT.fullmatch(text):
         return None
     text = text if text.isascii() else text.translate(_MINUS)

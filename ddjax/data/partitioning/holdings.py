@@ -13,7 +13,7 @@ from ddjax.registry import Choice
 
 
 def count_new_devices(share: float, devices: int) -> int:
-    """Count the new devices, which do not train with the `devices` others: at least one, unless the share is 0.
+    """Count the new devices, which join after training: `share · devices`, rounded, but at least 1 if `share > 0`.
 
     Raises:
       InputError: the share is not between 0 and 1.
@@ -34,21 +34,22 @@ def partition_examples(
 ) -> tuple[Sequence[np.ndarray], np.ndarray, np.ndarray]:
     """Partition the training examples among the devices that train and the new devices, which do not.
 
-    Owners differ, so the new ones are drawn at random. With other partitions, the new devices are the last ones, so
-    that the numbers of examples, for which programs are compiled, do not depend on the seed.
+    In a partition by owner, the new devices are drawn at random, because owners differ from each other. In other
+    partitions, the new devices are the last devices. The numbers of examples then do not depend on the seed, which
+    matters because programs are compiled for these numbers.
 
     Args:
       dataset: dataset with `M` training examples.
       targets: `[M, …]` scaled targets.
       private: rows of the examples to divide.
       devices: number of participating devices.
-      options: how to divide them, with a `partition`.
+      options: how to divide the examples; `options.partition` must not be empty.
       rng: source of all randomness.
       listed: with the partition `indices`, the positions in `private` of each device's examples.
 
     Returns:
-      For each device, the rows that it holds; the rows that new devices hold, `[P]`; and the new devices that hold
-        them, `[P]`.
+      A tuple of the rows that each training device holds, the rows `[P]` that the new devices hold, and the number of
+      the new device `[P]` that holds each of those rows.
 
     Raises:
       InputError: there are too few examples or owners, or the partition does not suit the dataset.
@@ -86,10 +87,10 @@ def partition_examples(
 def _split_by_new_owners(
     choice: Choice[PartitionEntry], owner: np.ndarray, sizes: tuple[int, int], most: int, rng: np.random.Generator
 ) -> list[np.ndarray]:
-    """Draw new owners, and divide their examples among the new devices, and all others among the other devices.
+    """Draw owners whose examples go to the new devices; all other examples go to the devices that train.
 
-    This is for fewer owners than devices, where an owner can have examples on several devices. The share of the new
-    owners is that of the new devices.
+    This function is used if there are fewer owners than devices, so that an owner can have examples on several devices.
+    The fraction of owners that are drawn equals the fraction of devices that are new.
 
     Args:
       choice: partition by owner.
@@ -99,7 +100,7 @@ def _split_by_new_owners(
       rng: source of all randomness.
 
     Returns:
-      For each device, the new ones last, the indices of its examples.
+      The indices of each device's examples; the new devices come last.
 
     Raises:
       InputError: all examples have one owner.
@@ -117,7 +118,7 @@ def _split_by_new_owners(
 
 
 def index_partition(parts: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the rows that devices hold, each device's indices into these rows, and its number of indices.
+    """Return the rows that devices hold, each device's indices into these rows, and each device's example count.
 
     Only these rows are copied to the accelerator.
     """

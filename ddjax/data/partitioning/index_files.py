@@ -22,8 +22,9 @@ def read_index_file(path: str, examples: int, devices: int) -> list[np.ndarray]:
     """Read the indices of each device's training examples, which count from 0.
 
     A `.json`, `.pkl` or `.npy` file holds a list with the indices of each device, or a dict from devices to indices. A
-    `.npz` has an array per device, and any other file is a text with a line per device. Devices with names are sorted
-    by the numbers in their names. A single list of `examples` integers is the device of each example, or −1 for none.
+    `.npz` file has one array per device, and any other file is read as text with one line per device. Named devices are
+    sorted by the numbers in their names. Alternatively, the file may hold a single list with one integer per training
+    example: the device of that example, or −1 for no device.
 
     Args:
       path: path of the file.
@@ -104,7 +105,7 @@ def _natural_sort_key(name: Any) -> list[Any]:
 
 
 def _as_indices(path: str, name: str, group: Any) -> np.ndarray:
-    """Convert the entry of a device to integers `[m]`; scripts often leave sets, or integers in a float array."""
+    """Convert a device's indices to an integer array `[m]`; sets and whole floating-point numbers are accepted."""
     if isinstance(group, set | frozenset):
         group = sorted(group, key=_natural_sort_key)
     if isinstance(group, np.ndarray):
@@ -121,7 +122,7 @@ def _is_integer(value: Any) -> bool:
 
 
 def _group_by_device(path: str, holders: Any, examples: int) -> dict[str, Any]:
-    """Turn the device of each example into the examples of each device."""
+    """Invert `holders`, which gives the device of each example, into the indices of each device's examples."""
     if len(holders) != examples or not all(map(_is_integer, holders)):
         raise InputError(
             f"{path} holds a single list of {len(holders):,} values, but the device of each training example would be "
@@ -132,10 +133,10 @@ def _group_by_device(path: str, holders: Any, examples: int) -> dict[str, Any]:
 
 
 def put_unlisted_first(order: np.ndarray, parts: Sequence[np.ndarray]) -> tuple[np.ndarray, int]:
-    """Reorder the training examples `[M]` so that those on no device come first; also return their number.
+    """Reorder the training examples `[M]` so that unlisted examples come first; also return how many there are.
 
-    Validation examples and the reference set are taken from the beginning, so they change the partition only if there
-    are too few unlisted examples.
+    An example is unlisted if the file gives it to no device. Validation examples and the reference set are taken from
+    the start of the order, so they change the partition only if there are too few unlisted examples.
     """
     listed = np.isin(order, np.concatenate(parts))
     return order[np.argsort(listed, kind="stable")], int((~listed).sum())
@@ -144,7 +145,7 @@ def put_unlisted_first(order: np.ndarray, parts: Sequence[np.ndarray]) -> tuple[
 def select_listed(
     path: str, parts: Sequence[np.ndarray], indices: np.ndarray
 ) -> tuple[list[np.ndarray], tuple[str, ...]]:
-    """Find the listed examples among those that are left for devices.
+    """Find the examples that the file lists among the examples that remain available to devices.
 
     Args:
       path: path of the file, for messages.

@@ -22,10 +22,10 @@ def hold_out_local_tests(
         examples is then random.
 
     Returns:
-      For each device, the rows that it keeps; the rows held out, `[P]`; and the devices to which they belong, `[P]`.
+      A tuple of the rows that each device keeps, the held-out rows `[P]`, and the device `[P]` of each held-out row.
 
     Raises:
-      InputError: the share is not at least 0 and below 1, or it rounds to 0 on every device.
+      InputError: the share is outside [0, 1), or it rounds to 0 on every device.
     """
     if not 0 <= share < 1:
         raise InputError(f"private_test must be at least 0 and below 1, got {share}")

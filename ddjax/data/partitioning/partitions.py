@@ -1,10 +1,11 @@
 """Partitions of examples among devices.
 
-A partition function takes the labels `[M]` of the examples (or numbers to predict, if the partition does not use
-labels); a partition by owner, such as `natural`, takes the owners of the examples instead. The function returns one
-array per device: the row numbers of the examples that the device holds. The `N` arrays have no row in common, and each
-array contains at least one row. The arrays together contain `total` rows, except in a partition by owner, and in
-`pathological` if it leaves classes out. `index_files` has the partition `indices`, which a file prescribes.
+A partition function takes the labels `[M]` of the examples; a partition that ignores labels also accepts regression
+targets. A partition by owner, such as `natural`, takes the owner (such as the writer) of each example instead. The
+function returns one array per device: the row numbers of the examples that the device holds. The arrays of the `N`
+devices are disjoint and not empty. Together they contain as many rows as the argument `total` asks for, except in a
+partition by owner, and in `pathological` if it leaves classes out. The partition `indices`, which is read from a file,
+is in the module `index_files`.
 """
 
 from collections.abc import Callable
@@ -48,10 +49,10 @@ def _round_sizes(shares: np.ndarray, examples: int) -> np.ndarray:
 def dirichlet(labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, alpha: float) -> Parts:
     """Make a non-IID partition: device `n` draws labels from its own class mix `q_n ~ Dirichlet(alpha · p)`.
 
-    The method is that of Hsu, Qi and Brown (2019). For each class, `p` contains the share of the class in the examples,
-    times the number of classes. The numbers of examples per device differ by at most one. Devices draw in turn, one
-    example at a time. An exhausted class is not drawn again. Therefore, if `total` is close to `M`, the labels that are
-    drawn last are less skewed than `q_n`.
+    This is the method of Hsu, Qi and Brown (2019). `p` holds the class frequencies, scaled to have mean 1. The numbers
+    of examples per device differ by at most one. Devices draw in turn, one example at a time. An exhausted class is not
+    drawn again. Therefore, if `total` is close to the number of available examples, the labels that are drawn last are
+    less skewed than `q_n`.
     """
     classes, counts = np.unique(labels, return_counts=True)
     queues = [list(rng.permutation(np.flatnonzero(labels == c))) for c in classes]
@@ -74,11 +75,12 @@ def dirichlet(labels: np.ndarray, total: int, devices: int, rng: np.random.Gener
 
 
 def class_shares(labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, alpha: float) -> Parts:
-    """Divide each class by shares from Dirichlet(alpha), so that devices differ in their labels and in their sizes.
+    """Divide each class among devices in shares drawn from Dirichlet(alpha), which gives label and quantity skew.
 
     This is the "Dirichlet" partition of NIID-Bench (Li et al., ICDE 2022), PFLlib and Flower. A device that already
-    holds the mean number of examples gets none of the next classes; Flower calls this `self_balancing`. These libraries
-    draw again until all devices have enough examples; here, a device without any gets one from the largest device.
+    holds the mean number of examples gets no examples of the remaining classes; Flower calls this `self_balancing`.
+    These libraries draw again until all devices have enough examples. Here, an empty device instead takes one example
+    from the device that has the most.
     """
     chosen = rng.permutation(len(labels))[:total]
     parts: Parts = [chosen[:0]] * devices
@@ -95,7 +97,7 @@ def class_shares(labels: np.ndarray, total: int, devices: int, rng: np.random.Ge
 
 
 def shards(labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, alpha: float) -> Parts:
-    """Cut examples, sorted by label, into `2 N` shards; give each device two of them at random.
+    """Sort the examples by label, cut them into `2 · devices` shards, and give each device two random shards.
 
     The method is that of McMahan et al. (AISTATS 2017).
     """
@@ -111,11 +113,11 @@ def shards(labels: np.ndarray, total: int, devices: int, rng: np.random.Generato
 def pathological(
     labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, alpha: float, classes_per_device: int = 2
 ) -> Parts:
-    """Give each device exactly `classes_per_device` random classes; the devices of a class get equal parts of it.
+    """Give each device exactly `classes_per_device` random classes; devices that share a class split it equally.
 
     This is `#C = k` of NIID-Bench (Li et al., ICDE 2022), and the "pathological" partition of PFLlib and Flower. The
-    numbers of devices per class differ by at most one, unless a class has too few examples for that. If `k` times the
-    number of devices is below the number of classes, some classes are left out.
+    numbers of devices per class differ by at most one, unless a class has too few examples for that. If
+    `classes_per_device · devices` is below the number of classes, some classes are left out.
 
     Raises:
       InputError: there are too few classes or examples.
@@ -155,12 +157,12 @@ def natural(
 ) -> Parts:
     """Give each device the examples of its owner, such as a speaker, a writer or a place.
 
-    If there are more owners than devices, consecutive owners are joined so that all devices hold about the same number
-    of examples. If there are fewer owners than devices, the examples of an owner are spread at random over one or more
-    devices; owners with more examples get more devices.
+    If there are more owners than devices, owners with consecutive indices share a device, so that all devices hold
+    about the same number of examples. If there are fewer owners than devices, the examples of an owner are spread at
+    random over one or more devices; owners with more examples get more devices.
 
     Args:
-      owner: index of the owner of each example `[M]`; owners with consecutive indices are joined.
+      owner: index of the owner of each example `[M]`.
       devices: number of devices `N`.
       rng: source of all randomness.
       most: largest number of examples per device; 0 for no limit.

@@ -51,15 +51,16 @@ def _device_position(n: int, devices: int) -> float:
 
 
 def apply_shift(spec: str, dataset: Dataset, problem: Problem, tests: int, rng: np.random.Generator) -> None:
-    """Shift the scaled inputs of a problem in place, each by the shift of the device that sees it.
+    """Apply a device-specific feature shift to each scaled input of a problem, in place.
 
-    Private examples are seen by their holders, and all others by random devices.
+    Private and local test examples get the shift of the device that holds them. All other examples get the shift of a
+    randomly drawn device.
 
     Args:
       spec: specification in `SHIFTS`.
       dataset: dataset from which the inputs come.
       problem: problem whose inputs are NumPy arrays.
-      tests: number of devices to draw for the test examples, in turn.
+      tests: number of devices to draw for the test set; the test examples cycle through the drawn devices.
       rng: source of randomness.
 
     Raises:

@@ -24,7 +24,8 @@ def split_validation(
       evaluate_on: `test`, or `validation` to use the validation examples as the test set of the returned dataset.
 
     Returns:
-      The dataset whose training data lack the validation examples, and the random order of these training data.
+      The dataset without the validation examples in its training data, and the random order of the remaining training
+      examples.
 
     Raises:
       InputError: `evaluate_on` is unknown, `evaluate_on` is `validation` but there are no validation examples, or no
@@ -53,7 +54,7 @@ def split_validation(
 
 
 def remove_examples(dataset: Dataset, rows: np.ndarray) -> tuple[Dataset, np.ndarray]:
-    """Remove training examples from a dataset; also return the new numbers `[M]` of the rows that stay."""
+    """Remove training examples from a dataset; also return the map `[M]` from old to new row numbers."""
     mask = np.ones(len(dataset.y_train), bool)
     mask[rows] = False
     dataset = dataset._replace(

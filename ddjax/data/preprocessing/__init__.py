@@ -1,1 +1,1 @@
-"""Preprocessing: what is fitted to the training examples, and then applied to all others."""
+"""Preprocessing, which is fitted to the training examples and then applied to all other examples."""

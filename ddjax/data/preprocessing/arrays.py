@@ -86,7 +86,7 @@ def as_token_ids(x: np.ndarray, vocabulary_size: int, place: str) -> np.ndarray:
 
 
 def compact_inputs(numbers: np.ndarray) -> np.ndarray:
-    """Store inputs in less memory if this changes none of their scaled values."""
+    """Cast inputs to a smaller dtype if the values that models get after scaling stay the same."""
     if numbers.dtype.kind == "f":
         with np.errstate(over="ignore"):  # infinite numbers are refused later
             return numbers.astype(working_dtype(), copy=False)
@@ -96,7 +96,7 @@ def compact_inputs(numbers: np.ndarray) -> np.ndarray:
 
 
 def index_owners(path: str, name: str, examples: Examples) -> tuple[np.ndarray | None, tuple[str, ...]]:
-    """Return the owner of each example as an index into the names of the owners, and these names."""
+    """Return each example's owner as an index, and the sorted owner names to which the indices refer."""
     if (owner := examples.owner) is None:
         return None, ()
     check_finite(path, name, owner)

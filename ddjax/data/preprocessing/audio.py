@@ -28,13 +28,13 @@ def log_mel(clips: np.ndarray, sample_rate: int, training: np.ndarray | None = N
 
     Args:
       clips: audio clips `[M, S]`: floating-point numbers from −1 to 1, or integers. 8-bit and 16-bit integers are
-        assumed to use the full range of their dtype. Wider integers are assumed to use the range of 16, 24 or 32 bits:
-        the smallest that can hold the training clips.
+        assumed to use the full range of their dtype. Wider integers are assumed to use the smallest of the 16-bit,
+        24-bit and 32-bit ranges that can hold the training clips.
       sample_rate: sample rate in Hz.
       training: training clips `[M, S]`; `None` if `clips` are the training clips.
 
     Returns:
-      Spectrograms `[M, T, 32]` in the working dtype.
+      Spectrograms `[M, T, 32]` with `T` windows per clip, in the working dtype.
 
     Raises:
       InputError: the shape is not `[M, S]`, the sample rate is below 1,000 Hz, the audio clips are shorter than a

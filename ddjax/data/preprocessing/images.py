@@ -21,10 +21,10 @@ def decode_images(files: Sequence[Any], path: str, mode: str = "") -> tuple[np.n
     Args:
       files: `M` paths or open files.
       path: source of the images, for messages.
-      mode: `L` for greyscale or `RGB`; if it is empty, the images are greyscale if all of them are.
+      mode: `L` (greyscale) or `RGB`; empty to use greyscale only if every image is greyscale.
 
     Raises:
-      InputError: an image cannot be read, the images differ in size, or memory is too small.
+      InputError: an image cannot be read, the images differ in size, or they do not fit into memory.
     """
     from PIL import ExifTags, Image, ImageOps
 

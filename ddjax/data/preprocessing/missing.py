@@ -9,7 +9,7 @@ from ddjax.errors import InputError
 
 
 def impute_median(dataset: Dataset, rows: np.ndarray) -> Dataset:
-    """Impute missing values again, with medians over only the training examples `rows`.
+    """Replace missing values by column medians, computed over only the training examples with the indices `rows`.
 
     Raises:
       InputError: a column has no value in these examples.

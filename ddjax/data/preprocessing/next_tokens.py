@@ -24,11 +24,11 @@ def from_documents(
     owners: tuple[str, ...] = (),
     notes: tuple[str, ...] = (),
 ) -> Dataset:
-    """Make a dataset whose targets are the tokens that follow; see `tokens.with_next_tokens`.
+    """Make a dataset for next-token prediction from documents; see `tokens.with_next_tokens`.
 
     Args:
       train: texts for training; a text of more than 48 words becomes several examples.
-      test: texts for testing; if there are none, a fifth of the examples is drawn.
+      test: texts for testing; if there are none, a fifth of the examples is drawn for testing.
       seed: seed of this draw.
       source: source of the texts, for messages.
       owner: owner of each training text, as in `Dataset`.
@@ -50,7 +50,7 @@ def from_documents(
 
 
 def _chunk_texts(texts: Sequence[str]) -> tuple[list[str], np.ndarray]:
-    """Cut texts into parts of at most 48 words; also return the number of the text of each part."""
+    """Cut texts into parts of at most 48 words; also return, for each part, the index of its text."""
     pieces, rows = [], []
     for row, text in enumerate(texts):
         words = [*_WORD.finditer(text)]
@@ -62,10 +62,10 @@ def _chunk_texts(texts: Sequence[str]) -> tuple[list[str], np.ndarray]:
 
 
 def truncate_evaluation_texts(problem: Problem, seed: int) -> Problem:
-    """Cut the texts on which devices are evaluated, and those of the reference set, after a random number of tokens.
+    """Truncate the evaluation texts and the reference texts at random positions; the next token becomes the target.
 
-    Every token except the first of a text is equally likely to become a target. The number of examples does not change,
-    in total or on any device.
+    All tokens are equally likely to become a target, except that the first token of a text never does. The number of
+    examples does not change, in total or on any device.
     """
     rng = np.random.default_rng([seed, 3])  # independent of the draws of the problem
 

@@ -27,8 +27,8 @@ class RawExamples(NamedTuple):
       kind: `texts`, `images`, `sounds` (audio), `token ids` or `rows of numbers`.
       train: training examples as the dataset holds them.
       test: test examples as the dataset holds them.
-      read: function that turns a few of these into strings, into images `[height, width, channels]` uint8, into audio
-        clips `[S]` from −1 to 1, or into rows of numbers.
+      read: function that converts a batch of these examples for a pretrained model. It returns strings, uint8 images
+        `[height, width, channels]`, audio clips `[S]` with values from −1 to 1, or rows of numbers.
       sample_rate: sample rate of the audio, in Hz.
       scale: value of a white pixel, or the full scale of the audio; otherwise 0.
     """
@@ -42,7 +42,7 @@ class RawExamples(NamedTuple):
 
 
 def raw_examples(dataset: Dataset) -> RawExamples:
-    """Return the examples of a dataset before they became inputs of models.
+    """Return the examples of a dataset as they were before preprocessing.
 
     Raises:
       InputError: the dataset has images, but some pixels are negative.
@@ -138,7 +138,7 @@ def compute_features(
 
 
 def iterate_batches(x: Any, kind: str) -> Iterator[tuple[np.ndarray, Any]]:
-    """Yield the numbers and the contents of a few examples at a time; texts of similar length come together."""
+    """Yield batches as `(row numbers, examples)`; texts of similar length are batched together."""
     if kind == "texts":
         order = np.argsort([-len(text) for text in x], kind="stable")
         for start in range(0, len(x), _BATCH):

@@ -88,10 +88,11 @@ _NONE = Scaling("none", np.array(0.0), np.array(1.0))
 def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = "") -> Scaling:
     """Decide how inputs are scaled.
 
-    A table (a `.csv`, or integers `[M, P]`) is standardized by column, with means and standard deviations of the
-    training rows. Other integers are pixels. They are standardized by a single mean and a single standard deviation:
-    those of the reference set, which all devices know. Other floating-point inputs remain unchanged unless they are far
-    from unit scale. In that case, they are standardized by column, or as a whole if they have more than two axes.
+    Tabular data (a table such as a `.csv`, or integers `[M, P]`) are standardized by column, with means and standard
+    deviations of the training rows. Other integers are pixels. They are standardized by a single mean and a single
+    standard deviation, both computed from the reference set, which all devices know. Floating-point arrays remain
+    unchanged unless they are far from unit scale. In that case, arrays `[M, P]` are standardized by column, and arrays
+    with more axes are standardized like pixels.
 
     Args:
       dataset: dataset whose inputs are not token ids.
@@ -99,8 +100,8 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
       standardize: one of `STANDARDIZE`; empty to decide from the inputs.
 
     Raises:
-      InputError: `standardize` is unknown, or is `columns` although the inputs have no columns; or the scale is that of
-        the reference set, whose numbers are all equal.
+      InputError: `standardize` is unknown, `standardize` is `columns` but the inputs have no columns, or the scale must
+        come from a reference set in which all values are equal.
     """
     if standardize and standardize not in STANDARDIZE:
         raise unknown_name_error("standardize", standardize, STANDARDIZE)
@@ -146,10 +147,10 @@ def white_level(images: Any) -> int:
 
 
 def target_scaling(dataset: Dataset, standardize: str = "") -> Scaling:
-    """Decide how regression targets are scaled: by column if they come from a `.csv` or are far from unit scale.
+    """Decide how regression targets are scaled: by column if they come from a table or are far from unit scale.
 
-    If the numbers are scaled, predicting their mean gives a mean squared error of 1. If `standardize` is `none`, the
-    numbers are not scaled; all other values of `standardize` apply only to inputs.
+    If the targets are scaled, predicting their mean gives a mean squared error of 1. If `standardize` is `none`, the
+    targets are not scaled; all other values of `standardize` apply only to inputs.
     """
     y = dataset.y_train.reshape(len(dataset.y_train), -1)
     if standardize == "none" or not (dataset.columns or (not dataset.scaled and _is_badly_scaled(y))):
@@ -188,7 +189,7 @@ def reference_notes(scaling: Scaling, size: int) -> list[str]:
 
 
 def scale_notes(train: np.ndarray, test: np.ndarray) -> list[str]:
-    """Write a note if unscaled training and test inputs seem to have been scaled in different ways, such as pixels."""
+    """Write a note if the user's training and test inputs seem to differ in scale, as pixels in 0–255 and 0–1 do."""
     axes = 0 if train.ndim == 2 else None  # a table has moments for each column
     moments = np.stack([np.atleast_1d(of(x, axes, dtype=float)) for x in (train, test) for of in (np.mean, np.std)])
     mean, deviation, center, spread = moments[:, (moments[1] > 0) & (moments[3] > 0)]

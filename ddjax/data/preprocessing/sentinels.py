@@ -32,15 +32,15 @@ def array_notes(dataset: Dataset) -> list[str]:
 
 
 def sentinel_notes(place: str, values: Any, remedy: str) -> list[str]:
-    """Write a note on each number that seems to mean "missing".
+    """Write a note on each sentinel value: a number, such as −999, that seems to mark missing data.
 
-    Such a number is the lowest or the highest of its column, occurs several times, and lies far from all others. A
-    negative whole number may lie closer if no other number is negative.
+    A sentinel is the lowest or the highest number in its column, occurs several times, and lies far from all other
+    numbers. A negative whole number needs a smaller distance if it is the only negative value in its column.
 
     Args:
       place: what holds the values, for the note, such as `column 'size'`.
-      values: finite numbers `[M]`; or `[M, P]`, where each column counts alone; or `[M, …]`, where all count together.
-        They may be `rows.Streamed`, and are read once.
+      values: finite numbers `[M, …]`. In an array `[M, P]`, each column is checked separately; in any other array, all
+        numbers are checked together. The array may be a `rows.Streamed`, and is read only once.
       remedy: what the user should do with such a number, in the imperative.
 
     Examples:
@@ -75,9 +75,10 @@ def _detect_sentinels(
     """Return for each column whether its extreme number seems to mean "missing", `[P]` bool.
 
     Args:
-      sign: 1 for the lowest number, and −1 for the highest, whose column is then given with the opposite sign.
+      sign: 1 to check the lowest number of each column, or −1 to check the highest. With −1, the other arguments
+        describe the negated columns.
       extreme: lowest number of each column.
-      count: how often it occurs.
+      count: how often `extreme` occurs in each column.
       neighbour: lowest of all other numbers; infinity if there are none.
       last: highest number.
       size: count of numbers in a column.
@@ -92,7 +93,7 @@ def _detect_sentinels(
 
 
 def _column_extremes(values: Any) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """Return the lowest number of each column, its count, and the lowest of all others; then the same for `-values`."""
+    """Return each column's minimum, its count and the next larger value: once for `values`, and once for `-values`."""
     parts: list[list[tuple[np.ndarray, ...]]] = [[], []]
     for block in iterate_blocks(values):
         table = block if values.ndim == 2 else block.reshape(-1, 1)

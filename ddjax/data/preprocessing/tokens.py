@@ -57,8 +57,8 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
 
     Args:
       dataset: dataset whose inputs were texts.
-      models: names of the models, each of which gets an equal part of the columns; an empty name stands for the
-        hashed words of `tokenize`.
+      models: names of the models. The token ids for all models are concatenated along axis 1, in blocks of equal width.
+        An empty name stands for the hashed words of `tokenize`.
     """
     raw: Any = dataset.raw
     parts = [load_pretrained(m).token_ids(raw.train, _LONGEST) if m else dataset.x_train for m in models]
@@ -88,10 +88,10 @@ def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
 
     Args:
       dataset: dataset of texts, whose targets are ignored.
-      names: names of all tokens; the class of a token is its id, minus 1.
+      names: names of all tokens; the class label of a token is its id minus 1.
 
     Raises:
-      InputError: no text for training, or none for testing, has two tokens.
+      InputError: the training set or the test set has no text with at least two tokens.
     """
     raw: Any = dataset.raw
     lengths = [(x > 0).sum(1) for x in (dataset.x_train, dataset.x_test)]
@@ -117,9 +117,10 @@ def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
 
 
 def token_ids(texts: Sequence[str], length: int, tokenizer: str = "", ends: bool = False) -> np.ndarray:
-    """Convert `M` texts to token ids `[M, length]`, as `tokenize` does, or `apply_tokenizers` for names joined by `+`.
+    """Convert `M` texts to token ids `[M, length]`.
 
-    Long texts keep their first tokens or, for `ends`, their last ones.
+    If `tokenizer` is empty, words are hashed as in `tokenize`. Otherwise, it holds model names joined by `+`, as in
+    `apply_tokenizers`. Long texts keep their first tokens, or their last tokens if `ends` is true.
     """
     parts, models = [], tokenizer.split("+")
     for model in models:
@@ -148,7 +149,7 @@ def _split_words(texts: Sequence[str]) -> list[list[str]]:
 
 
 def _hash_texts(texts: Sequence[list[str]], length: int) -> np.ndarray:
-    """Hash the first words of texts; each different word is hashed once."""
+    """Hash the first `length` words of each text; each different word is hashed once."""
     words = {word for text in texts for word in text[:length]}
     ids = {word: _hash_word(word) for word in words}
     array = np.zeros((len(texts), length), np.int32)
@@ -163,7 +164,7 @@ def _hash_word(word: str) -> int:
 
 
 def ids_reader(dataset: Dataset, standardize: str) -> Callable[[np.ndarray, np.ndarray], np.ndarray]:
-    """Return the function that prepares rows of token ids; raise `InputError` for other arrays."""
+    """Return a function `(x, rows) → x[rows]` as int32; raise `InputError` unless the inputs are valid token ids."""
     _check_tokens(dataset)
     if standardize not in ("", "none"):
         raise InputError(f"token ids are not standardized; leave out --standardize={standardize}")

@@ -1,4 +1,4 @@
-"""The preprocessing that was fitted to the training examples, applied to other examples without dropping any."""
+"""Application of the preprocessing that was fitted in training to other examples; no example is dropped."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -39,7 +39,7 @@ class Encoded(NamedTuple):
       x: inputs `[M, …]`.
       notes: messages to the user about anything that may be unexpected.
       used: names of the columns of a table from which the inputs come.
-      missing: whether a median replaced each input of a table `[M, P]`; `None` for other inputs.
+      missing: mask `[M, P]` of the values of a table that were replaced by medians; `None` for other inputs.
     """
 
     x: np.ndarray
@@ -54,7 +54,7 @@ class Preprocessing(NamedTuple):
     Attributes:
       inputs: form of the inputs.
       columns: encoding of each column of a table; empty for arrays.
-      extractor: model that computed the inputs as its features; `None` if there is none.
+      extractor: model whose features are the inputs (see `ddjax features`); `None` if there is none.
       input_scaling: scaling of the inputs.
       target_scaling: scaling of numbers to predict.
       classes: names of the classes; empty for regression.
@@ -71,7 +71,7 @@ class Preprocessing(NamedTuple):
 
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any]) -> "Preprocessing":
-        """Restore the preprocessing from a `Metadata`; without its entry `standardized`, nothing is scaled.
+        """Restore the preprocessing from a `Metadata`; if the key `standardized` is absent, nothing is scaled.
 
         Raises:
           InputError: the record of the feature extractor is damaged.
@@ -92,12 +92,12 @@ class Preprocessing(NamedTuple):
         )
 
     def read_options(self, options: ReadOptions) -> ReadOptions:
-        """Complete the settings of a run by those with which `ddjax features` read the raw examples."""
+        """Fill the unset `options` with the values that `ddjax features` used to read the raw examples."""
         recorded = self.extractor.options if self.extractor else {}
         return options._replace(**{name: getattr(options, name) or value for name, value in recorded.items()})
 
     def encode(self, examples: Examples | Table, options: ReadOptions) -> Encoded:
-        """Turn examples into inputs with the columns, categories, medians, tokens and features of training.
+        """Encode examples with the same columns, categories, medians, tokenizer and feature extractor as in training.
 
         Raises:
           InputError: there are no examples, or they differ in kind from the training examples.
@@ -113,14 +113,14 @@ class Preprocessing(NamedTuple):
         return Encoded(x, (*arrays.notes, *notes), used)
 
     def scale(self, encoded: Encoded) -> tuple[np.ndarray, tuple[str, ...]]:
-        """Return the inputs as the models take them, and all notes."""
+        """Scale encoded inputs for the models; also return the notes from encoding and from scaling."""
         if self.inputs["tokens"]:
             return encoded.x.astype(np.int32), encoded.notes
         x = self.input_scaling.apply(encoded.x)
         return x, (*encoded.notes, *(self._outlier_notes(x[:_SAMPLE]) if self.input_scaling.how != "none" else ()))
 
     def encode_targets(self, y: np.ndarray, name: str) -> np.ndarray:
-        """Give targets `[M, …]` the labels or the scale of the training targets; `name` says in messages what they are.
+        """Encode or scale targets `[M, …]` in the same way as the training targets; `name` is used in messages.
 
         Raises:
           InputError: a class is unknown, or the targets have the wrong shape.
@@ -168,7 +168,7 @@ class Preprocessing(NamedTuple):
         return Encoded(x, tuple(notes), used, missing)
 
     def _select_arrays(self, examples: Examples | Table, options: ReadOptions) -> tuple[Examples, tuple[str, ...]]:
-        """Take from a table the texts, files or numbers that training had as one array; also return their columns."""
+        """Extract a table's inputs as one array of texts, files or numbers; also return the columns used."""
         if isinstance(examples, Examples):
             if self.columns and not self.inputs["tokens"] and examples.kind != "fixed":
                 raise InputError("the models learned from a table, so they take a DataFrame or the path of a table")
@@ -232,7 +232,7 @@ class Preprocessing(NamedTuple):
             raise InputError(f"{examples.path}: the sample rate is {rate} Hz, but {trained} Hz in training")
 
     def _are_features(self, examples: Examples | Table) -> bool:
-        """Return whether examples are features already, as those in a file of `ddjax features` are."""
+        """Return whether the examples already are extracted features, as in a file that `ddjax features` wrote."""
         if isinstance(examples, Table):
             return False
         ambiguous = self.extractor and self.extractor.raw["inputs"]["shape"] == self.inputs["shape"]
@@ -273,7 +273,7 @@ class Preprocessing(NamedTuple):
             return Encoded(compute_features(extractor.load_model(), kind, extractor.scale, x, bar.update), notes, used)
 
     def _outlier_notes(self, x: np.ndarray) -> Iterator[str]:
-        """Write a note if most standardized inputs `[M, …]`, or those of a column, are beyond what training had."""
+        """Write a note if most standardized values, overall or in a table column, lie far from the training values."""
         if not self.columns:
             if np.median(np.abs(x)) > _FAR:
                 yield "the new inputs lie far from the training inputs; check that both have the same scale"
@@ -284,7 +284,7 @@ class Preprocessing(NamedTuple):
 
 
 def describe_unscaled(dataset: Dataset) -> dict[str, Any]:
-    """Return the part of the metadata that a dataset has before it is divided and scaled."""
+    """Return the entries of `Metadata` that are known before a dataset is partitioned and scaled."""
     columns = [column._asdict() for column in dataset.columns]
     return {"inputs": describe_inputs(dataset), "columns": columns, "outputs": dataset.outputs}
 

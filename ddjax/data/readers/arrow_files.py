@@ -16,7 +16,7 @@ _VALUES = 2**22  # per batch
 
 
 def read_arrow_file(file: Path, options: ReadOptions) -> Table:
-    """Read a Parquet file, or an Arrow file in either of its formats.
+    """Read a Parquet file, or an Arrow file in the IPC file or stream format.
 
     Raises:
       InputError: the file is missing or damaged, or does not fit into memory.
@@ -41,7 +41,7 @@ def read_arrow_file(file: Path, options: ReadOptions) -> Table:
 
 
 def _read_parquet(file: Path, options: ReadOptions) -> "pa.Table":
-    """Read the columns that are not ignored, if the sizes in the file's metadata fit into memory."""
+    """Read the columns that are not ignored, after checking with the file's metadata that they fit into memory."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 
@@ -80,7 +80,7 @@ def _read_parquet(file: Path, options: ReadOptions) -> "pa.Table":
 
 
 def _check_text_size(file: Path, data: "pa.Table") -> None:
-    """Refuse dictionaries of texts whose repetitions exceed the limit on text, or the memory."""
+    """Refuse dictionary-encoded texts that, once decoded, would exceed the size limit or the free memory."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -98,7 +98,7 @@ def _check_text_size(file: Path, data: "pa.Table") -> None:
 
 
 def shrink_lists(column: Any) -> Any:
-    """Store lists of wide integers as bytes if all are from 0 to 255, so that pixels take an eighth of the memory."""
+    """Cast lists of 32-bit or 64-bit integers to uint8 if all values fit, so that pixels take less memory."""
     import pyarrow as pa
 
     inner, depth = innermost_type(column.type)

@@ -26,14 +26,14 @@ _OTHERS = {"<!doctype": "a web page", "<html": "a web page", "@relation": "an AR
 def read_table(path: str, encoding: str = "", comment: str = "", ignore_columns: str = "") -> Table:
     """Read the table in a file, which may be compressed, as columns of texts; an empty cell is null.
 
-    The separator is the one with which the first rows have a steady number of fields, some of which are numbers. Rows
-    above the header that fill fewer columns are titles.
+    The separator is inferred from the first rows: it should split them into equally many fields, some of which are
+    numbers. Rows above the header that fill fewer columns are taken for titles and skipped.
 
     Args:
       path: path of the file.
-      encoding: encoding of the file; empty to use the encoding that the file marks, or else UTF-8.
+      encoding: encoding of the file; empty to use the file's byte-order mark, or else UTF-8.
       comment: prefix of the lines that are skipped; empty to skip no line.
-      ignore_columns: names of columns, joined by `+`, that the header may repeat, because nothing uses them.
+      ignore_columns: names of unused columns, joined by `+`; only these names may occur twice in the header.
 
     Raises:
       InputError: the file is missing or cannot be read, or the header or a row is malformed.
@@ -111,7 +111,7 @@ def _make_column(cells: list[str]) -> Any:
 
 
 def _has_row_names(head: Sequence[str], rows: Sequence[Sequence[str]], separator: str) -> bool:
-    """Return whether each row begins with a name or a number of the row, for which R writes no field in the header."""
+    """Return whether each row starts with a row name or number that has no field in the header, as R writes tables."""
     names = [row[0] for row in rows if len(row) == len(head) + 1 > 2]  # a single name may be a title
     if len({*names}) < len(rows) or not any(row[-1].strip() for row in rows):  # a separator may end each row
         return False

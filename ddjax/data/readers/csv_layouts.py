@@ -15,10 +15,10 @@ _YEAR = re.compile(r"(19|20)\d\d")
 
 
 class _Layout(NamedTuple):
-    """Layout of a table, as its first rows show it; of two layouts, the larger tuple is more likely.
+    """Layout inferred from a table's first rows; when layouts are compared as tuples, the larger is more plausible.
 
     Attributes:
-      clear: whether most rows have the same number of fields, and the header names them.
+      clear: whether most rows have the same number of fields, and the header names these fields.
       several: whether a row has several fields.
       numbers: number of fields that are numbers.
       skipped: number of rows above the header, as a negative number.
@@ -40,7 +40,7 @@ def find_layout(text: str, separator: str = "") -> tuple[str, int]:
 
 
 def _is_one_column(text: str) -> bool:
-    """Return whether a table has a single column of sentences, below a name of one word."""
+    """Return whether a table is a single column of sentences with a one-word header."""
     with contextlib.suppress(csv.Error):
         first, *rows = (row for _, row in itertools.islice(read_rows(text, ","), _SAMPLE))
         return len(first[0].split()) == 1 and all(len(row) == 1 for row in (first, *rows))
@@ -53,7 +53,7 @@ def has_columns(text: str) -> bool:
 
 
 def read_rows(text: str, separator: str, empty: dict[int, int] | None = None) -> Iterator[tuple[int, list[str]]]:
-    """Yield the rows that have a value, each with its first line; `empty` gets line → number of fields otherwise."""
+    """Yield `(line number, fields)` for each non-blank row; record blank rows in `empty` as line → field count."""
     begin = 1
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=separator, strict=True, skipinitialspace=separator != "\t"
@@ -70,7 +70,7 @@ def read_rows(text: str, separator: str, empty: dict[int, int] | None = None) ->
 
 
 def _detect_header(text: str, separator: str) -> _Layout:
-    """Find the header of a table by the number of fields that rows fill."""
+    """Find the header row of a table by comparing how many non-empty fields the first rows have."""
     rows: list[list[str]] = []
     with contextlib.suppress(csv.Error):  # the rows before the error show the layout
         rows.extend(row for _, row in itertools.islice(read_rows(text, separator), _SAMPLE))

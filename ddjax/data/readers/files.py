@@ -1,4 +1,4 @@
-"""Discovery of a dataset's files, with the split and the device of each; all other files are reported as skipped."""
+"""Discovery of a dataset's files, and of the split and device of each file. Other files are reported as skipped."""
 
 import json
 import re
@@ -31,7 +31,7 @@ class DataFile(NamedTuple):
       split: name of its split, such as `train`, `test` or `validation_matched`.
       device: name of the device that holds its examples; empty if the split is not divided among devices.
       name: path below the folder of the dataset; empty if the dataset is this file.
-      constants: columns that folders named `column=value` add to the file, as Spark and pandas write them.
+      constants: column → value, from parent folders named `column=value` (the Hive partitioning of Spark and pandas).
     """
 
     path: Path
@@ -44,9 +44,9 @@ class DataFile(NamedTuple):
 def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[list[DataFile], list[str]]:
     """Find the files of a dataset, with the split and the device of each.
 
-    A word such as `train` or `test` in the name of a folder or a file gives the split; without one, the split is
-    `train`. Each file of a split, or else each of its folders, belongs to one device, unless the files are named like
-    shards.
+    A word such as `train` or `test` in the name of a folder or a file gives the split; without such a word, the split
+    is `train`. Within a split, each file (or each folder of files) holds the examples of one device. Files that are
+    named like shards, such as `train-00000-of-00002`, do not count as separate devices.
 
     Args:
       path: path of a file or a folder.
@@ -85,7 +85,7 @@ def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[li
 def open_files(
     path: str, file_format: str, read: Callable[[str, Sequence[DataFile]], Any], one_split: bool = False
 ) -> Splits:
-    """Return the splits of the files that `find_files` finds; `read` gets the name and the files of a split."""
+    """Return the splits that `find_files` finds; `read(name, files)` is the function that reads one split."""
     files, skipped = find_files(path, file_format, one_split)
     readers = {}
     for split in dict.fromkeys(file.split for file in files):
@@ -104,7 +104,7 @@ def open_files(
 
 
 def devices_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
-    """Return a note if the files are those of several training devices."""
+    """Return a note if the files are training data of several devices."""
     count = len({file.device for file in files})
     if count < 2 or SPLIT_WORDS.get(find_split_word(files[0].split)) != "train":
         return ()
@@ -112,7 +112,7 @@ def devices_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
 
 
 def _select_format(root: Path, everything: Sequence[Parts], file_format: str) -> list[Parts]:
-    """Return the files of a format; `save_to_disk` of the package `datasets` lists its files, besides caches."""
+    """Return the files of a format; for a folder saved by Hugging Face `datasets`, only those in `state.json`."""
     members = [parts for parts in everything if format_by_name(parts) == file_format.replace("leaf", "json")]
     if holds_examples := {"leaf": is_leaf, "json": is_json_table}.get(file_format):
         return [parts for parts in members if holds_examples(root.joinpath(*parts))]
@@ -127,7 +127,7 @@ def _select_format(root: Path, everything: Sequence[Parts], file_format: str) ->
 
 
 def _check_one_format(path: str, everything: Sequence[Parts], members: Sequence[Parts]) -> None:
-    """Refuse a table of another format among the files of devices, unless it is a copy of one of them."""
+    """Refuse a table in another format beside the files `members`, unless it has the same stem as one of them."""
     stems = {(parts[:-1], split_suffix(parts[-1])[0]) for parts in members}
     folders = {folder for folder, _ in stems}
     for parts in everything:
@@ -156,13 +156,14 @@ def _split_images(members: Sequence[Parts]) -> dict[Parts, str]:
 
 
 class _Mark(NamedTuple):
-    """Word that announces the split of a file.
+    """Word in the path of a file that indicates the file's split.
 
     Attributes:
       word: a key of `SPLIT_WORDS`; empty if the file has none.
       name: name of the folder or the file that contains the word, without suffix and shard number.
-      prefix: folders down to the one that contains the word, without those named `column=value`.
-      names_split: whether all of `name` is the name of the split, as in a folder or a shard; a file may add its device.
+      prefix: path of folders down to the folder in which the word occurs, without folders named `column=value`.
+      names_split: whether the whole of `name` is the name of the split, as for a folder or a shard. The name of any
+        other file may also contain the name of a device.
     """
 
     word: str = ""
@@ -172,7 +173,7 @@ class _Mark(NamedTuple):
 
 
 def _find_mark(parts: Parts, members: set[str], split_keys: set[str]) -> _Mark:
-    """Find the word for a split; a folder or a file that has no other word takes precedence."""
+    """Find the word in a path that indicates the split; a name that consists of only this word takes precedence."""
     folders, stem = _plain_folders(parts), split_suffix(parts[-1])[0]
     shard = _SHARD.fullmatch(stem)
     marks = [_Mark(name=value or "") for key, value in _read_constants(parts).items() if key in split_keys]
@@ -222,7 +223,7 @@ def _split_by_words(path: str, members: Sequence[Parts]) -> dict[Parts, str]:
 
 
 def _name_splits(path: str, marks: Mapping[Parts, _Mark]) -> dict[Parts, str]:
-    """Name the split of each file; refuse a split in several folders, unless these are numbered like devices."""
+    """Name the split of each file; refuse a split in several folders, unless their names differ only in numbers."""
     splits, prefixes = {}, dict[str, dict[str, str]]()
     for parts, mark in marks.items():
         name = re.sub(r"[\W_]*\d+", "", mark.name)
@@ -239,7 +240,7 @@ def _name_splits(path: str, marks: Mapping[Parts, _Mark]) -> dict[Parts, str]:
 
 
 def _name_devices(splits: Mapping[Parts, str], file_format: str) -> dict[Parts, str]:
-    """Name the device of each file by what tells it from the other files of its split: its folder, its stem or both."""
+    """Name each file's device after the file's folder, stem or both, whichever differs among the files of its split."""
     devices = {}
     for split in set(splits.values()):
         stems = {parts: _device_stem(parts) for parts in splits if splits[parts] == split}

@@ -26,7 +26,7 @@ _LIBSVM_LINE = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?(\s+(qid:\d+\s+)?\d+:\S+)+\s*
 
 
 def split_suffix(name: str) -> tuple[str, str]:
-    """Split the name of a file into its stem and its suffix in lower case; the suffix of a compression is dropped.
+    """Split the name of a file into its stem and its suffix in lower case; a suffix such as `.gz` is dropped.
 
     Examples:
       >>> from ddjax.data.readers.formats import split_suffix
@@ -57,7 +57,7 @@ def walk(root: Path, ancestors: tuple[str, ...] = ()) -> Iterator[tuple[str, ...
 
 
 def format_by_name(parts: tuple[str, ...]) -> str:
-    """Return the format that the name of a file in a folder announces; empty if it holds no examples."""
+    """Return the format that a file's name indicates; empty if the name suggests that the file holds no examples."""
     name = parts[-1].lower()
     stem, suffix = split_suffix(name)
     if suffix in _image_suffixes():
@@ -69,7 +69,7 @@ def format_by_name(parts: tuple[str, ...]) -> str:
 
 
 def detect_format(path: Path) -> str:
-    """Return the format of a file or a folder: a value of `SUFFIXES`, `leaf`, `libsvm`, `idx`, `images` or nothing."""
+    """Return the format of a file or a folder: a value of `SUFFIXES`, `leaf`, `libsvm`, `idx`, `images` or `""`."""
     if path.is_dir():
         return _detect_folder_format(path)
     suffix = split_suffix(path.name)[1]
@@ -86,7 +86,7 @@ def detect_format(path: Path) -> str:
 
 
 def _detect_folder_format(root: Path) -> str:
-    """Choose among the formats in a folder; tables of labels may lie beside images, and raw data beside PFLlib's."""
+    """Detect the dataset's format in a folder that may hold other files too, such as label tables beside images."""
     files: dict[str, list[tuple[str, ...]]] = {}
     for parts in walk(root):
         files.setdefault(format_by_name(parts), []).append(parts)
@@ -114,7 +114,7 @@ def _is_csv(parts: tuple[str, ...]) -> bool:
 
 
 def _has_tables_and_figures(files: dict[str, list[tuple[str, ...]]]) -> bool:
-    """Return whether the images are in a single folder, and fewer than the files with other examples."""
+    """Return whether the images look like figures: all are in one folder, and other data files outnumber them."""
     images = files.get("images", [])
     tables = sum(len(files.get(name, [])) for name in ("csv", "npz", "parquet", "arrow", "jsonl"))
     return len({parts[:-1] for parts in images}) == 1 and len(images) < tables
@@ -131,7 +131,7 @@ def is_leaf(file: Path) -> bool:
 
 
 def is_json_table(file: Path) -> bool:
-    """Return whether a file begins like an object per line or a list of objects, unlike most files of settings."""
+    """Return whether a file begins like JSON Lines or a list of objects, which most config files do not."""
     line = first_lines(file).lstrip().partition("\n")[0].strip()  # empty if the line is long
     starts = '[{"' if line[-1:] not in ("}", "") else ('{"', '[{"')
     return file.name != "config.json" and first_characters(file).startswith(starts)
@@ -144,7 +144,7 @@ def is_libsvm(file: Path) -> bool:
 
 
 def _announces_image(name: str) -> bool:
-    """Return whether a name is that of an image, also in a format that Pillow cannot read, such as `.heic`."""
+    """Return whether a file name indicates an image, even in a format that Pillow cannot read, such as `.heic`."""
     return (mimetypes.guess_type(name, strict=False)[0] or "").startswith("image/")
 
 

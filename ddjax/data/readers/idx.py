@@ -47,8 +47,8 @@ def read_idx_folder(request: ReadOptions, path: str) -> Dataset:
     may occur twice, compressed and uncompressed, after a download.
 
     Raises:
-      InputError: a file is missing or malformed, the names of two files with different content announce the same
-        content, or images and labels do not match.
+      InputError: a file is missing or malformed, two files differ although their names indicate the same split and
+        role, or images and labels do not match.
     """
     request = request._replace(unlabeled=False)  # a reference set is drawn from the training examples
     splits = _open_idx(request, path)

@@ -20,8 +20,8 @@ def read_images(request: ReadOptions, path: str) -> Dataset:
     """Read images from one folder per class; these folders are in `train` and `test` (or `val`), or in `path` itself.
 
     All images must have the same size. They are read as greyscale if all of them are greyscale, and as RGB otherwise.
-    Transparent parts become white. A note names the files that Pillow cannot read. If there is neither a
-    `test` nor a `val` folder, a fifth of the training images is drawn for testing.
+    Transparent parts become white. Files in formats that Pillow does not support are skipped, and a note names them. If
+    there is neither a `test` nor a `val` folder, a fifth of the training images is drawn for testing.
 
     With `request.paths`, the inputs are the paths of the images `[M]`, which may then differ in size.
 
@@ -33,12 +33,12 @@ def read_images(request: ReadOptions, path: str) -> Dataset:
 
 
 def _open_images(options: ReadOptions, path: str) -> Splits:
-    """Return the splits of a folder; all images are one split if they need no classes."""
+    """Return the splits of a folder; with `options.unlabeled`, all images form one split."""
     return open_files(path, "images", partial(_list_split, Path(path).expanduser(), options), options.unlabeled)
 
 
 def _list_split(root: Path, options: ReadOptions, path: str, files: Sequence[DataFile]) -> Examples:
-    """List the images of a split; the class of an image is the folder below the root, or below that of the split."""
+    """List the images of a split; an image's class is the first folder in its path, not counting a split's folder."""
     x, names = object_array([file.path for file in files]), [file.name or file.path.name for file in files]
     if options.unlabeled:
         return Examples(path, x, kind="image files", files=names)

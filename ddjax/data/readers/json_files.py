@@ -39,12 +39,12 @@ def read_json_content(file: Path) -> bytes:
 
 
 def _nesting(content: bytes) -> int:
-    """Return the largest number of open brackets."""
+    """Return the maximum nesting depth of brackets and braces."""
     return int(np.frombuffer(content.translate(_STEPS, _OTHER_BYTES), np.int8).cumsum(dtype=np.int32).max(initial=0))
 
 
 def read_json_file(file: Path, options: ReadOptions) -> Table:
-    """Read an object per line, a list of objects, or an object with the values of each column (pandas's layouts).
+    """Read a table in one of pandas's JSON layouts: an object per line, a list of objects, or an object of columns.
 
     Raises:
       InputError: the file cannot be read, or does not hold a table.
@@ -66,7 +66,7 @@ def read_json_file(file: Path, options: ReadOptions) -> Table:
 
 
 def _has_lines(file: Path, content: bytes) -> bool:
-    """Return whether each line is an object; a file with a single line may hold all columns."""
+    """Return whether a file is JSON Lines; a one-line `.json` file is not, because it may be an object of columns."""
     lines = filter(bytes.strip, io.BytesIO(content))
     whole_objects = [line.strip()[-1:] == b"}" for line in itertools.islice(lines, 2)]
     return not {".jsonl", ".ndjson"}.isdisjoint(file.suffixes) or whole_objects == [True, True]
@@ -79,7 +79,7 @@ def _parse_lines(path: str, content: bytes) -> Iterator[dict[str, Any]]:
 
 
 def _parse_document(path: str, content: bytes) -> Iterator[dict[str, Any]]:
-    """Yield the rows of a list of objects, or of an object of columns, whose values are matched by their keys."""
+    """Yield the rows of a list of objects or of an object of columns; columns that are objects are aligned by key."""
     document = _parse_json(path, "it", content) if content.strip() else []
     if isinstance(document, list):
         return (_check_row(path, f"entry {number}", row) for number, row in enumerate(document))

@@ -22,10 +22,10 @@ from ddjax.phrases import format_count
 
 
 def read_leaf(request: ReadOptions, path: str) -> Dataset:
-    """Read `users` and `user_data` from a file or a folder; each user is the owner of the examples in `x` and `y`.
+    """Read `users` and `user_data` from a file or a folder; each user is the owner of their examples `x` and `y`.
 
-    The files in `train` and `test`, or with such names, are for training and for testing. Without the latter, a fifth
-    of the examples is drawn for testing.
+    The words `train` and `test` in the names of folders or files indicate the splits. If there are no test files, a
+    fifth of the examples is drawn for testing.
 
     Raises:
       InputError: a file cannot be read, or examples differ in shape.
@@ -52,7 +52,7 @@ def _read_split(options: ReadOptions, path: str, files: Sequence[DataFile]) -> E
 
 
 def _read_users(file: Path, options: ReadOptions) -> Iterator[Examples]:
-    """Yield the examples of each user who has some."""
+    """Yield the examples of each user; users without examples are skipped."""
 
     def to_arrays(content: dict[str, Any]) -> Any:
         """Convert the examples of a user when they are read, because lists take far more memory than arrays."""

@@ -40,7 +40,7 @@ def read_libsvm(path: str, seed: int, task: str = "") -> Dataset:
 
 
 def _open_libsvm(options: ReadOptions, path: str) -> Splits:
-    """Read a file and its test file together, because both decide the columns; new examples stay sparse."""
+    """Read a file with its test file, because the columns depend on both; with `options.new`, inputs stay sparse."""
     from sklearn.datasets import load_svmlight_files
 
     test_file = None if options.new else _find_test_file(Path(path).expanduser())

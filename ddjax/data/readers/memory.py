@@ -41,8 +41,8 @@ class WrappedDataset(NamedTuple):
 
     Attributes:
       entry: entry that reads the data.
-      digest: digest of their content.
-      devices: number of devices if each has a dataset of its own; otherwise 0.
+      digest: digest of the data.
+      devices: number of devices if the data are a list with one dataset per device; otherwise 0.
     """
 
     entry: DatasetEntry
@@ -129,7 +129,7 @@ class _Objects(NamedTuple):
     Attributes:
       kind: one of `_KINDS`.
       train: training data; one item for each device if `per_device`.
-      tests: the further splits by name; the first one is the test set.
+      tests: the other splits, by name; the first of them is the test set.
       per_device: whether the user passed a list with the data of each device.
     """
 
@@ -206,7 +206,7 @@ def _unknown_kind_error(kind: str) -> InputError:
 
 
 def _is_instance(value: Any, module: str, name: str) -> bool:
-    """Check for a class of an optional library without importing the library."""
+    """Return whether `value` is an instance of `module.name`, without importing this optional module."""
     return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
 
@@ -224,7 +224,7 @@ def _kind(data: Any) -> str:
 
 
 def _to_numpy(value: Any, batched: bool = False) -> np.ndarray:
-    """Convert an array of any library; images in tensors of PyTorch have their channels first."""
+    """Convert an array of any library to NumPy; the channels of images in PyTorch tensors move to the last axis."""
     if not _is_instance(value, "torch", "Tensor"):
         return as_array(value)
     array = value.numpy(force=True)
@@ -232,7 +232,7 @@ def _to_numpy(value: Any, batched: bool = False) -> np.ndarray:
 
 
 def _to_examples(unlabeled: bool, columns: list[Any], data: Any) -> Examples:
-    """Convert a dataset of PyTorch, or a pair `(x, y)`; a DataFrame `x` gets the order of `columns`."""
+    """Convert a dataset of PyTorch, or a pair `(x, y)`; a DataFrame `x` is reordered to match `columns`."""
     if not isinstance(data, tuple):
         return Examples("the arrays", *_read_torch_dataset(data, 1 if unlabeled else 2))
     inputs, targets = data
@@ -270,7 +270,7 @@ def _to_arrow(data: Any) -> Any:
 
 
 def _to_arrow_column(series: Any) -> Any:
-    """Convert a column of pandas; values that Arrow has no single type for, such as periods, become texts."""
+    """Convert a pandas column to Arrow; mixed values and pandas-specific types, such as periods, become texts."""
     import pyarrow as pa
 
     if series.dtype == object and getattr(next(iter(series), None), "ndim", 0) > 1:  # such as images

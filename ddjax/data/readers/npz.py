@@ -34,19 +34,19 @@ _ATTRIBUTES = ("sample_rate", "vocabulary_size", "feature_extractor")  # optiona
 def read_npz(
     path: Any, task: str = "", sample_rate: int = 0, owner_key: str = "", seed: int = 0, *, streamed: bool = False
 ) -> Dataset:
-    """Read a NumPy archive with the arrays `x_train, y_train, x_test, y_test`, or take these arrays themselves.
+    """Read a NumPy archive with the arrays `x_train, y_train, x_test, y_test`, or take these arrays from memory.
 
     Inputs are integers, Boolean values or finite floating-point numbers `[M, …]` of any shape, or texts `[M]`.
     `labels.read_targets` decides whether targets are classes or numbers. If images seem to have their channels first,
     the channels are moved to the last axis, and a note reports this. Texts become token ids (see `tokens.tokenize`).
     Audio clips `[M, samples]` become log-mel spectrograms (see `audio.log_mel`) if the archive or the caller gives a
     `sample_rate`. An optional array `owner` `[M]` contains the owner of each training example, as a number or a name.
-    With the array `vocabulary_size`, integers `[M, L]` are token ids below this number.
+    If the archive has an array `vocabulary_size`, integer inputs `[M, L]` are token ids below that number.
 
     Args:
       path: path of the file, or of a folder in PFLlib's layout, with an archive of `x` and `y` for each device. It may
-        also be the arrays `(x_train, y_train, x_test, y_test)` or `(x, y)`; of `(x, y)`, a fifth is drawn for testing.
-        These arrays may be sparse arrays of SciPy, or lists.
+        also be the arrays `(x_train, y_train, x_test, y_test)` or `(x, y)`; given `(x, y)`, a fifth of the examples is
+        drawn for testing. These arrays may be sparse arrays of SciPy, or lists.
       task: `classification` or `regression`; if empty, it is inferred from the targets.
       sample_rate: sample rate of audio, in Hz; 0 to use the array `sample_rate` of the archive, if there is one.
       owner_key: name of the array of owners; empty for `owner`.
@@ -114,7 +114,7 @@ def _check_names(path: str, required: Sequence[str], names: Sequence[str]) -> No
 
 
 def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
-    """Read the arrays `x` and `y` with a suffix such as `_train`, and what else the archive says about them."""
+    """Read the arrays `x` and `y` with a suffix such as `_train`, and the owners and metadata in the archive."""
     required, arrays = _required_array_names(options, suffix), dict[str, Any]()
     owner = "" if options.unlabeled or options.new or suffix == "_test" else options.owner_key or "owner"
     with _report_errors(path), zipfile.ZipFile(Path(path).expanduser()) as archive:
@@ -158,7 +158,7 @@ def _read_pickled_dictionary(path: str, stream: Any) -> dict[str, np.ndarray]:
 
 
 def _read_attributes(path: str, arrays: Mapping[str, np.ndarray]) -> dict[str, Any]:
-    """Return the sample rate, the size of the vocabulary and the feature extractor, as far as the archive has them."""
+    """Return the sample rate, the size of the vocabulary and the feature extractor, if the archive has them."""
     source: dict[str, Any] = {}
     rate = arrays.get("sample_rate", np.array(0))
     if rate.size != 1 or rate.dtype.kind not in "iuf" or not 0 <= rate.item() < 1e9:
@@ -212,7 +212,7 @@ def _stream_array(path: str, name: str) -> Streamed | None:
     """
 
     def member(checked: bool = True) -> Any:
-        """Open the array; one that is not compressed is read from the file itself after its checksum was compared."""
+        """Open the array; with `checked` (its checksum is already verified), an uncompressed array bypasses zipfile."""
         archive = zipfile.ZipFile(Path(path).expanduser())
         place = archive.getinfo(f"{name}.npy")
         if not checked or place.compress_type != zipfile.ZIP_STORED:

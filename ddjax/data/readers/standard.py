@@ -32,7 +32,7 @@ _WINDOW = 80  # characters per example of Shakespeare
 
 
 class _ImageSource(NamedTuple):
-    """Places and layouts of a dataset of images that torchvision has, too.
+    """Locations and file layouts of an image dataset, in torchvision's folders and on the Hugging Face Hub.
 
     Attributes:
       folder: folder of the files below torchvision's `root`.
@@ -54,8 +54,9 @@ class _ImageSource(NamedTuple):
 def read_standard_images(name: str, request: ReadOptions) -> Dataset:
     """Read MNIST, Fashion-MNIST, CIFAR-10 or CIFAR-100, with uint8 pixels and in the order of torchvision.
 
-    The first source that exists is read: `NAME.npz` in `data_dir` or else in the current folder; torchvision's files in
-    `data_dir` or else in one of the usual folders; the Hugging Face Hub, whose files are downloaded once.
+    Three sources are tried in order. The first is `NAME.npz` in `data_dir` (by default the current folder). The second
+    is torchvision's files in `data_dir` (by default a few common folders, such as `~/data`). The third is the Hugging
+    Face Hub, whose files are downloaded once.
 
     Raises:
       InputError: there is no local copy and the download fails, or a file is damaged.
@@ -125,7 +126,7 @@ def _read_cifar_folder(train: Sequence[str], test: str, meta: str, label: str, f
 
 
 def _order_cifar10_batches(labels: np.ndarray, file: Path) -> np.ndarray:
-    """Return the rows that put the five training batches, which the Hub has in another order, in torchvision's."""
+    """Return the row permutation that takes the five training batches from the Hub's order to torchvision's order."""
     batches = np.array_split(np.arange(len(labels)), 5)
     by_start = {tuple(labels[rows[:4]].tolist()): rows for rows in batches}
     if by_start.keys() != set(_CIFAR10_FIRST_LABELS):
@@ -140,10 +141,10 @@ def read_femnist(request: ReadOptions, writers: int = 0) -> Dataset:
 
     Args:
       request: settings.
-      writers: number of writers, who are drawn by the seed; 0 for all.
+      writers: number of writers to draw at random with `request.seed`; 0 for all.
 
     Raises:
-      InputError: the download fails, the file is damaged, or there are fewer writers.
+      InputError: the download fails, the file is damaged, or the dataset has fewer writers than requested.
     """
     _check_owner_key(request, "femnist", "writer_id")
     file = _download("femnist", "flwrlabs/femnist", "data/train-00000-of-00001.parquet", request)
@@ -160,19 +161,19 @@ def read_femnist(request: ReadOptions, writers: int = 0) -> Dataset:
 
 
 def read_shakespeare(request: ReadOptions, roles: int = 0) -> Dataset:
-    """Read Shakespeare of LEAF (Caldas et al., 2018): 80 characters of a speaking role, and the next one as the class.
+    """Read Shakespeare of LEAF (Caldas et al., 2018): predict the next character from 80 characters of a role's text.
 
-    Inputs are token ids `[M, 80]`: the class of a character plus 1, because models take the id 0 for padding.
-    Consecutive examples overlap in 79 characters, so a random split would test on the training text. As in LEAF, the
-    test examples are therefore the last ones of each role (a fifth, without the first 79), and a role that has no test
-    example is left out.
+    Inputs are token ids `[M, 80]`: the id of a character is its class label plus 1, because models use the id 0 for
+    padding. Consecutive examples overlap in 79 characters, so a random split would test on the training text. As in
+    LEAF, the test set is therefore the last fifth of each role's examples, without the first 79 of them, which overlap
+    the training text. A role that has no test example is left out.
 
     Args:
       request: settings.
-      roles: number of roles, which are drawn by the seed; 0 for all.
+      roles: number of speaking roles to draw at random with `request.seed`; 0 for all.
 
     Raises:
-      InputError: the download fails, the file is damaged, or there are fewer roles.
+      InputError: the download fails, the file is damaged, or the dataset has fewer roles than requested.
     """
     import pyarrow as pa
     from pyarrow import csv
@@ -198,7 +199,7 @@ def read_shakespeare(request: ReadOptions, roles: int = 0) -> Dataset:
 
 
 def _encode_characters(column: Any, length: int) -> np.ndarray:
-    """Convert an Arrow column of texts to token ids `[M, length]` uint8; a character that LEAF lacks is a space."""
+    """Convert an Arrow column of texts to token ids `[M, length]` uint8; characters unknown to LEAF become spaces."""
     ids = np.full(256, _ALPHABET.index(" ") + 1, np.uint8)
     ids[list(_ALPHABET.encode())] = np.arange(1, len(_ALPHABET) + 1)
     blocks = []
@@ -251,7 +252,7 @@ def _make_owned_dataset(
 
 
 def _download(name: str, repository: str, file: str, request: ReadOptions, remedy: str = "") -> Path:
-    """Return the path of a file of the Hub in the cache; only a file that is not yet there needs the network."""
+    """Return the local path of a file from the Hub; download the file only if it is not yet cached."""
     import huggingface_hub
 
     cache = os.path.expanduser(request.data_dir) or None
@@ -298,7 +299,7 @@ def _read_class_names(table: Any, column: str) -> tuple[str, ...]:
 
 
 def _decode_images(file: Path, column: str) -> np.ndarray:
-    """Decode the images of a Parquet file, and store the pixels beside it, because every run of a sweep needs them."""
+    """Decode the images of a Parquet file, and cache the pixels beside the file, for the other runs of a sweep."""
     from PIL import Image
 
     decoded = file.with_suffix(".pixels.npy")

@@ -38,8 +38,8 @@ def read_csv(
     `csv_files.read_table` finds the separator and the header. `columns.parse_columns` decides what a column holds,
     and `labels.read_targets` decides whether the targets are classes or numbers. All other columns are inputs. A column
     of numbers or dates becomes one input; the median over the training rows replaces missing numbers. A column of texts
-    becomes several inputs with the values 0 and 1, one for each different text in the training rows; for a missing
-    text, all these inputs are 0. Texts that differ only in leading, trailing or doubled spaces count as the same text.
+    is one-hot encoded, with one input for each distinct text in the training rows; a missing text is encoded as all
+    zeros. Texts that differ only in leading, trailing or doubled spaces count as the same text.
 
     A column without a name, such as that of the row numbers that pandas writes, is ignored.
 
@@ -52,7 +52,7 @@ def read_csv(
       ignore_columns: names of columns that are not inputs, joined by `+`.
       input_key: column of texts that is the only input; the texts become token ids (see `tokens.tokenize`).
       owner_key: column that contains the owner of each row; this column is not an input.
-      encoding: encoding of the file; empty to use the encoding that the file marks, or else UTF-8.
+      encoding: encoding of the file; empty to use the file's byte-order mark, or else UTF-8.
       comment: prefix of the lines that are skipped, such as `#`; empty to skip no line.
 
     Raises:
@@ -131,7 +131,7 @@ def _read_split(options: ReadOptions, file_format: str, path: str, files: Sequen
 
 
 def _are_documents(path: Any) -> bool:
-    """Return whether a path is a `.txt` file, which may be compressed, or a folder without other tables."""
+    """Return whether a path is a `.txt` file, which may be compressed, or a folder whose data files are all `.txt`."""
     if not isinstance(path, str | Path):
         return False
     root = Path(path).expanduser()

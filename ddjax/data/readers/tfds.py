@@ -41,9 +41,9 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
     """Read a dataset that TensorFlow Datasets has prepared in a format with random access (ArrayRecord).
 
     The input and the target are the supervised keys of the dataset, or the features that `input_key` and `target_key`
-    name. Several numeric features, joined by `+` in `input_key`, are the columns of a table. The test set is the first
-    of the splits `test`, `validation`, `val` and `dev` whose labels are not hidden (−1). If there is no such split, a
-    fifth of `train` is drawn for testing.
+    name. If `input_key` joins several numeric features by `+`, they become the columns of a table. The test set is the
+    first of the splits `test`, `validation`, `val` and `dev` whose labels are not hidden (−1). If there is no such
+    split, a fifth of `train` is drawn for testing.
 
     All images must have the same size. Texts become token ids (see `tokens.tokenize`). Audio clips are cut or padded to
     the length that 95 % of the training clips do not exceed, and become log-mel spectrograms (see `audio.log_mel`).
@@ -279,7 +279,7 @@ def _make_input_dataset(request: ReadOptions, name: str, features: Any, train: d
 
 
 def _feature_columns(name: str, key: str, feature: Any, values: list[Any]) -> np.ndarray:
-    """Return one feature of a table as columns `[M, …]`."""
+    """Return one feature as input columns `[M, …]`; a feature with class names is one-hot encoded."""
     if names := getattr(feature, "names", None):
         return np.eye(len(names))[np.array(values)]
     if isinstance(values[0], bytes):

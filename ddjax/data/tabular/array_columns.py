@@ -1,4 +1,4 @@
-"""Tables whose input is one column of images, audio or lists of numbers, which become arrays."""
+"""Conversion of a table to arrays, if its input is one column of images, audio or lists of numbers."""
 
 import io
 from pathlib import Path
@@ -18,7 +18,7 @@ from ddjax.phrases import install_hint
 
 
 class _EmbeddedFile(io.BytesIO):
-    """Content of a file in a cell, which messages name by its place."""
+    """Content of a file stored in a table cell; `str` gives the cell's location, for messages."""
 
     def __init__(self, content: bytes, table: Table, name: str, row: int):
         super().__init__(content)
@@ -54,13 +54,14 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
 
 
 def read_array(table: Table, name: str, rows: int, compact: bool = False) -> np.ndarray:
-    """Return the first rows of a column as an array `[rows, …]`; other values than numbers become texts.
+    """Return the first rows of a column as an array `[rows, …]`; values other than numbers become texts.
 
     Args:
       table: the table.
       name: name of the column.
       rows: number of rows.
-      compact: whether the values are inputs, which may take less memory than in the file, because they are scaled.
+      compact: whether to store the values in a smaller dtype where possible (see `compact_inputs`); use this only for
+        inputs.
 
     Raises:
       InputError: a value is missing, or lists differ in length.
@@ -150,7 +151,7 @@ def _are_images(table: Table, name: str, files: np.ndarray) -> bool:
 
 
 def _decode_audio(table: Table, name: str, files: np.ndarray) -> tuple[np.ndarray, int]:
-    """Return audio clips from −1 to 1, whose channels are averaged, and their sample rate in Hz."""
+    """Return mono audio clips (the mean of the channels) with values from −1 to 1, and their sample rate in Hz."""
     try:
         import soundfile
     except ImportError:

@@ -1,4 +1,4 @@
-"""Meaning of the columns of a table: numbers, dates or texts."""
+"""Parsing of the columns of a table as numbers, dates or texts."""
 
 import datetime
 import re
@@ -32,16 +32,17 @@ _ISO = "ISO8601"
 
 
 class ParsedColumn(NamedTuple):
-    """Meaning of a column.
+    """Column of a table, parsed as numbers, dates or texts.
 
     Attributes:
       kind: `numbers`, `dates` or `texts`.
       numbers: the numbers; dates are days since 1970-01-01.
       missing: whether each value is missing, `[M]` bool.
-      note: what the user should know about the reading; empty if there is nothing unusual.
-      unsure: position of a date whose day cannot be told from its month, and both meanings; `None` if there is none.
-      form: how the texts are written if they are not plain numbers: the form of dates in the letters of `strptime`, or
-        `ISO8601`; or a time or a number with its unit, with zeros as digits.
+      note: message to the user about how the column was parsed; empty if there is nothing unusual.
+      unsure: row of a date whose day and month could be swapped, and a text with both readings; `None` if no date is
+        ambiguous.
+      form: format of the values, if they are not plain numbers. For dates, it is a `strptime` format or `ISO8601`. For
+        times and numbers with a unit, it is a sample value with every digit replaced by 0, such as `00 kg`.
     """
 
     kind: str
@@ -55,14 +56,15 @@ class ParsedColumn(NamedTuple):
 def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[str, ParsedColumn]:
     """Decide for each of these columns whether it holds numbers, dates or other texts.
 
-    A typed column keeps its type: numbers are numbers, and categorical values and texts of digits, such as postcodes,
-    are categories. Other texts may spell dates or numbers with units. Where a column does not show its decimal sign,
-    the other columns decide. For example, `1.234` is 1234 in a table that also contains `2,5`.
+    If the file format stores types, as Parquet does, numeric columns stay numbers, while categorical columns and
+    strings of digits (such as postcodes) are categories. Other texts are parsed as dates or as numbers with units where
+    possible. If the decimal separator of a column is ambiguous, it is inferred from the other columns. For example,
+    `1.234` is 1234 in a table that also contains `2,5`.
 
     Args:
       table: the table.
       names: names of the columns.
-      target: column whose labels stay numbers, although the table names their classes.
+      target: name of the target column; its labels stay numbers even if the table has class names for them.
     """
     parsed, columns = {}, {}
     for name in names:
@@ -82,7 +84,7 @@ def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[
 
 
 def parse_as_trained(table: Table, columns: Sequence[Column]) -> dict[str, ParsedColumn]:
-    """Read the columns of new rows as those of the training rows were read."""
+    """Parse the columns of a new table in the same way as the columns of the training table."""
     parsed, written = {}, {}
     for column in columns:
         typed = None if column.name in table.classes else _read_typed(table, column.name)
@@ -104,7 +106,7 @@ def parse_as_trained(table: Table, columns: Sequence[Column]) -> dict[str, Parse
 
 
 def _read_typed(table: Table, name: str) -> ParsedColumn | None:
-    """Read a column whose type is that of numbers or dates; return `None` for other columns."""
+    """Read a column with a numeric or date type; return `None` for other columns."""
     import pyarrow as pa
 
     column = table.data[name]
@@ -125,7 +127,7 @@ def _read_typed(table: Table, name: str) -> ParsedColumn | None:
 
 
 def _are_codes(table: Table, name: str, texts: Sequence[str]) -> bool:
-    """Return whether a typed column is categorical, or holds few texts of digits, which its writer kept as texts."""
+    """Return whether a typed column has few distinct values and is categorical or holds strings of digits."""
     import pyarrow as pa
 
     stored = table.data.field(name).type
@@ -233,7 +235,7 @@ def _matches_format(text: str, form: str) -> bool:
 
 
 def _read_quantities(name: str, texts: Sequence[str], numbers: Numbers, signs: set[str]) -> ParsedColumn:
-    """Read a column of times or of numbers that all have the same unit, or a column of other texts."""
+    """Read a column as times, or as numbers with a common unit; if that fails, keep it as texts or plain numbers."""
     present = list(dict.fromkeys(text for text, no in zip(texts, numbers.missing, strict=True) if not no))
     parts = {text: part for text in present if (part := _parse_quantity(text))}
     if len(parts) == len(present) and len({unit for _, unit in parts.values()}) == 1:
@@ -255,15 +257,15 @@ def _read_quantities(name: str, texts: Sequence[str], numbers: Numbers, signs: s
 
 
 def read_as_trained(texts: Sequence[str], form: str, sign: str) -> Numbers:
-    """Read new texts of a column of numbers or dates as its training texts were read.
+    """Parse new values of a numeric or date column in the format that the column had in training.
 
-    The new texts may be written differently if they show it. For example, new dates may be 2024-01-31, although the
-    training dates were 31/01/2024; but 01/02/2024 is then in February.
+    The new values may have another format if that format is unambiguous. For example, if the training dates were
+    written like 31/01/2024, the new date 2024-01-31 is accepted, and the ambiguous 01/02/2024 is read as 1 February.
 
     Args:
       texts: tidied texts `[M]`.
       form: form of the training texts, as in `ParsedColumn`.
-      sign: decimal sign of numbers that do not show theirs; empty if it is unknown.
+      sign: decimal separator to assume if the texts are ambiguous; empty if it is unknown.
     """
     numbers = read_numbers(texts)
     if not numbers.missing.all() and _is_date_form(form):
@@ -281,7 +283,7 @@ def read_as_trained(texts: Sequence[str], form: str, sign: str) -> Numbers:
 
 
 def _read_dates_as_trained(texts: Sequence[str], form: str, numbers: Numbers) -> Numbers:
-    """Read dates by the form of the training dates or, if they have another form, as in training."""
+    """Parse dates in the format `form` of the training dates; if that fails, infer their format from the texts."""
     import pandas as pd  # slow to import
 
     column = pd.Series(texts, dtype=object).mask(numbers.missing)
@@ -295,7 +297,7 @@ def _read_dates_as_trained(texts: Sequence[str], form: str, numbers: Numbers) ->
 
 
 def _parse_quantity(text: str) -> tuple[str, tuple] | None:
-    """Split a text into a number and its unit; a time becomes hours, or minutes if it has no hours."""
+    """Split a text into a number and its unit; a time `h:mm` becomes hours, and `m:ss` thus becomes minutes."""
     if time := _TIME.fullmatch(text):
         day, hour, minute, second, half = time.groups("0")
         hours = 24 * int(day) + (int(hour) if half == "0" else int(hour) % 12 + 12 * (half in "pP"))

@@ -80,10 +80,10 @@ def encode_columns(
       table: training rows, test rows or new rows.
       parsed: each input column, parsed as numbers, dates or texts.
       columns: encoding of the columns, from `fit_columns`.
-      rows: what notes call the rows that have unknown categories.
+      rows: name for the rows in the notes on unknown categories, such as `test rows`.
 
     Raises:
-      InputError: a column of numbers holds another text.
+      InputError: a numeric column holds a text that is not a number.
     """
     inputs, notes = [], []
     for column in columns:
@@ -175,7 +175,8 @@ def read_target(table: Table, name: str, column: ParsedColumn) -> np.ndarray:
     """Return the targets `[M]`, numbers or texts.
 
     Raises:
-      InputError: a target is missing or malformed, or most targets differ although they are texts with digits.
+      InputError: a target is missing or malformed, or the targets are mostly distinct texts with digits, which suggests
+        numbers that could not be parsed.
     """
     if column.missing.any() and not column.missing.all():
         first = int(column.missing.argmax())
@@ -197,7 +198,7 @@ def read_owners(table: Table, name: str) -> tuple[np.ndarray | None, tuple[str, 
     """Return the owner of each row as an index `[M]`, and the owners' names, sorted by value if all are numbers.
 
     If `name` is empty and the table has a file per device, these devices are the owners. Without owners, the result is
-    `None`.
+    `(None, ())`.
     """
     texts = table.texts(name) if name else table.by_row("device")
     if not texts:
@@ -220,7 +221,7 @@ def read_owners(table: Table, name: str) -> tuple[np.ndarray | None, tuple[str, 
 def target_leak_notes(
     table: Table, parsed: Mapping[str, ParsedColumn], roles: Roles, target: np.ndarray
 ) -> Iterator[str]:
-    """Write a note on each input column that is a copy of the target `[M]`, or another spelling of its classes."""
+    """Write a note on each input column that is a copy of the target `[M]`, or maps one-to-one to its classes."""
     classes, labels = np.unique(target, return_inverse=True)
     for name in roles.remaining:
         values = np.array(table.texts(name)) if parsed[name].kind == "texts" else parsed[name].numbers.values

@@ -12,7 +12,8 @@ class Roles(NamedTuple):
     """Names of columns by their use; a name is empty if there is no such column.
 
     Attributes:
-      input: the only input: texts, images, audio or lists of numbers. If it is empty, all `remaining` columns are.
+      input: column that is the only input: texts, images, audio or lists of numbers. If this name is empty, all
+        `remaining` columns are inputs.
       target: column to predict.
       owner: column with the owner of each row.
       remaining: columns that have no other role, and that the user did not leave out.
@@ -34,11 +35,12 @@ class Roles(NamedTuple):
 def assign_roles(table: Table, options: ReadOptions) -> Roles:
     """Determine the role of each column.
 
-    The only column of images, audio or lists of numbers is the input, and so is the only column of texts beside a
-    `ClassLabel`. The target is `target_column`, or else the only `ClassLabel`, or the only column beside the input.
+    If exactly one column holds images, audio or lists of numbers, that column is the input. A text column is the input
+    if the only other column is a target of type `ClassLabel`. The target is `options.target_column`. If that is empty,
+    the target is the only `ClassLabel` column, or else the only column besides the input.
 
     Raises:
-      InputError: a column that `options` name is missing or has two roles, or the input or the target is unclear.
+      InputError: a column named in `options` is missing or has two roles, or the input or the target is unclear.
     """
     names, path = table.names, table.path
 
@@ -82,7 +84,7 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
 
 
 def _find_input(table: Table, names: list[str], task: str) -> str:
-    """Return the column of arrays or files or, for next-token prediction, of sentences; empty if there is none."""
+    """Return the column that holds arrays or files (sentences, for next-token prediction); empty if there is none."""
     if task == NEXT_TOKEN:
         texts = [name for name in names if table.kind(name) == "values" and _has_sentences(table.texts(name))]
         if len(texts) != 1:

@@ -25,9 +25,9 @@ class Part(NamedTuple):
     Attributes:
       path: path of the file, for messages.
       lines: position of each row in the file.
-      unit: what `lines` counts: `line` from 1, or `row` from 0.
+      unit: unit of `lines`: `line` (counted from 1) or `row` (counted from 0).
       columns: names of the columns that the file has; `None` if any row may leave out any column, as in JSON.
-      device: name of the device that holds the rows; empty if the file is not that of a device.
+      device: name of the device that holds the rows; empty if the file does not belong to one device.
       file: name of the file below its folder; empty if the table was not read from a folder.
     """
 
@@ -46,7 +46,8 @@ class Table(NamedTuple):
       path: path of the file or folder, for messages.
       data: the columns.
       parts: origin of the rows, in their order.
-      untyped: columns of a text format, whose type follows from how their values are written.
+      untyped: names of the columns that come from a text format, such as CSV; their types are inferred from their
+        values.
       unnamed: names that ddjax or pandas gave to columns without a name.
       classes: name of each column of the type `ClassLabel` → names of its labels 0, 1, ….
       notes: notes on how the files were read.
@@ -79,7 +80,7 @@ class Table(NamedTuple):
         return f"{part.unit} {part.lines[row]}" + (f" of {part.path}" if part.path != self.path else "")
 
     def by_row(self, field: str) -> list[str]:
-        """Return the `device` or the `file` of each row of the parts that have one."""
+        """Return `Part.device` or `Part.file` for each row; parts in which this `field` is empty are skipped."""
         return [name for part in self.parts if (name := getattr(part, field)) for _ in range(len(part.lines))]
 
     def kind(self, name: str) -> str:
@@ -109,7 +110,7 @@ class Table(NamedTuple):
         Labels of the type `ClassLabel` become the names of their classes, unless `class_names` is false.
 
         Raises:
-          InputError: the column holds no single values.
+          InputError: the `kind` of the column is not `values`.
         """
         if self.kind(name) != "values":
             raise InputError(
@@ -130,7 +131,7 @@ class Table(NamedTuple):
         return texts
 
     def without_empty_rows(self) -> "Table":
-        """Leave out the rows without any value, which spreadsheets write, with a note."""
+        """Drop the entirely empty rows, which spreadsheets often write, and add a note about them."""
         empty = np.ones(self.rows, bool)
         for column in self.data.columns:
             if not column.null_count:
@@ -162,7 +163,7 @@ def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
     Args:
       path: source of the rows, for messages.
       data: the columns, with the metadata in which the package `datasets` names classes.
-      ignore_columns: names of columns, joined by `+`, that may occur twice, because nothing uses them.
+      ignore_columns: names of unused columns, joined by `+`; only these names may occur twice.
 
     Raises:
       InputError: two columns have the same name.
@@ -187,7 +188,7 @@ def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
 
 
 def concatenate_tables(path: str, tables: Sequence[Table]) -> Table:
-    """Join the rows of tables, whose columns, types and class names are united.
+    """Concatenate the rows of tables; the result has the union of their columns and class names, with common types.
 
     A column is empty in the rows of a table that lacks it; `Table.check_columns` tells whether this happened.
     """
@@ -220,7 +221,7 @@ def concatenate_tables(path: str, tables: Sequence[Table]) -> Table:
 
 
 def _unite_classes(name: str, tables: Sequence[Table], parts: list[Any]) -> tuple[list[Any], tuple[str, ...]]:
-    """Give the labels of all tables one list of class names, or write the names if one table does so."""
+    """Renumber the labels of all tables for one list of class names; if any table stores names, use names in all."""
     import pyarrow as pa
 
     if any(is_string(part.type) or pa.types.is_dictionary(part.type) for part in parts):
@@ -235,7 +236,7 @@ def _unite_classes(name: str, tables: Sequence[Table], parts: list[Any]) -> tupl
 
 
 def unite_columns(path: str, name: str, parts: Sequence[Any]) -> "pa.ChunkedArray":
-    """Join the parts of a column; single values without a common type, such as numbers and texts, become texts.
+    """Join the parts of a column; scalars without a common type, such as numbers mixed with texts, become texts.
 
     Raises:
       InputError: lists or objects have no common type with the other values.
@@ -256,7 +257,7 @@ def unite_columns(path: str, name: str, parts: Sequence[Any]) -> "pa.ChunkedArra
 
 
 def parse_column_names(names: str, columns: Collection[str]) -> list[str]:
-    """Split names that are joined by `+`, and spell them as the columns."""
+    """Split names that are joined by `+`, and match each name to a column, ignoring letter case."""
     if names in columns:  # a name may contain a +
         return [names]
     return [match_ignoring_case(name, columns) for name in names.split("+") if name.strip()]
@@ -273,7 +274,7 @@ def find_column(kind: str, name: str, columns: Collection[str]) -> str:
     """Find a column by its name; letter case counts only if it tells two columns apart.
 
     Raises:
-      InputError: there is no such column; `kind` says in the message what it is for.
+      InputError: there is no such column; the message describes the column's role as `kind`.
     """
     if (column := match_ignoring_case(name, columns)) not in columns:
         raise unknown_name_error(kind, name, columns)
@@ -281,14 +282,14 @@ def find_column(kind: str, name: str, columns: Collection[str]) -> str:
 
 
 def is_number(stored: "pa.DataType") -> bool:
-    """Return whether a type is that of integers or floating-point numbers."""
+    """Return whether an Arrow type is an integer or floating-point type."""
     import pyarrow as pa
 
     return pa.types.is_integer(stored) or pa.types.is_floating(stored)
 
 
 def is_string(stored: "pa.DataType") -> bool:
-    """Return whether a type is that of texts."""
+    """Return whether an Arrow type is a string type."""
     return str(stored) in ("string", "large_string", "string_view")
 
 
@@ -298,7 +299,7 @@ def storage_type(stored: "pa.DataType") -> "pa.DataType":
 
 
 def innermost_type(stored: "pa.DataType") -> tuple["pa.DataType", int]:
-    """Return the type of the values in lists of lists, and the depth of the lists; 0 for a type of single values."""
+    """Return the element type of nested lists, and the nesting depth, which is 0 for a scalar type."""
     import pyarrow as pa
 
     depth = 0
@@ -308,7 +309,7 @@ def innermost_type(stored: "pa.DataType") -> tuple["pa.DataType", int]:
 
 
 def _is_text(column: "pa.ChunkedArray") -> bool:
-    """Return whether the first bytes in a column are text, which some programs do not mark as such."""
+    """Return whether the first value of a binary column is text, because some programs store text as binary."""
     first = next((value.as_py() for value in column if value.is_valid), b"")
     try:
         return first.decode().isprintable()
@@ -317,7 +318,7 @@ def _is_text(column: "pa.ChunkedArray") -> bool:
 
 
 def _to_texts(chunk: "pa.Array") -> list[str]:
-    """Write the values of a part of a column as tidied texts; each different value is written once."""
+    """Convert a chunk of a column to tidied texts; each distinct value is converted only once."""
     import pyarrow as pa
 
     chunk = getattr(chunk, "storage", chunk)
