@@ -92,8 +92,8 @@ def dual_distillation(
 
     Some architectures, such as a linear model and a CNN, cannot reproduce each other's logits, and every projection
     then erases some of what they have learned. `divergence="kl"` asks for less. It weights the classes by their
-    probabilities, which approximates the KL divergence to second order, and it shortens the step in proportion to the
-    learning rate. The duals then always leak.
+    probabilities, which approximates the KL divergence to second order. The step then uses at least the initial
+    curvature, and shrinks in proportion to the learning rate. There are no duals, because the devices need not agree.
 
     Args:
       population: the devices; their architectures may differ.
@@ -120,6 +120,9 @@ def dual_distillation(
         raise InputError(f"dual_distillation supports the divergences {', '.join(_DIVERGENCES)}, got {divergence!r}")
     population.groups[0].learner.task.divergence(divergence)  # refuses `kl` in regression
     match_logits = divergence == "squared_euclidean"
+    if not match_logits:
+        omitted.add("duals")
+    longest_step = _LONGEST_STEP if match_logits else 1.0
     if "running" in mixer.needs:
         raise InputError(
             f"the mixer {mixer.name} needs a running value, but dual_distillation sends new logits in every round; "
@@ -164,8 +167,7 @@ def dual_distillation(
         mixed, mixer_state, sent = mixer.mix(keys.mix, f, MixerState(mixer.init(f, 2).rows, state.mixer), network)
 
         learner = population.groups[0].learner
-        exact = keeps_mean and match_logits and len(groups) == 1
-        exact = exact and is_linear_in_parameters(learner, input_shapes(problem))
+        exact = keeps_mean and len(groups) == 1 and is_linear_in_parameters(learner, input_shapes(problem))
         symmetric = "linear" not in mixer.traits or _is_symmetric(network, population.size)
         gain = jnp.where(symmetric, _exact_gain(problem, reference_batch_size) if exact else _LEAK, 0)
         rate, next_rate = (learning_rate(state.round + t) if callable(learning_rate) else 1.0 for t in (0, 1))
@@ -177,7 +179,7 @@ def dual_distillation(
         def project(learner: Learner, shared: tuple, carried: tuple[Device, PyTree], *error: jax.Array):
             (key, x, whitening, initial, relaxation, gain, decay), (device, duals) = shared, carried
             gradient, curvature = pull_back(learner, key, device.params, x, whitening, *error)
-            curvature = initial if "polyak_step" in omitted else jnp.maximum(curvature, initial / _LONGEST_STEP)
+            curvature = initial if "polyak_step" in omitted else jnp.maximum(curvature, initial / longest_step)
             step = jax.tree.map(lambda g: relaxation / curvature * g, learner.trained(gradient))
             if duals is not None:
                 gain *= curvature / initial if exact else 1  # the sum stays 0 only with a common step size

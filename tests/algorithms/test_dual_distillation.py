@@ -58,7 +58,9 @@ def test_a_round_is_the_documented_projection(names, divergence):
     gram = (x - x.mean(0)) @ (x - x.mean(0)).T
     whitening = np.linalg.inv(1 + gram / gram.diagonal().mean() + 0.3 * np.eye(BATCH))
     trained, _ = jax.jit(population.train)(keys.train, before.round, before.devices, problem)
-    duals = rows(before.duals)
+    kl = divergence == "kl"
+    assert not kl or after.duals == (None,)
+    duals, new_duals = ([0] * DEVICES if kl else rows(state.duals) for state in (before, after))
     thetas = [theta - mu for theta, mu in zip(rows(d.params for d in trained), duals, strict=True)]
     logits, jacobians, initial = [], [], []
     for (group, members), stacked, curvature in zip(population.members(), trained, before.curvature, strict=True):
@@ -73,18 +75,18 @@ def test_a_round_is_the_documented_projection(names, divergence):
         jacobians += list(jax.jit(jax.vmap(jax.jacobian(centered)))(stack))
         initial += [float(curvature)] * group.size
     disagreement = np.array(logits) - np.tensordot(matrix_of(problem.network), np.array(logits), 1)
-    for n, (theta, mu) in enumerate(zip(rows(d.params for d in after.devices), rows(after.duals), strict=True)):
+    for n, (theta, mu) in enumerate(zip(rows(d.params for d in after.devices), new_duals, strict=True)):
         d, jacobian, relaxation = disagreement[n], jacobians[n], 0.5
-        if divergence == "kl":
+        if kl:
             p = (softmax(logits[n] / 2, -1) + softmax((logits[n] - d) / 2, -1)) / 2
             root = np.sqrt(p * p.shape[1])[:, :, None] * (np.eye(p.shape[1]) - p[:, None, :])  # of the Fisher matrix
             d, jacobian, relaxation = np.einsum("bkl,bl->bk", root, d), root @ jacobian, 0.5 * 0.8
         g = np.einsum("bkp,bk->p", jacobian, whitening @ d)
-        step = relaxation * g / max(g @ g / np.sum(d * (whitening @ d)), initial[n] / 10)
+        step = relaxation * g / max(g @ g / np.sum(d * (whitening @ d)), initial[n] / (1 if kl else 10))
         close(theta, thetas[n] - step, 1e-4)
         exact = duals[n] + 0.25 * BATCH / (BATCH + 5) * g / (2 * initial[n])
-        leaks = len(names) > 1 or divergence == "kl"
-        close(mu, 0.7 / 0.8 * (0.97 * (duals[n] + 0.03 * step) if leaks else exact), 1e-5)
+        if not kl:
+            close(mu, 0.7 / 0.8 * (exact if len(names) == 1 else 0.97 * (duals[n] + 0.03 * step)), 1e-5)
 
 
 def test_linear_devices_reach_pooled_least_squares_where_tracking_keeps_its_bias(float64):
