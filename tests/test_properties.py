@@ -345,7 +345,7 @@ def test_the_opening_lines_name_what_was_understood(tmp_path, capsys):
     said = "\n".join(data_lines(build(settings)))
     assert "task       classification, 2 classes: no, yes" in said
     assert "inputs     1 column of numbers: age" in said
-    assert "1 column of texts: town" in said
+    assert "1 column of categories: town" in said
     assert "missing    1 value:" in said
     assert "ignored    id\n" in said
     assert "ignored    junk\n" in said

@@ -157,7 +157,8 @@ class Display:
         self._said = time.monotonic()
 
     def _describe(self) -> str:
-        parts = [self._scores if self._evaluated == self._round else f"{self._scores} at round {self._evaluated:,}"]
+        age = "" if self._evaluated == self._round else f" (last evaluated in round {self._evaluated:,})"
+        parts = [self._scores + age]
         if (seconds := self._pace.seconds_left()) is not None:
             parts.append(f"{self._pace.rate():.3g} rounds/s")
             parts += [f"about {format_duration(seconds)} left"] * (self._round < self._rounds)

@@ -12,6 +12,7 @@ from ddjax.data.labels import join_names
 from ddjax.data.metadata import ExampleCounts, Metadata, Owners
 from ddjax.data.partitioning.partitions import describe_partition
 from ddjax.deprecated.calls import FEDMD
+from ddjax.experiments.construction.byzantine import count_byzantine_devices
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import black_pixel
 from ddjax.experiments.construction.inputs import device_groups, group_labels, weight_files
@@ -83,7 +84,8 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     for line in fault_lines(experiment):
         yield (f"  {line}")
     if settings.liars:
-        yield (f"  byzantine  {settings.liars}; scores are those of the honest devices")
+        count = f"{count_byzantine_devices(settings):,} of {settings.devices:,} devices"
+        yield (f"  byzantine  {settings.liars}, by {count}; scores are those of the honest devices")
     for line in message_lines(experiment, _reference_batch(experiment)):
         yield (f"  {line}")
     as_run = dataclasses.replace(settings, partition=experiment.facts["examples"]["partition"])
@@ -257,7 +259,7 @@ def _describe_inputs(metadata: Metadata) -> list[str]:
     lines = []
     for kind, group in kinds.items():
         if group:
-            number, content = format_count(len(group), "column"), "numbers" if kind == "number" else "texts"
+            number, content = format_count(len(group), "column"), "numbers" if kind == "number" else "categories"
             lines.append(f"inputs     {number} of {content}: {join_names([column['name'] for column in group])}")
     lines.append(f"           {shape} numbers from these columns, {scale}")
     if missing := sum(column["missing"] for column in columns):

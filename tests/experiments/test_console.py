@@ -368,8 +368,8 @@ def test_a_line_between_evaluations_names_the_round_of_its_score(monkeypatch, ca
     for number in range(3):
         bar.progress(Progress(number, 0.5 * number, 9.0))
     assert capsys.readouterr().err.splitlines() == [
-        "round 1/100: accuracy 0.1 at round 0",
-        "round 2/100: accuracy 0.1 at round 0, 2 rounds/s, about 49 s left",
+        "round 1/100: accuracy 0.1 (last evaluated in round 0)",
+        "round 2/100: accuracy 0.1 (last evaluated in round 0), 2 rounds/s, about 49 s left",
     ]
 
 

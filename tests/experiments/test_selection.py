@@ -53,6 +53,18 @@ def results(cells, values):
     return pd.DataFrame(rows, columns=["cell", "status", "round", "bytes_sent_total", "accuracy_mean"])
 
 
+def test_a_selected_value_at_an_end_of_its_list_is_noted():
+    cells = planned(*TINY, "--algorithm=dsgd,local", "--learning_rate=0.1,0.2,0.4")
+    best = {("dsgd", 0.4), ("local", 0.2)}
+    table = results(
+        cells, lambda cell: (0.3, 0.5 + 0.1 * ((cell.settings.algorithm, cell.settings.learning_rate) in best))
+    )
+    sweep = SweepSettings(select="accuracy_mean@validation")
+    choices = selection.choose_best_settings(cells, table, "accuracy_mean", sweep)
+    assert selection.describe_edge_choices(choices, cells).endswith(": learning_rate=0.4 for dsgd")
+    assert not selection.describe_edge_choices([one for one in choices if one.system["algorithm"] == "local"], cells)
+
+
 def test_the_best_on_average_over_seeds_is_picked_at_each_number_of_bytes():
     """0.2 is better early, 0.1 late; 0.4 is best with one seed and diverges with the other."""
     cells = planned(*TINY, "--algorithm=dsgd,local", "--learning_rate=0.1,0.2,0.4", "--seeds=2")

@@ -218,9 +218,10 @@ def _result_columns(metric: str, result: Audit | None) -> dict[str, Any]:
 
 
 def _summary_lines(run: Experiment, metric: str, result: Audit) -> Iterator[tuple[str, str, str]]:
-    has_bound = run.settings.epsilon or result.epsilon
-    bound = f", and ε is at least {result.epsilon:.2g}" if has_bound else ""
-    yield "audit", f"{result.advantage:.3f}", f"advantage of a membership-inference attack{bound}"
+    interval = f"95 % interval {result.advantage_low:.3f} to {result.advantage_high:.3f}"
+    yield "audit", f"{result.advantage:.3f}", f"advantage of a membership-inference attack, {interval}"
+    if run.settings.epsilon or result.epsilon:
+        yield "", f"{result.epsilon:.2g}", "empirical lower bound on ε"
     if 0 < run.settings.epsilon < result.epsilon:
         yield "", "", f"so the guarantee of --epsilon={run.settings.epsilon:g} is violated"
 

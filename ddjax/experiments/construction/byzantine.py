@@ -64,19 +64,24 @@ class ThreatModel(NamedTuple):
 ALL_HONEST = ThreatModel()
 
 
-def draw_byzantine_devices(settings: Settings, seed: Any) -> ThreatModel:
-    """Draw the Byzantine devices; raising the Byzantine fraction only adds devices to the set.
+def count_byzantine_devices(settings: Settings) -> int:
+    """Convert the Byzantine fraction to a number of devices.
 
     Raises:
-      InputError: the Byzantine fraction rounds to zero devices.
+      InputError: a positive fraction rounds to zero devices.
     """
     fraction = ATTACKS.parse(settings.liars).arguments[0] if settings.liars else 0
-    if not fraction:
-        return ALL_HONEST
     count = round(fraction * settings.devices)
-    if not count:
+    if fraction and not count:
         raise InputError(
             f"a Byzantine fraction of {fraction:g} of {settings.devices} devices rounds to no device; increase it"
         )
+    return count
+
+
+def draw_byzantine_devices(settings: Settings, seed: Any) -> ThreatModel:
+    """Draw the Byzantine devices; raising the Byzantine fraction only adds devices to the set."""
+    if not (count := count_byzantine_devices(settings)):
+        return ALL_HONEST
     drawn = draw_without_replacement(jax.random.key(seed), settings.devices, count)
     return ThreatModel(jnp.ones(settings.devices, bool).at[drawn].set(False), settings.liars)

@@ -267,7 +267,7 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
 def _draw_score_band(axis: Axes, x: np.ndarray, scores: list[np.ndarray], look: dict[str, Any], label: str) -> None:
     """Draw the mean score as a line, and the range from the worst to the best device as a band."""
     mean, worst, best = scores
-    marker = "o" if len(x) == 1 else ""  # a single evaluation makes no line
+    marker = "o" if len(x) < 5 else ""  # a line alone would hide how few evaluations there are
     axis.plot(x, mean, label=label, marker=marker, **look)
     axis.plot(x, worst, color=look["color"], linestyle=":", linewidth=1, marker=marker)
     axis.fill_between(x, worst, best, color=look["color"], alpha=0.12, linewidth=0)

@@ -209,7 +209,8 @@ def select(
         if without_results
         else ""
     )
-    for note in filter(None, (missing_note, selection.describe_uneven_trials(choices), _describe_failed_runs(results))):
+    tuning_notes = selection.describe_uneven_trials(choices), selection.describe_edge_choices(choices, trials)
+    for note in filter(None, (missing_note, *tuning_notes, _describe_failed_runs(results))):
         reporter.say(f"note: {note}")
     return Selected(3 if without_results else code, path, choices, results)
 

@@ -217,6 +217,19 @@ def describe_uneven_trials(choices: Sequence[Choice]) -> str:
     return f"algorithms had different numbers of trials: {summary}; --trials={fewest} would make them equal"
 
 
+def describe_edge_choices(choices: Sequence[Choice], trials: Sequence[SweepRun]) -> str:
+    """Write a note on selected numbers that are the smallest or largest of three or more; empty if there are none."""
+    edges = []
+    for choice in (choice for choice in choices if choice.budget == math.inf):
+        runs = [run for run in trials if run.settings.algorithm == choice.cell.settings.algorithm]
+        for name, value in choice.picked.items():
+            tried = {run.values[name] for run in runs} - {None}
+            if isinstance(value, int | float) and value and len(tried) > 2 and value in (min(tried), max(tried)):
+                edges.append(f"{name}={value:g} for {choice.cell.settings.algorithm}")
+    listing = ", ".join(dict.fromkeys(edges))
+    return listing and f"these values lie at an end of their list, so values beyond it may be better: {listing}"
+
+
 Key = Callable[[SweepRun], tuple]
 
 
