@@ -1,4 +1,4 @@
-"""CMFD: devices on a graph learn alternately from their own examples and from their neighbours' soft decisions."""
+"""CMFD: devices on a graph alternate between learning from their own examples and from neighbours' predictions."""
 
 import dataclasses
 
@@ -30,15 +30,15 @@ def cmfd(population: Population, *, reference_batch_size: int, sharing_rate: flo
     """Consensus-based multi-hop federated distillation (CMFD; Taya et al., IEEE TSIPN 2022, algorithm 2).
 
     In a round, devices take their local steps, and send their softmax outputs on `b` reference examples to their
-    neighbours. Each device then makes one pass over these examples to fit the unweighted mean of its neighbours'
-    outputs. This mean does not include the device's own outputs. As in the authors' code, the pass minimizes the
-    squared error, averaged over the classes, by plain SGD with the step size `ε`. The authors send the whole reference
-    set, after each local epoch.
+    neighbours. Each device then trains for one epoch on these examples, with the unweighted mean of its neighbours'
+    outputs as targets. This mean does not include the device's own outputs. As in the authors' code, this training
+    minimizes the squared error, averaged over the classes, by plain SGD with the step size `ε`. In the authors'
+    experiments, devices send their outputs on the whole reference set after each local epoch.
 
     Args:
       population: the devices; their architectures may differ.
       reference_batch_size: `b`, number of reference examples drawn without replacement in each round.
-      sharing_rate: `ε ≥ 0`; with 0, the devices learn alone.
+      sharing_rate: `ε ≥ 0`, the step size for fitting the neighbours' outputs; with 0, the devices learn alone.
 
     Raises:
       InputError: `ε` is negative. `Algorithm.check` raises this error if the task is regression.
@@ -86,7 +86,7 @@ def cmfd(population: Population, *, reference_batch_size: int, sharing_rate: flo
 
 
 def _mean_of_neighbors(values: jax.Array, weights: jax.Array) -> jax.Array:
-    """Average the messages that a device received; 0 if there are none."""
+    """Average the messages that a device received from its neighbours; return 0 if none arrived."""
     arrived = weights[1:, None] != 0
     return jnp.where(arrived, values[1:], 0).sum(0) / jnp.maximum(arrived.sum(), 1)
 

@@ -1,4 +1,4 @@
-"""Co-regularized least squares: the closed-form limit of distillation between linear models with squared losses."""
+"""Co-regularized least squares: the solution to which distillation between linear models converges, in closed form."""
 
 from typing import NamedTuple
 
@@ -29,11 +29,12 @@ class State(NamedTuple):
 
 @renamed_parameters(learners="population")
 def co_regularization(population: Population, *, distillation_weight: float, ridge: float = 0.0) -> Algorithm:
-    """Compute the limit of distillation in closed form, from the data of all devices; nothing is trained or sent.
+    """Compute in closed form the linear models to which distributed distillation converges.
 
-    The models are linear, the loss is squared, and the divergence is the squared distance. For regression, the solution
-    is the limit of `distillation` with `consensus="tracking"`. For classification, labels become one-hot targets, and
-    the predictions are not confined to the simplex. Let `A_n, y_n` be the `m_n` examples of device `n`, and `X` the `R`
+    The computation uses the data of all devices; nothing is trained or sent. The loss is the squared error, and the
+    distillation loss is the squared distance between predictions. For regression, the solution is the limit of
+    `distillation` with `consensus="tracking"`. For classification, labels become one-hot targets, and the predictions
+    are not constrained to be probabilities. Let `A_n, y_n` be the `m_n` examples of device `n`, and `X` the `R`
     reference inputs. The coefficients `θ_n` minimize
 
     `Σ_n [½/m_n ‖A_n θ_n − y_n‖² + ν/2 ‖θ_n‖² + ρ/(2R) ‖X θ_n − X θ̄‖²]`, where `θ̄ = mean_m θ_m`.
@@ -47,8 +48,8 @@ def co_regularization(population: Population, *, distillation_weight: float, rid
 
     Args:
       population: one linear model per device. Only the number and the shapes of the models are used.
-      distillation_weight: `ρ`.
-      ridge: `ν ≥ 0`, which also applies to the bias.
+      distillation_weight: `ρ`, the weight of the disagreement between devices in the objective.
+      ridge: `ν ≥ 0`, the weight of the L2 penalty on the coefficients, including the bias.
 
     Raises:
       InputError: a model is not linear, or `ν` is negative.
@@ -84,7 +85,10 @@ def co_regularization(population: Population, *, distillation_weight: float, rid
 
 
 def linear_shapes(population: Population, algorithm: str) -> tuple[int, int, int]:
-    """Return the numbers `N, K, P` of devices, outputs and features; reject DP-SGD and nonlinear models."""
+    """Return the numbers `N, K, P` of devices, outputs and features.
+
+    Raise `InputError` if a model is not linear or is trained with DP-SGD.
+    """
     check_no_dp_sgd(population, algorithm, "it solves for the coefficients directly, without DP-SGD")
     if any(set(group.params) != {"dense"} for group in population.shapes):
         raise InputError(
@@ -95,7 +99,10 @@ def linear_shapes(population: Population, algorithm: str) -> tuple[int, int, int
 
 
 def predict_linear(coefficients: jax.Array, x: jax.Array) -> jax.Array:
-    """Predict `[N, B, K]` from inputs `[B, …]` and coefficients `[N, P + 1, K]`, whose last row is the bias."""
+    """Return the predictions `[N, B, K]` of each device's linear model on the inputs `x` `[B, …]`.
+
+    `coefficients` is `[N, P + 1, K]`. The last row of each device's coefficients is its bias.
+    """
     weighted_sums = jnp.einsum("bp,npk->nbk", x.reshape(x.shape[0], -1), coefficients[:, :-1], precision="highest")
     return weighted_sums + coefficients[:, None, -1]
 

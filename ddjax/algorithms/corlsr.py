@@ -20,10 +20,10 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      coefficients: `[N, P + 1, K]` `θ_n` of each device; the last row is the bias.
-      alone: `[N, P + 1, K]` contribution of a device's own examples to its solution.
+      coefficients: `[N, P + 1, K]` coefficients `θ_n` of each device's linear model; the last row is the bias.
+      alone: `[N, P + 1, K]` contribution of a device's own examples to its coefficients.
       following: `[N, P + 1, P + 1]` the matrix `ρ' (H_n + ν I + ρ' G)⁻¹`, in the notation of `corlsr`. Its product with
-        `Xᵀ q_n/R` is the contribution of the other devices to the solution.
+        `Xᵀ q_n/R` is the contribution of the other devices to the coefficients of device `n`.
     """
 
     round: jax.Array
@@ -50,8 +50,8 @@ def corlsr(population: Population, *, distillation_weight: float, ridge: float =
 
     Args:
       population: linear models. Only their number and shapes are used.
-      distillation_weight: `ρ`.
-      ridge: `ν ≥ 0`, which also applies to the bias.
+      distillation_weight: `ρ`, the weight of the disagreement between devices in the objective.
+      ridge: `ν ≥ 0`, the weight of the L2 penalty on the coefficients, including the bias.
 
     Raises:
       InputError: a model is not linear, there is only one device, or `ν` is negative.

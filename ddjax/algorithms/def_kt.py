@@ -21,12 +21,12 @@ def def_kt(population: Population) -> Algorithm:
     """Def-KT, mutual knowledge transfer (Li, Li, Varshney, IEEE Internet of Things Journal 2021).
 
     In each round, disjoint pairs of neighbours are drawn, and the other devices are idle. The sender of a pair takes
-    its local steps and sends its model `θ`. The receiver, whose own model is `φ`, then runs a local phase on its own
-    data. In this phase, both models learn from the labels and from each other. Let `p` be the predicted class
-    probabilities. Then `θ` follows the gradient of `−log p_θ(y) + KL(p_φ ‖ p_θ)`, and `φ` follows the gradient of the
-    same loss with `θ` and `φ` exchanged. Finally, the receiver keeps the trained `θ` and drops its own model `φ`; the
-    sender keeps `θ` as it was sent. A message contains the parameters. Optimizer state is not sent; a received model
-    starts with a fresh optimizer.
+    its local steps and sends its model `θ`. The receiver, whose own model is `φ`, then trains both models on its own
+    data. Both models learn from the labels and from each other. Let `p` be the predicted class probabilities. Then `θ`
+    follows the gradient of `−log p_θ(y) + KL(p_φ ‖ p_θ)`, and `φ` follows the gradient of the same loss with `θ` and
+    `φ` exchanged. Finally, the receiver keeps the trained `θ` and drops its own model `φ`; the sender keeps `θ` as it
+    was sent. A message contains the parameters. Optimizer state is not sent; a received model starts with a fresh
+    optimizer.
 
     In the paper, any two devices may form a pair; the topology `complete` allows this. We know of no code by the
     authors. In our reading of the paper, the receiver keeps `θ` and updates both models at the same time.
@@ -92,11 +92,12 @@ def def_kt(population: Population) -> Algorithm:
 
 
 def draw_pairs(key: jax.Array, network: NetworkRound) -> jax.Array:
-    """Draw disjoint pairs of neighbours; return each device's receiver, `[N]`; the value `N` means no message.
+    """Draw disjoint pairs of neighbours, and return the index `[N]` of the device to which each device sends.
 
-    Every device draws an out-neighbour and a random number. A device offers its model to that neighbour if its own
-    number is larger than the neighbour's. The device withdraws its offer if it is itself offered a model. Of the
-    remaining offers, a device accepts the one whose sender has the largest number.
+    A device that sends nothing gets the index `N`. To form the pairs, every device draws an out-neighbour and a random
+    number. A device offers its model to that neighbour if its own number is larger than the neighbour's. The device
+    withdraws its offer if it is itself offered a model. Of the remaining offers, a device accepts the one whose sender
+    has the largest number.
     """
     neighbour_key, priority_key = jax.random.split(key)
     neighbours = network.sent.push_targets(neighbour_key)
@@ -111,7 +112,10 @@ def draw_pairs(key: jax.Array, network: NetworkRound) -> jax.Array:
 
 
 def _mutual_learning_loss(outputs: jax.Array, targets: jax.Array) -> jax.Array:
-    """Compute `−log p(y) + KL(q ‖ p)`; `targets` `[B, 2, K]` stacks one-hot `y` and the other model's softmax `q`."""
+    """Compute the loss `−log p(y) + KL(q ‖ p)`, where `p` is the softmax of `outputs`.
+
+    `targets` `[B, 2, K]` stacks the one-hot labels `y` and the other model's class probabilities `q`.
+    """
     return soft_cross_entropy(outputs, targets[:, 0]) + _kl_from_logits(outputs, targets[:, 1])
 
 
@@ -122,7 +126,11 @@ def _kl_from_logits(outputs: jax.Array, targets: jax.Array) -> jax.Array:
 def _train_mutually(
     learner: Learner, population: Population, steps: int, shared: tuple, device: Device, n, indices, count, received
 ):
-    """Take the steps of ONE receiver; return the received model after training, and total loss, KL and steps."""
+    """Train the `received` model together with a single device's own model, on the data of that device.
+
+    Return the received model after training, and the tuple `(loss, KL divergence, number of steps)`. The loss and the
+    divergence are summed over the steps.
+    """
     key, first_step, x, y = shared
     minibatch = make_minibatch_sampler(
         jax.random.fold_in(key, n), indices, count, population.batch_size, population.local_epochs

@@ -21,9 +21,9 @@ def dfedavgm(population: Population, mixer: Mixer, *, momentum: float = 0.9) -> 
     not implemented. We know of no code by the authors.
 
     Args:
-      population: devices of one architecture, whose optimizer receives the momentum buffer as its gradient.
+      population: devices of one architecture. Their optimizer is given the momentum buffer instead of the gradient.
       mixer: operation that mixes the parameters.
-      momentum: `β` in [0, 1].
+      momentum: the momentum coefficient `β`, in [0, 1].
 
     Raises:
       InputError: the devices have several architectures, or `β` is out of bounds.

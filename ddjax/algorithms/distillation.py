@@ -1,4 +1,4 @@
-"""Distributed distillation (Bistritz, Mann, Bambos, NeurIPS 2020): devices mix soft decisions.
+"""Distributed distillation (Bistritz, Mann, Bambos, NeurIPS 2020): devices exchange and average soft decisions.
 
 Soft decisions are also known as soft labels, and the reference set as the public or proxy dataset. Devices never send
 parameters, unless `parameters_every` is set.
@@ -29,15 +29,15 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
-      estimate: `z` `[N, R, K]`, each device's estimate of the mean soft decision of all devices on each reference
-        example. Initially, `z` is uniform over classes, or zero for regression. All devices share this initial value,
-        so the consensus rule `tracking` needs no initial exchange. `None` with the rule `neighbors`, which keeps no
-        estimate.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
+      estimate: `z` `[N, R, K]`, each device's estimate of the mean soft decision (soft label) of all devices on each
+        reference example. Initially, `z` is uniform over classes, or zero for regression. All devices share this
+        initial value, so the consensus rule `tracking` needs no initial exchange. `None` with the rule `neighbors`,
+        which keeps no estimate.
       previous: `s^prev` `[N, R, K]`, each device's soft decision on each reference example, from the round in which the
-        example was last drawn; `None` except with `tracking`.
-      mixer: the mixer's state.
-      exchange: for each group, the mixer's state for parameters; empty if no parameters are sent.
+        example was last drawn; `None` unless the consensus rule is `tracking`.
+      mixer: state of the mixer, the operation that combines the values of the devices.
+      exchange: for each architecture, the state of the mixer that averages parameters; empty if no parameters are sent.
     """
 
     round: jax.Array
@@ -64,7 +64,7 @@ def distillation(
     Each device `n` keeps `z_n`, an estimate of the mean soft decision of all devices, with one row per reference
     example. In a round, all devices draw the same reference minibatch `B`, take their local steps with the targets
     `z_n(B)`, and mix these rows of `z` with the mixing matrix `W`. Let `s_n` be the soft decisions from the forward
-    pass of the last local step. The rows of `z` that belong to `B` are updated by one of two rules:
+    pass of the last local step. `consensus` selects the rule that updates the rows of `z` for `B`:
 
     - `gradient`: `z_n ← Σ_m W[n, m] z_m + ζ_t (s_n − z_n)`, the rule in the paper's convergence proof.
     - `tracking`: `z_n ← Σ_m W[n, m] (z_m + s_m − s_m^prev)`, which preserves `mean_n z_n = mean_n s_n^prev` for all
@@ -76,11 +76,11 @@ def distillation(
     leave this interval (with `gradient`, only if `W[n, n] < ζ`). A message contains `b · K` numbers, where `K` is the
     number of outputs.
 
-    Devices may know different parts of the reference set (`Problem.known`). In this case, `z` for an example is an
-    estimate of the mean soft decision of the `k` devices that know the example. The other devices relay the estimate,
-    but they do not learn from it, and they replace `s_n − z_n` (or `s_n − s_n^prev`) by zero. In `tracking`, each of
-    the `k` devices multiplies its change `s_n − s_n^prev` by `N / k`, so that the mean of all `z` is the mean soft
-    decision of these `k` devices.
+    Each device may hold only a subset of the reference examples (`Problem.known`). In this case, `z` for an example is
+    an estimate of the mean soft decision of the `k` devices that hold the example. The other devices relay the
+    estimate, but they do not learn from it, and they replace `s_n − z_n` (or `s_n − s_n^prev`) by zero. In `tracking`,
+    each of the `k` devices multiplies its change `s_n − s_n^prev` by `N / k`, so that the mean of all `z` is the mean
+    soft decision of these `k` devices.
 
     `parameters_every` is not in the paper. If it is set, devices of one architecture start from common parameters, and
     mix their parameters every `parameters_every` rounds (see `parameter_exchange`). Distillation keeps their
@@ -90,13 +90,13 @@ def distillation(
 
     Args:
       population: the devices; their architectures may differ.
-      mixer: aggregation rule that takes the place of the weighted sum over `m` in these formulas. If the mixer's state
-        has rows for reference examples, only the rows in `B` are read and written, as in `z`.
+      mixer: aggregation rule that takes the place of the weighted sum over `m` in these formulas. If the mixer keeps
+        state for each reference example, a round reads and writes only the state of the examples in `B`.
       reference_batch_size: `b`, number of reference examples drawn without replacement in each round.
       consensus: `gradient`, `tracking` or `neighbors`.
-      consensus_step_size: `ζ`, a number or a schedule over rounds; only for `gradient`.
+      consensus_step_size: `ζ`, a number or a schedule over rounds; only the rule `gradient` uses it.
       parameters_every: number of rounds from one exchange of parameters to the next; 0 for none.
-      parameter_mixer: operation that mixes parameters; `None` for `mixer`.
+      parameter_mixer: operation that mixes parameters; `None` to use `mixer` for the parameters, too.
 
     Raises:
       InputError: `consensus` is unknown or does not work with the mixer. `Algorithm.init` raises this error if `b` is
@@ -235,13 +235,16 @@ def _check_consensus(consensus: str, mixer: Mixer) -> None:
 
 
 def _required_stochasticity(mixer: Mixer, consensus: str, parameters_every: int = 0) -> str:
-    """Return the stochasticity that `W` needs; row-stochastic is enough if the average is recomputed in each round."""
+    """Return which sums of the mixing matrix `W` must be 1, such as `row` (each row) or `doubly` (rows and columns).
+
+    A row-stochastic `W` is enough if devices average fresh soft decisions in each round and keep no running estimate.
+    """
     recomputed = consensus == "neighbors" and "running" not in mixer.needs and not parameters_every
     return "row" if recomputed and "central" not in mixer.traits else mixer.weights
 
 
 def _check_step_size(step_size: optax.ScalarOrSchedule, mixer: Mixer, network: Network) -> None:
-    """Reject a step size `ζ` that makes the start of the run unstable."""
+    """Raise `InputError` if the consensus step size of the first round is too large for the consensus to be stable."""
     zeta = float(step_size(0) if callable(step_size) else step_size)
     check_number("consensus_step_size", zeta)
     limit = 1.0

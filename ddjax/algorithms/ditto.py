@@ -23,7 +23,7 @@ def ditto(
     proximal_weight: float,
     compressor: Compressor | None = None,
 ) -> Algorithm:
-    """Ditto (Li, Hu, Beirami, Smith, ICML 2021, algorithm 1), with `fedavg` or a mixer for the global model.
+    """Ditto (Li, Hu, Beirami, Smith, ICML 2021, algorithm 1): personalized models, regularized toward a global model.
 
     In a round, a device receives the global model `w`, and trains two models on the same minibatches. The first model
     starts from `w` with a fresh optimizer, and the server averages it as in `fedavg`. The second is the personalized
@@ -41,8 +41,10 @@ def ditto(
     Args:
       population: devices of one architecture.
       mixer: operation that mixes the global models; `None` for a server.
-      fraction: `C` in (0, 1], the fraction of the devices that the server draws in a round; 1 with a mixer.
-      proximal_weight: `λ ≥ 0`; with 0, the personalized models are trained purely locally.
+      fraction: `C` in (0, 1], the fraction of the devices that the server draws in a round. It must be 1 if a mixer is
+        given.
+      proximal_weight: `λ ≥ 0`, the strength of the pull toward the global model; with 0, the personalized models are
+        trained purely locally.
       compressor: compression of messages to and from the server, as in `ServerLink`; a mixer has its own compressor.
 
     Raises:

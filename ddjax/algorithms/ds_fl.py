@@ -27,9 +27,9 @@ def ds_fl(
 
     In a round, devices take their local steps and send their soft decisions `s_n` on `b` public examples. The server
     sends back `z = softmax(s̄ / T)`, where `s̄` is the mean of the soft decisions. According to the paper, the mean
-    over devices with non-IID data has too much entropy; a small `T` reduces the entropy of the targets. The
-    devices then make passes over the public examples to minimize the cross-entropy `−Σ z log softmax(f_n)`, where `f_n`
-    are a device's logits. Soft decisions are computed at temperature 1.
+    over devices with non-IID data has too much entropy; a small `T` reduces the entropy of the targets. The devices
+    then train on these public examples to minimize the cross-entropy `−Σ z log softmax(f_n)`, where `f_n` are a
+    device's logits. Soft decisions are computed at temperature 1.
 
     In the paper, the server also trains its own model on `z`. The devices do not depend on that model, so it is left
     out. We know of no code by the authors.
@@ -37,7 +37,7 @@ def ds_fl(
     Args:
       population: the devices; their architectures may differ.
       reference_batch_size: `b`, number of public examples drawn without replacement in each round.
-      distillation_epochs: number of passes over these examples.
+      distillation_epochs: number of epochs for which devices train on these examples in each round.
       sharpening_temperature: `T`, the temperature of the targets.
 
     Raises:

@@ -17,8 +17,8 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
-      mixer: the mixer's state.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
+      mixer: state of the mixer, the operation that combines the values of the devices.
     """
 
     round: jax.Array
@@ -30,18 +30,18 @@ class State(NamedTuple):
 def dsgd(population: Population, mixer: Mixer) -> Algorithm:
     """Decentralized SGD (Lian et al., NeurIPS 2017, algorithm 1): local steps, then `θ_n ← Σ_m W[n, m] θ_m`.
 
-    `θ_n` are the parameters of device `n`, and `W` is the mixing matrix. The order is known as adapt-then-combine:
-    devices mix the parameters after this round's local steps. Lian et al. use combine-then-adapt,
+    `θ_n` are the parameters of device `n`, and `W` is the mixing matrix. This order of the two operations is known as
+    adapt-then-combine: devices mix the parameters after this round's local steps. Lian et al. use combine-then-adapt,
     `θ_n ← Σ_m W[n, m] θ_m − η g_n`, with the gradient `g_n` at the unmixed `θ_n`. They note that both orders work. All
-    devices start from common parameters, and optimizer state is not sent. A message contains the parameters. The mixer
-    and the local phase determine which published algorithm this is:
+    devices start from common parameters, and optimizer state is not sent. A message contains the parameters. The choice
+    of mixer and of local training determines which published algorithm this is:
 
     - `weighted_average()` gives D-SGD.
     - `tree(compressor)` gives FedAvg without a server (`--algorithm=tree_dsgd`): tree all-reduce gives all devices the
       exact average.
     - `choco(compressor, γ)` gives CHOCO-SGD (Koloskova, Stich, Jaggi, ICML 2019, algorithm 2).
     - `push_sum()` gives stochastic gradient push (Assran et al., ICML 2019, algorithm 1, synchronous). Every device
-      trains and predicts with its de-biased parameters.
+      trains and predicts with its de-biased parameters, which are its parameters divided by its push-sum weight.
     - One local epoch per round gives local D-SGD (`--algorithm=local_dsgd`).
     - Learners from `learning.with_sharpness_awareness` give DFedSAM (Shi et al., ICML 2023, algorithm 1).
 

@@ -1,4 +1,7 @@
-"""Dual distillation: devices project their models onto their neighbours' logits, and dual variables remove the bias."""
+"""Dual distillation: each device moves its parameters so that its logits approach those of its neighbours.
+
+Dual variables remove the bias that local steps on non-IID data cause.
+"""
 
 import math
 from collections.abc import Collection
@@ -43,11 +46,13 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
-      duals: `μ` of each group, with the shapes of its stacked parameters.
-      curvature: `q₀` `[G]`, the curvature of each group's initial model.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
+      duals: the dual variables `μ` of each group, with the same shapes as the group's stacked parameters.
+      curvature: `q₀` `[G]`, the curvature of the distillation loss at each group's initial model. It limits the size of
+        the consensus step.
       peak_rate: `[]` the largest learning rate so far.
-      mixer: the mixer's state, without rows.
+      mixer: state of the mixer that averages the logits. It has no state per reference example, because the inputs are
+        new in each round.
     """
 
     round: jax.Array
@@ -68,45 +73,56 @@ def dual_distillation(
     temperature: float = 1.0,
     ablate: str | Collection[str] = (),
 ) -> Algorithm:
-    """Distributed distillation whose consensus step is a projection, with dual variables.
+    """Distributed distillation with dual variables, in which a projection step makes neighbours' logits agree.
 
-    Devices of one architecture start from common parameters. In a round, all draw `b` mixtures of two reference
-    examples with a shared key. Device `n` takes its local steps on private examples alone, and then
+    Devices of one architecture start from common parameters. In a round, all devices use a shared random key to draw
+    the same `b` inputs. Each input is a mixture of two reference examples, similar to mixup. Device `n` takes its local
+    steps on private examples alone. It then updates its parameters `θ_n` and its dual variables `μ_n`:
 
         θ_n ← θ_n − μ_n                     f_n = centred logits of θ_n on the mixtures, the only message
         d_n = f_n − Σ_m W[n, m] f_m         g_n = J_nᵀ P d_n
         θ_n ← θ_n − g_n / (2 q_n)           q_n = ‖g_n‖² / ⟨d_n, P d_n⟩
         μ_n ← (1 − ℓ) (μ_n + γ g_n / (2 q_n))
 
-    `J_n` is the Jacobian of `f_n`, and `P` is the regularized inverse of the mixtures' Gram matrix. The step is a
-    relaxed projection onto the parameters that agree with the neighbours, as in the block Kaczmarz method. Its size is
-    Polyak's, from the curvature `q_n` along the disagreement, so it needs no tuning and does not depend on the
-    optimizer. Token ids are neither mixed nor whitened. In regression, `f_n` are the predictions.
+    `W` is the mixing matrix, and `J_n` is the Jacobian of `f_n` with respect to `θ_n`. `P` is the regularized inverse
+    of the Gram matrix of the `b` inputs. The step along `g_n` is a relaxed projection, as in the block Kaczmarz method:
+    it moves toward the parameters whose logits agree with the neighbours' logits. It uses the Polyak step size,
+    computed from the curvature `q_n` in the direction of the disagreement `d_n`. The step therefore needs no tuning and
+    does not depend on the optimizer. If the inputs are token ids, plain reference examples replace the mixtures, and
+    `P` does not depend on them. In regression, `f_n` are the predictions.
 
-    `μ_n` is `J_nᵀ` times the multipliers of the constraint that all devices agree, in an augmented Lagrangian method;
-    Taya, Nishiyama and Sezaki (arXiv 2605.09356) also apply such a method in function space. If all devices have one
-    model that is linear in its parameters, and the mixer keeps the mean, the duals are exact: the leak `ℓ` is 0, and
-    the last line has the initial curvature `q₀` in place of `q_n`, so `Σ_n μ_n` stays 0. With one local step of SGD and
-    a reference set that spans the inputs, the fixed point then minimizes the mean private loss. In all other cases,
-    `γ = ℓ = 0.03`, because old Jacobians are out of date. On directed graphs, `γ = 0`.
+    The updates form an augmented Lagrangian method for the constraint that all devices agree. `μ_n` is `J_nᵀ` times the
+    Lagrange multipliers, `γ` is the step size of `μ_n`, and `ℓ` is its rate of decay. Taya, Nishiyama and Sezaki (arXiv
+    2605.09356) also apply such a method in function space. The dual variables are exact if all devices have the same
+    architecture, the model is linear in its parameters, and the mixer preserves the mean over devices. In this case,
+    `ℓ = 0`, and the update of `μ_n` uses the initial curvature `q₀` in place of `q_n`, so `Σ_n μ_n` stays 0. With one
+    local step of SGD and a reference set that spans the inputs, the fixed point then minimizes the mean private loss.
+    If the dual variables are not exact, `γ = ℓ = 0.03`, because the Jacobians of earlier rounds that `μ_n` contains go
+    out of date. On directed graphs, `γ = 0`.
 
     Some architectures, such as a linear model and a CNN, cannot reproduce each other's logits, and every projection
-    then erases some of what they have learned. `divergence="kl"` asks for less. It weights the classes by their
-    probabilities, which approximates the KL divergence to second order. The step then uses at least the initial
-    curvature, and shrinks in proportion to the learning rate. There are no duals, because the devices need not agree.
+    then erases some of what they have learned. `divergence="kl"` requires less agreement. In the distance between
+    logits, it weights the classes by their probabilities, which approximates the KL divergence to second order. With
+    `kl`, `q_n` is never below the initial curvature, and the projection step shrinks in proportion to the learning
+    rate. There are then no dual variables, because the devices need not agree.
 
     Args:
       population: the devices; their architectures may differ.
-      mixer: operation that replaces `Σ_m W[n, m] ·`.
-      reference_batch_size: `b`. Inverting the Gram matrix takes about `b³` operations per round.
-      learning_rate: the schedule of the local steps over rounds; `μ` is rescaled when the learning rate changes.
-      divergence: `squared_euclidean` for the distance of the logits; `kl`, or `cross_entropy` with the same gradient.
-      temperature: divisor of the logits in the probabilities of `kl`.
-      ablate: `INGREDIENTS` to leave out, as a collection or joined by `+`.
+      mixer: aggregation rule that takes the place of the weighted sum `Σ_m W[n, m] f_m`.
+      reference_batch_size: `b`, number of inputs drawn in each round. Inverting the Gram matrix takes about `b³`
+        operations per round.
+      learning_rate: the learning rate that the devices use in their local steps, as a number or a schedule over rounds.
+        `μ` is rescaled when the learning rate changes.
+      divergence: how disagreement is measured: `squared_euclidean` (the squared distance between logits), `kl` or
+        `cross_entropy`. The last two have the same gradient.
+      temperature: softmax temperature of the class probabilities that `kl` uses.
+      ablate: components of the method to switch off for an ablation study. Give names from `INGREDIENTS`, either as a
+        collection or as one string joined by `+`.
 
     Raises:
-      InputError: an ingredient or the divergence is unknown, the mixer needs a running value, or devices have proxies.
-        `check` raises this error for an unsuitable graph or reference set.
+      InputError: a name in `ablate` or the divergence is unknown, the devices have proxy models, or the mixer works
+        only on a value that is carried from round to round. `Algorithm.check` raises this error for an unsuitable graph
+        or reference set.
 
     Examples:
       >>> algorithm = ddjax.dual_distillation(population, ddjax.weighted_average(), reference_batch_size=32)
@@ -217,7 +233,10 @@ def dual_distillation(
 def _correct_and_send(
     learner: Learner, shared: tuple[jax.Array, jax.Array], device: Device, duals: PyTree, steps: jax.Array
 ) -> tuple[Device, jax.Array]:
-    """Subtract the duals, which cancel the bias of local steps, if ONE device took any; compute its message."""
+    """Subtract the dual variables from a single device's parameters; return the device and the logits that it sends.
+
+    The dual variables cancel the bias of the local steps, so nothing is subtracted if the device took no steps.
+    """
     key, x = shared
     if duals is not None:
         corrected = jax.tree.map(lambda p, dual: p - (steps > 0) * dual, learner.trained(device.params), duals)
@@ -226,14 +245,21 @@ def _correct_and_send(
 
 
 def _exact_gain(problem: Problem, batch: int) -> float:
-    """Choose `γ` as a quarter of the share of all directions that a minibatch spans; the whole share is unstable."""
+    """Return the step size `γ` of the dual variables for models that are linear in their parameters.
+
+    A minibatch spans only a fraction of the input directions that the reference set spans. `γ` is a quarter of an
+    estimate of this fraction, because the updates are unstable if `γ` equals the fraction itself.
+    """
     size, *shape = problem.reference.shape
     directions = size if jnp.issubdtype(problem.reference.dtype, jnp.integer) else min(size, math.prod(shape))
     return 0.25 * batch / (batch + directions)
 
 
 def _is_symmetric(network: NetworkRound, devices: int) -> jax.Array:
-    """Test whether `uᵀ W v = vᵀ W u` for two fixed vectors; complex eigenvalues of `W` would make the duals diverge."""
+    """Test whether the mixing matrix `W` is symmetric, by comparing `uᵀ W v` with `vᵀ W u` for two fixed vectors.
+
+    An asymmetric `W` can have complex eigenvalues, which would make the dual variables diverge.
+    """
     vectors = jax.random.normal(jax.random.key(0), (devices, 2), working_dtype())
     products = network.received.product(vectors)
     return jnp.abs(jnp.sum(vectors[:, 0] * products[:, 1] - vectors[:, 1] * products[:, 0])) < 1e-5 * devices**0.5

@@ -23,9 +23,9 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
-      reference: `r`, the last parameters that all devices had in common, unstacked.
-      violations: `[]` the coordinator's count of violations of the local condition (see `dynamic_averaging`).
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
+      reference: `r`, the last parameters that all devices had in common, without a device axis.
+      violations: `[]` the coordinator's count of how often a device has reported that it is too far from `r`.
     """
 
     round: jax.Array
@@ -35,12 +35,13 @@ class State(NamedTuple):
 
 
 class Balancing(NamedTuple):
-    """Rule by which the coordinator polls devices.
+    """Rule that decides how many more devices the coordinator of dynamic averaging asks for their parameters.
 
     Attributes:
-      due: `(N) → float`, count of violations at which all devices average and the count restarts.
-      grown: `(count, N) → int`, number of devices in the balancing set after the next polls, if the set now has `count`
-        devices. The balancing set contains the devices that will be averaged.
+      due: `(N) → float`, the number of violations after which all `N` devices average and the counting restarts. A
+        violation is a device's report that it is too far from the last common model.
+      grown: `(count, N) → int`, the number of devices whose parameters the coordinator will have after its next
+        requests, if it now has those of `count` devices.
     """
 
     due: Callable[[int], float]
@@ -82,22 +83,23 @@ def dynamic_averaging(
     - `full`: all the other devices, as soon as there is a violation.
 
     `hedge` and `full` are the two methods of the authors' library, DLplatform. There, violations arrive one after
-    another, and a second violation joins the balancing that the first one started. Here, all violations of a round
+    another, and a second violating device joins the set `B` that the first one started. Here, all violations of a round
     arrive together.
 
-    DLplatform compares the squared distance with `Δ`, too. Its early versions compare the distance itself; to reproduce
-    their results, use the square of their `Δ`.
+    DLplatform compares the squared distance with `Δ`, as ddjax does. Its early versions compare the distance itself; to
+    reproduce their results, use the square of their `Δ`.
 
-    There are four kinds of messages. `violation` and `answer` go to the coordinator and contain parameters. A `poll`
-    asks a device for its parameters and has one byte. An `average` contains parameters and one byte, which says whether
-    these parameters are the new `r`.
+    There are four kinds of messages. A `violation` (from a device that violates the condition) and an `answer` (from a
+    polled device) go to the coordinator and contain parameters. A `poll` asks a device for its parameters and has one
+    byte. An `average`, which the coordinator sends to the devices in `B`, contains parameters and one byte, which says
+    whether these parameters are the new `r`.
 
     Args:
       population: devices of one architecture.
-      threshold: `Δ ≥ 0`. With 0, all devices average at every check (periodic averaging); with infinity, they never
-        average.
+      threshold: `Δ ≥ 0`, the largest allowed squared distance from `r`. With 0, all devices average at every check
+        (periodic averaging); with infinity, they never average.
       check_every: number of rounds between two checks.
-      balancing: a name in `BALANCING`.
+      balancing: how many devices are polled at a time: `one`, `hedge`, `full` or another name in `BALANCING`.
 
     Raises:
       InputError: the devices have several architectures, `Δ` is negative, `check_every` is below 1, or `balancing` is

@@ -19,9 +19,10 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
-      adapted: `ψ_n`, the stacked parameters after the last local phase, before they were corrected and mixed.
-      mixer: the mixer's state.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
+      adapted: `ψ_n`, the stacked parameters after the local steps of the last round, before they were corrected and
+        mixed.
+      mixer: state of the mixer, the operation that combines the values of the devices.
     """
 
     round: jax.Array
@@ -41,10 +42,10 @@ def exact_diffusion(population: Population, mixer: Mixer) -> Algorithm:
     `metropolis_hastings` weights does not meet this condition, whereas `W̄` has no eigenvalue below 0. `W` must be
     symmetric and must not change. Otherwise, the recursion can grow without bound for any step size.
 
-    With another optimizer or several local steps, `ψ_n` is the result of the local phase that starts at `θ_n`. The
-    correction applies to the whole phase, not to each step. With several steps, the devices therefore converge to a
-    point where their updates over a whole round sum to zero, although their gradients may not. Optimizer state is not
-    sent. All devices start from common parameters. A message contains the corrected parameters `φ_n`.
+    With another optimizer or several local steps, `ψ_n` is the result of all local steps of the round, starting from
+    `θ_n`. The correction is applied once per round, not after each step. With several steps, the devices therefore
+    converge to a point where their updates over a whole round sum to zero, although their gradients may not. Optimizer
+    state is not sent. All devices start from common parameters. A message contains the corrected parameters `φ_n`.
 
     The mixer must preserve the mean and be stateless: `weighted_average()` and `server()` qualify. Compressed messages
     make the recursion diverge, and so does a time-varying `W`.

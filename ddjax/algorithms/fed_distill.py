@@ -18,7 +18,8 @@ def fed_distill(population: Population, *, extra_loss_weight: float = 1.0) -> Al
 
     For each class that a device saw in its local steps, the device sends its mean softmax output on the examples of
     that class. The server averages these means over the devices, with equal weights. Each device adds a distillation
-    term to the loss of an example: `γ` times the cross-entropy with the average for the example's class.
+    term to the loss of an example: `γ` times the cross-entropy between the device's prediction and the server's average
+    for the example's class.
 
     In the paper, the average that a device receives excludes its own outputs. Here and in the benchmark library
     HtFLlib, all devices get the same average. HtFLlib sends logits instead, and uses them as targets without a softmax.
@@ -26,7 +27,7 @@ def fed_distill(population: Population, *, extra_loss_weight: float = 1.0) -> Al
 
     Args:
       population: the devices; their architectures may differ.
-      extra_loss_weight: `γ ≥ 0`; with 0, the devices learn alone.
+      extra_loss_weight: `γ ≥ 0`, the weight of the distillation term; with 0, the devices learn alone.
 
     Raises:
       InputError: the task is regression, or a learner uses DP-SGD.

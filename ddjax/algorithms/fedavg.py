@@ -26,11 +26,12 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      params: the server's parameters, unstacked.
-      lost: residuals of error feedback, as in `ServerLink`; empty without a compressor.
-      optimizer: state of the server's optimizer; empty without one.
-      server: additional state of the server in a `Variant`.
-      memory: stacked state of the devices in a `Variant`.
+      params: the server's parameters, without a device axis.
+      lost: compression errors that error feedback adds to the next messages (see `ServerLink`); empty without a
+        compressor.
+      optimizer: state of the server's optimizer; empty if the server has no optimizer.
+      server: additional state that a `Variant` of the algorithm keeps on the server.
+      memory: state that a `Variant` keeps on each device between rounds, with a leading device axis.
     """
 
     round: jax.Array
@@ -42,13 +43,13 @@ class State(NamedTuple):
 
 
 class Clients(NamedTuple):
-    """The `m` devices of a round, before their local steps.
+    """The `m` devices that the server has drawn for a round, before they take their local steps.
 
     Attributes:
       received: the parameters that they received, stacked.
       memory: the state that they kept from earlier rounds, such as control variates, stacked.
       examples: `[m]` their numbers of examples.
-      mean_examples: `[]` the mean number of examples of all devices.
+      mean_examples: `[]` the mean number of examples per device, over all devices and not only the drawn ones.
       weights: `[m]` their weights in the server's average.
     """
 
@@ -66,11 +67,11 @@ class Variant(NamedTuple):
       init: `(key, params, problem) → (server, memory)`: the initial additional state of the server, and the initial
         state `[N, …]` of all devices.
       broadcast: `(params, server) →` the parameters that the server sends.
-      local: `(Clients) →` keywords of `Population.train_group`: a correction of the gradient (`correct` and
-        `corrections`), or an additional loss term (`term` and `arrays`).
+      local: `(Clients) →` keyword arguments for `Population.train_group` that change local training. Use `correct` and
+        `corrections` to correct the gradient, or `term` and `arrays` to add a loss term.
       finish: `(Clients, trained parameters, steps [m]) → (parameters to send, memory)`, called after local training.
-      remember: `(server, parameters that it sent, average that it received, number of answers) → server`, which updates
-        the server's additional state.
+      remember: `(server, parameters that it sent, average that it received, number of devices that replied) → server`,
+        which updates the server's additional state.
       equal_weights: whether the average gives all devices the same weight.
       extra_numbers: number of scalars that each message contains besides the parameters.
     """
@@ -97,8 +98,8 @@ def fedavg(
     In each round, the server draws `m = max(⌊C · N⌋, 1)` devices and sends them its parameters. Each of these devices
     starts from the server's parameters with a fresh optimizer, and takes its local epochs (`E`,
     `population.local_epochs`) or local steps. The server averages the results with the weights `n_k / Σ n_k`, where
-    `n_k` is the number of examples of a drawn device. (Later versions of the paper use these weights.) A message in
-    either direction contains the parameters. Every device predicts with the server's parameters.
+    `n_k` is the number of examples of a drawn device. (Later versions of the paper also sum over the drawn devices
+    only.) A message in either direction contains the parameters. Every device predicts with the server's parameters.
 
     With an optimizer on the server, the algorithm is FedOpt (Reddi et al., ICLR 2021, algorithm 1): the server takes
     one optimizer step, and uses its own parameters minus the average as the gradient. Running statistics, as in
@@ -109,7 +110,7 @@ def fedavg(
       population: devices of one architecture. With `local_epochs=1` and `batch_size=0`, the algorithm is FedSGD.
       fraction: `C` in (0, 1], the fraction of the devices that take part in a round.
       compressor: compression of messages, as in `ServerLink`.
-      server_optimizer: optimizer of the server; `None` to take the average itself.
+      server_optimizer: optimizer of the server; with `None`, the average becomes the server's new parameters.
 
     Raises:
       InputError: the devices have several architectures, or `C` is outside (0, 1].
@@ -142,7 +143,7 @@ def fedprox(
     Args:
       population: devices of one architecture.
       fraction: `C` in (0, 1], the fraction of the devices that take part in a round.
-      proximal_weight: `μ ≥ 0`; with 0 the algorithm is `fedavg`.
+      proximal_weight: `μ ≥ 0`, the weight of the proximal term; with 0, the algorithm is `fedavg`.
       compressor: compression of messages, as in `ServerLink`.
       server_optimizer: as in `fedavg`.
 
@@ -171,7 +172,7 @@ def fedprox(
 
 
 def add_proximal_term(key: jax.Array, gradient: PyTree, params: PyTree, correction: tuple[PyTree, jax.Array]) -> PyTree:
-    """Add the gradient of the proximal term `μ/2 ‖θ − x‖²`; the argument `correction` is the pair `(x, μ)`."""
+    """Add the gradient of the proximal term `μ/2 ‖params − x‖²` to `gradient`; `correction` is the pair `(x, μ)`."""
     center, weight = correction
     return jax.tree.map(lambda g, p, x: g + weight * (p - x), gradient, params, center)
 
@@ -190,7 +191,7 @@ def build_fedavg(
     Args:
       population: devices of one architecture.
       name: name of the algorithm, for error messages.
-      variant: what differs from `fedavg`.
+      variant: hooks that define how the algorithm differs from `fedavg`.
       fraction: `C` in (0, 1], the fraction of the devices that take part in a round.
       compressor: compression of messages, as in `ServerLink`.
       server_optimizer: as in `fedavg`.
@@ -267,10 +268,11 @@ def aggregate_at_server(
     ids: jax.Array | slice = slice(None),
     equal_weights: bool = False,
 ) -> tuple[PyTree, Residuals]:
-    """Upload the values `sent` `[m, …]` of the devices `ids`; return their average and the error-feedback residuals.
+    """Simulate the upload of `sent` `[m, …]` by the devices `ids`; return the server's average and the new residuals.
 
-    `start` is the value that the devices received from the server. The messages pass through compression, attacks and
-    the robust aggregation rule, in this order.
+    The residuals are the compression errors that error feedback keeps. `start` is the value that the devices received
+    from the server. The messages pass through compression, the attacks of Byzantine devices, and the robust aggregation
+    rule, in this order.
     """
     received = replicate_tree(start, len(jax.tree.leaves(sent)[0]))
     sent, residuals = link.up(keys.mix, received, sent, residuals, ids, reached)
@@ -279,16 +281,20 @@ def aggregate_at_server(
 
 
 def clients_per_round(population: Population, fraction: float) -> int:
-    """Count the devices in a round, `max(⌊C · N⌋, 1)`; raise `InputError` if `C` is outside (0, 1]."""
+    """Return how many of the `N` devices the server draws in a round: `max(⌊fraction · N⌋, 1)`.
+
+    Raise `InputError` if `fraction` is outside (0, 1].
+    """
     if not 0 < fraction <= 1:
         raise InputError(f"client_fraction must lie in (0, 1], got {fraction:g}")
     return count_from_fraction(fraction, population.size)
 
 
 def draw_clients(key: jax.Array, size: int, count: int, problem: Problem | None = None) -> jax.Array | slice:
-    """Draw `count` of `size` devices, in ascending order; with full participation, return a slice to avoid copies.
+    """Draw `count` of the `size` devices, and return their indices in ascending order.
 
-    If client selection has already set `problem.selected`, the selected devices are returned instead.
+    If all devices take part, the result is a slice, so that indexing with it makes no copy. If a client selection rule
+    has already set `problem.selected`, the selected devices are returned instead.
     """
     if problem and problem.selected:
         return problem.selected[0]
@@ -297,7 +303,10 @@ def draw_clients(key: jax.Array, size: int, count: int, problem: Problem | None 
 
 
 def client_weights(ids: Any, problem: Problem, reached: jax.Array | None, equal: bool = False) -> jax.Array:
-    """Return the relative weights `[m]` of the devices `ids` in a server's average; 0 for those not reached."""
+    """Return the unnormalized weights `[m]` of the devices `ids` in the server's average.
+
+    A device that the server does not reach in this round has the weight 0.
+    """
     counts = (problem.selected[1] if problem.selected else problem.private_counts)[ids].astype(float)
     counts = jnp.ones_like(counts) if equal else counts
     return counts if reached is None else jnp.where(reached[ids], counts, 0)
@@ -311,7 +320,10 @@ def average_clients(
     reached: jax.Array | None,
     equal_weights: bool = False,
 ) -> PyTree:
-    """Average the `params` of `client_ids` `[m]` with `client_weights`; return `former` if no message arrived."""
+    """Average the stacked `params` of the devices `client_ids` `[m]`, with the weights from `client_weights`.
+
+    If the server reaches none of these devices, return `former`, the previous parameters.
+    """
     counts = client_weights(client_ids, problem, reached, equal_weights)
     average = jax.tree.map(partial(weighted_sum, counts / counts.sum()), params)
     return average if reached is None else jax.tree.map(partial(jnp.where, counts.any()), average, former)
@@ -325,7 +337,7 @@ def replicate_tree(tree: PyTree, count: int) -> PyTree:
 def client_round_info(
     phase: Phase, client_ids: jax.Array | slice, size: int, message: str, reached: jax.Array | None = None
 ) -> Info:
-    """Build the `Info` of a round in which only the devices `client_ids` `[m]`, out of `size`, take part.
+    """Return the losses, steps and message counts of all `size` devices, if only `client_ids` `[m]` take part.
 
     A device that the server does not reach (see `NetworkRound`) neither trains nor answers.
     """

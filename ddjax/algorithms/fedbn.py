@@ -21,8 +21,8 @@ def fedbn(population: Population, *, fraction: float = 1.0, compressor: Compress
     normalization layers.
 
     A layer counts as a normalization layer if its class, or a base class, has a name such as `BatchNorm2d`, `GroupNorm`
-    or `RMSNorm`. A layer also counts if it has running statistics and all its parameters are vectors. The paper has
-    only BatchNorm.
+    or `RMSNorm`. A layer also counts as one if it has running statistics and all its parameters are vectors. The paper
+    has only BatchNorm.
 
     Args:
       population: devices of one architecture with normalization layers.
@@ -55,7 +55,10 @@ def fedbn(population: Population, *, fraction: float = 1.0, compressor: Compress
 
 
 def _mark_normalization(learner: Learner) -> PyTree:
-    """Mark the leaves of normalization layers; if these layers are unknown, mark layers with only vector parameters."""
+    """Return a pytree of bool, shaped like the parameters, that is true for the parameters of normalization layers.
+
+    If the learner does not list its normalization layers, every layer whose parameters are all vectors counts as one.
+    """
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
     leaves, trained = by_name(params), by_name(learner.trained(params))
     layer_of = {name: name.rpartition(".")[0] for name in leaves}

@@ -25,7 +25,7 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
       labels: `[N, R]` int32, pseudo-labels of the public examples; before the first exchange they are −1, which the
         loss ignores.
     """
@@ -46,8 +46,8 @@ def fedct(population: Population) -> Algorithm:
     minibatch also contains equally many examples from `P_n`, the pseudo-labelled public examples. After the local
     steps, every device sends a label for each of the `R` reference examples. The server sends back the majority label
     of each example, and these labels form the new `P_n`. The smallest label wins a tie. A device that the server does
-    not reach keeps its own labels. A round corresponds to the paper's communication period. A message contains `R`
-    labels of one byte each, or of two bytes each if there are more than 256 classes.
+    not reach uses the labels that it predicted itself. A round corresponds to the paper's communication period. A
+    message contains `R` labels of one byte each, or of two bytes each if there are more than 256 classes.
 
     A round needs several local steps. With a single step, FedCT learns nothing: the first pseudo-labels are random
     guesses, and the devices learn them.
@@ -83,9 +83,9 @@ def fedct(population: Population) -> Algorithm:
 
 
 def fedct_neighbors(population: Population) -> Algorithm:
-    """FedCT without a server: each device counts its own vote and its neighbours' votes.
+    """FedCT without a server: each device labels the public examples by a majority vote with its neighbours.
 
-    Only the links of the mixing matrix are used; its weights have no effect.
+    The mixing matrix only determines which devices are neighbours; its weights have no effect.
 
     Args:
       population: the devices; their architectures may differ.

@@ -29,18 +29,18 @@ def feddf(
     """FedDF (Lin, Kong, Stich, Jaggi, NeurIPS 2020, algorithms 1 and 3).
 
     The server keeps one model for each architecture. Devices train the model of their architecture as in `fedavg`, and
-    send their parameters. The server averages the parameters of each architecture. It then distills the ensemble into
-    each averaged model: the targets on `b` reference examples are the softmax of the mean logits of all participating
-    devices. Distillation uses Adam with a cosine schedule, both of which restart in each round. Devices do not need the
-    reference set. Every device predicts with the server's model of its architecture.
+    send their parameters. The server averages the parameters of each architecture. It then distills the ensemble of the
+    devices' models into each averaged model: the targets on `b` reference examples are the softmax of the mean logits
+    of all participating devices. Distillation uses Adam with a cosine schedule, both of which restart in each round.
+    Devices do not need the reference set. Every device predicts with the server's model of its architecture.
 
     The authors take up to 10,000 distillation steps per round, with early stopping based on the accuracy on labelled
-    validation data. Here, the server has no labels, and makes a fixed number of passes.
+    validation data. Here, the server has no labels, and distills for a fixed number of epochs.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.
       reference_batch_size: `b`, number of reference examples drawn without replacement in each round.
-      server_epochs: number of passes over these examples.
+      server_epochs: number of epochs for which the server distills on these examples in each round.
       server_learning_rate: initial step size of Adam.
 
     Raises:

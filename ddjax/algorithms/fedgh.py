@@ -1,4 +1,4 @@
-"""FedGH: a server trains one last layer for devices of any architectures."""
+"""FedGH: a server trains a common last layer for devices whose architectures may differ."""
 
 import jax
 import optax
@@ -14,10 +14,10 @@ from ddjax.types import Algorithm, Problem, Traffic, working_dtype
 def fedgh(population: Population, *, server_learning_rate: float = 0.01, server_epochs: int = 1) -> Algorithm:
     """FedGH (Yi et al., ACM Multimedia 2023, algorithm 1).
 
-    A device receives the server's head, the last layer, and trains its whole model. It then sends the mean features of
-    each of its classes, computed from all its examples. The server trains the head by SGD on these means, with their
-    classes as labels. A device predicts with the server's head. Features are average-pooled to the feature width of the
-    narrowest model.
+    The head is the last layer of a model, and the features are the inputs of that layer. A device replaces its head
+    with the server's head, and trains its whole model. For each class in its data, it then sends the mean features of
+    all its examples of that class. The server trains the head by SGD on these means, with their classes as labels. A
+    device predicts with the server's head. Features are average-pooled to the feature width of the narrowest model.
 
     The server's update follows the paper and the benchmark library HtFLlib. The authors' script for heterogeneous
     models deviates from the paper: it calls the last device's optimizer instead of an optimizer for the head.
@@ -25,7 +25,7 @@ def fedgh(population: Population, *, server_learning_rate: float = 0.01, server_
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.
       server_learning_rate: step size of the server.
-      server_epochs: passes of the server over the means of a round.
+      server_epochs: number of epochs for which the server trains on the class means that it receives in a round.
 
     Raises:
       InputError: as in `fedproto`.

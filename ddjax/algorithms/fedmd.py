@@ -1,4 +1,4 @@
-"""FedMD: devices learn alternately from the mean of their logits on public examples and from their own data."""
+"""FedMD: devices alternate between fitting the mean of their logits on public examples and fitting their own data."""
 
 import dataclasses
 import inspect
@@ -29,14 +29,14 @@ def fedmd(
     """FedMD (Li and Wang 2019, algorithm 1), with optional pretraining.
 
     In a round, `b` public examples are drawn. Every device sends its logits `f_n` on these examples, and the server
-    sends back the mean `f̄`. The devices first *digest* the mean: they make passes over these examples to minimize the
-    mean absolute error `|f_n − f̄|`. Then they *revisit* their own data: they take their local steps. In regression,
-    devices send their predictions instead of logits.
+    sends back the mean `f̄`. The devices first *digest* the mean: they train on these examples to minimize the mean
+    absolute error `|f_n − f̄|`. Then they *revisit* their own data: they take their local steps. In regression, devices
+    send their predictions instead of logits.
 
     Before the first exchange, devices can pretrain on the labelled reference set and then warm up on their own data.
-    They take steps on minibatches drawn with replacement, at the learning rate of the first round. These steps and
-    their losses count toward the first round. No messages are sent during these steps. No other part of ddjax sees the
-    labels of the reference set.
+    They take steps on minibatches drawn with replacement, at the learning rate of the first round. The metrics of the
+    first round include these steps and their losses. No messages are sent during these steps. No other part of ddjax
+    sees the labels of the reference set.
 
     In the authors' code (FedMD_clean), devices pretrain and warm up until the accuracy on test data stops rising.
     In their experiments, the private and the public data have different classes (CIFAR-10 and CIFAR-100). Here,
@@ -47,8 +47,9 @@ def fedmd(
     Args:
       population: the devices; their architectures may differ.
       reference_batch_size: `b`, number of public examples drawn without replacement in each round.
-      distillation_epochs: number of passes over these examples.
-      pretraining_steps: number of steps on the reference set, whose labels are `Problem.reference_labels`.
+      distillation_epochs: number of epochs for which devices train on these examples in each round.
+      pretraining_steps: number of supervised training steps on the reference set, with the labels
+        `Problem.reference_labels`.
       warmup_steps: number of steps on a device's own data after the pretraining steps.
 
     Raises:
@@ -69,7 +70,7 @@ def fedmd(
     def train_steps(
         key: jax.Array, devices: tuple[Device, ...], problem: Problem, count: int
     ) -> tuple[tuple[Device, ...], jax.Array]:
-        """Take `count` steps; return the devices, and for each device the sum `[N]` of its minibatch losses."""
+        """Train each device for `count` steps; return the devices and each device's summed loss `[N]`."""
 
         def step(devices: tuple[Device, ...], number: jax.Array):
             devices, phase = single_step.train(jax.random.fold_in(key, number), jnp.int32(0), devices, problem)
@@ -81,7 +82,10 @@ def fedmd(
     def pretrain(
         key: jax.Array, devices: tuple[Device, ...], problem: Problem
     ) -> tuple[tuple[Device, ...], jax.Array, jax.Array]:
-        """Pretrain and warm up; return the devices, the sum `[N]` of each device's losses, and the number of steps."""
+        """Train each device on the labelled reference set and then on its own data, before the first exchange.
+
+        Return the devices, each device's summed loss `[N]`, and the number of steps.
+        """
         loss = jnp.zeros(population.size)
         public_key, private_key = jax.random.split(key)
         if pretraining_steps:
@@ -156,7 +160,7 @@ def fedmd(
 
 
 def mean_absolute_error(outputs: jax.Array, targets: jax.Array) -> jax.Array:
-    """Compute the mean absolute error `mean_k |f_k − z_k|`."""
+    """Compute the absolute difference between `outputs` and `targets`, averaged over the last axis."""
     return jnp.abs(outputs - targets).mean(-1)
 
 

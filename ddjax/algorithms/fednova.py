@@ -33,7 +33,7 @@ def fednova(
       compressor: compression of the updates, as in `ServerLink`.
 
     Raises:
-      InputError: the devices have several architectures, or a number is out of bounds.
+      InputError: the devices have several architectures, or a numeric argument is outside the range given above.
 
     Examples:
       >>> ddjax.fednova(population, local_momentum=0.0).message_bytes(problem).up  # 650 parameters and `a_n`

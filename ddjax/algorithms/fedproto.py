@@ -34,11 +34,11 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
 
     Args:
       population: the devices; their architectures may differ.
-      extra_loss_weight: `λ ≥ 0`.
+      extra_loss_weight: `λ ≥ 0`, the weight of the loss term that pulls features toward the prototype of their class.
 
     Raises:
-      InputError: the task is regression, or a learner uses DP-SGD. A simulation raises this error if a last layer is
-        not a dense layer with a bias, or has as many inputs as outputs.
+      InputError: the task is regression, or a learner uses DP-SGD. The simulation raises this error later if the last
+        layer of a model is not a dense layer with a bias, or if it has as many inputs as outputs.
 
     Examples:
       >>> ddjax.fedproto(population).message_bytes(problem).up  # 64 features and a class, for each class
@@ -61,18 +61,19 @@ def fedtgp(
 ) -> Algorithm:
     """FedTGP (Zhang, Liu, Hua, Cao, AAAI 2024, algorithm 1): `fedproto` with trainable global prototypes.
 
-    After its local steps, a device computes its prototypes from all its examples. The server's prototypes are the
-    outputs of an MLP with one hidden layer, applied to trainable class embeddings. The server trains the MLP and the
-    embeddings by SGD. The loss requires each received prototype to be nearer, by a margin, to the server's prototype of
-    its class than to those of other classes. To set the margin, the server averages the received prototypes by class,
-    and measures the distance from each average to the nearest other average. As in the authors' code, the margin is the
-    largest of these distances. The authors run 100 epochs at the server, with the devices' learning rate.
+    After its local steps, a device computes and sends its prototypes: the mean features of each class, over all its
+    examples. The server's prototypes are the outputs of an MLP with one hidden layer, applied to trainable class
+    embeddings. The server trains the MLP and the embeddings by SGD. The loss requires each received prototype to be
+    nearer, by a margin, to the server's prototype of its class than to those of other classes. To set the margin, the
+    server averages the received prototypes by class, and measures the distance from each average to the nearest other
+    average. As in the authors' code, the margin is the largest of these distances. The authors run 100 epochs at the
+    server, with the devices' learning rate.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.
-      extra_loss_weight: `λ ≥ 0`.
+      extra_loss_weight: `λ ≥ 0`, the weight of the loss term that pulls features toward the prototype of their class.
       server_learning_rate: step size of the server.
-      server_epochs: passes of the server over the prototypes of a round.
+      server_epochs: number of epochs for which the server trains on the prototypes that it receives in a round.
       max_margin: upper bound on the margin.
 
     Raises:
@@ -118,7 +119,11 @@ def _distances(a: jax.Array, b: jax.Array) -> jax.Array:
 def _build_prototypes(
     population: Population, name: str, weight: float, combine: Callable, init_server: Callable | None = None
 ) -> Algorithm:
-    """Make `fedproto`; with `init_server`, devices compute their prototypes after training, as in `fedtgp`."""
+    """Make an algorithm in which devices share class prototypes: `fedproto` or `fedtgp`.
+
+    If `init_server` is given, devices compute their prototypes after training, as in `fedtgp`. Otherwise, they collect
+    them during training.
+    """
     check_number("extra_loss_weight", weight)
     class_means.check_class_means(population, name)
 

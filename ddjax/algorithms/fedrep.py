@@ -26,7 +26,7 @@ def fedrep(
     head_steps: int = 10,
     compressor: Compressor | None = None,
 ) -> Algorithm:
-    """FedRep (Collins, Hassani, Mokhtari, Shakkottai, ICML 2021, algorithm 1); with a mixer DePRL (Xiong et al. 2024).
+    """FedRep (Collins, Hassani, Mokhtari, Shakkottai, ICML 2021, algorithm 1), or DePRL if a mixer is given.
 
     The head is the last layer of a model, and the body is everything before it. In a round, a device receives the body.
     The device first trains only its head, and then only the body. The body trains for the population's `local_steps` or
@@ -45,13 +45,14 @@ def fedrep(
     Args:
       population: devices of one architecture with at least two layers.
       mixer: operation that mixes the bodies; `None` for a server.
-      fraction: `C` in (0, 1], the fraction of the devices that the server draws in a round; 1 with a mixer.
+      fraction: `C` in (0, 1], the fraction of the devices that the server draws in a round. It must be 1 if a mixer is
+        given.
       head_steps: number of steps (or epochs) on the head per step (or epoch) on the body, at least 1.
       compressor: compression of messages to and from the server, as in `ServerLink`; a mixer has its own compressor.
 
     Raises:
-      InputError: the devices have several architectures, or a number is out of bounds. `Algorithm.check` raises this
-        error if the model has only one layer.
+      InputError: the devices have several architectures, or a numeric argument is outside the range given above.
+        `Algorithm.check` raises this error if the model has only one layer.
 
     Examples:
       >>> mlp = ddjax.supervised_learner(ddjax.build_model("mlp", (8, 8), 10), optax.sgd(0.1))
@@ -63,7 +64,7 @@ def fedrep(
     check_number("head_steps", head_steps, 1)
 
     def body(params: PyTree, problem: Problem) -> PyTree:
-        """Put `None` in place of the head."""
+        """Return `params` with `None` in place of the parameters of the last layer."""
         return jax.tree.map(lambda head, leaf: None if head else leaf, mark_last_layer(group.learner, problem), params)
 
     def train(
@@ -92,7 +93,8 @@ def fedrep(
 def fedper(population: Population, *, fraction: float = 1.0, compressor: Compressor | None = None) -> Algorithm:
     """FedPer (Arivazhagan et al. 2019, algorithms 1 and 2): `fedavg`, but each device keeps its last layer.
 
-    Unlike in `fedrep`, head and body learn together. The paper also tries several personal layers.
+    Unlike in `fedrep`, the last layer and the shared layers are trained at the same time. The paper also tries keeping
+    more than one layer on the device.
 
     Args:
       population: devices of one architecture with at least two layers.

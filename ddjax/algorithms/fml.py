@@ -22,12 +22,13 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
     the private cross-entropy loss. The paper's weights `α` and `β` both equal `1 − w`. The server averages the proxies
     with equal weights. A device predicts with its own model.
 
-    The targets come from the other model in evaluation mode, without a gradient. The benchmark library HtFLlib divides
-    the divergence by the number of classes, and lets gradients flow through the targets.
+    The targets of the KL term are the other model's predictions in evaluation mode, and no gradient flows through them.
+    The benchmark library HtFLlib divides the divergence by the number of classes, and lets gradients flow through the
+    targets.
 
     Args:
-      population: the devices, whose learners have the same proxy (see `learning.with_proxy`).
-      mutual_weight: `w` in [0, 1]; with 0, the devices' own models learn alone.
+      population: the devices, which must all have the same proxy model (see `learning.with_proxy`).
+      mutual_weight: `w` in [0, 1], the weight of the KL term; with 0, the devices' own models learn alone.
       compressor: compression of messages, as in `ServerLink`.
 
     Raises:

@@ -26,7 +26,7 @@ class Messages(NamedTuple):
 
     Attributes:
       params: pytree with leaves `[N, S, …]`, parameters at the time of sending.
-      age: `[N, S]` int32, age of these parameters at the time of sending.
+      age: `[N, S]` int32, number of examples on which these parameters had been trained when they were sent.
       target: `[N, S]` int32, receiver of each message; `N` if there is no receiver.
       due: `[N, S]` int32, round in which the message arrives.
     """
@@ -42,10 +42,10 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
       age: `[N]` int32, number of examples on which a device's parameters have been trained, including repetitions.
-      turn: `[N]` int32, first round in which each device pushes; it pushes again every `push_period` rounds. `()` if
-        all devices push in every round.
+      turn: `[N]` int32, first round in which each device sends its model; it sends again every `push_period` rounds.
+        `()` if all devices send in every round.
       under_way: `Messages` of the last `message_delay + 1` rounds; `()` if there is no delay.
     """
 
@@ -67,35 +67,38 @@ def gossip(
 ) -> Algorithm:
     """Gossip learning (Hegedűs, Danner, Jelasity, DAIS 2019, algorithm 1 with age-weighted merging).
 
-    In a round (the paper's period), every device pushes its current parameters and their age to a uniformly drawn
-    out-neighbour. As in the paper, the age of a model is the number of examples on which it has been trained. A
+    In a round, which the paper calls a period, every device pushes its current parameters and their age to a uniformly
+    drawn out-neighbour. As in the paper, the age of a model is the number of examples on which it has been trained. A
     receiver handles its messages one at a time, in random order. For each message, it merges the received model `θ'` of
     age `t'` with its own model `θ` of age `t`: `θ ← (t θ + t' θ') / (t + t')`, `t ← max(t, t')`. The receiver then
     takes its local steps, which increase the age. A device that receives no message does not train in that round, and a
-    device that receives two messages trains twice. If no message is lost, a round has as many local phases as there are
-    devices. A lost message has no effect on its receiver.
+    device that receives two messages trains twice. If no message is lost, the devices train once per round on average.
+    A lost message has no effect on its receiver.
 
     With a `push_period` above 1, the paper's period is divided into that many rounds. Each device pushes in one round
     of every period; this round is drawn once per device. With a `message_delay`, a message arrives `d` rounds after it
     was sent, and its content does not change on the way. The delay `d` is drawn uniformly from `0 … message_delay` for
-    each message, so messages may overtake one another. A message is counted, and may be lost, when it is sent.
+    each message, so messages may overtake one another. A message counts as traffic in the round in which it is sent,
+    and whether it is lost is decided in that round.
 
-    With a `message_fraction` below 1 (the paper's subsampled variant), a message contains only a random part of the
-    parameters, drawn anew for each message, and the receiver merges only this part. A seed determines the part, so no
-    indices are sent. Biases are subsampled like all other parameters. A message also contains the age (4 bytes). All
+    With a `message_fraction` below 1 (the paper's subsampled variant), a message contains only a random subset of the
+    parameters, drawn anew for each message, and the receiver merges only this subset. A seed determines the subset, so
+    no indices are sent. Biases are subsampled like all other parameters. A message also contains the age (4 bytes). All
     devices start from common parameters. Optimizer state is not sent.
 
-    The simulation runs all devices in lockstep until the receiver with the most messages has handled them all. A local
-    step therefore takes longer to simulate than in `dsgd`: about four times as long with 64 devices.
+    The simulation processes all devices in parallel, one message per device at a time, until the device with the most
+    messages has handled them all. A local step therefore takes longer to simulate than in `dsgd`: about four times as
+    long with 64 devices.
 
-    We found no code by the authors. The third-party library gossipy counts the ages of neural networks in steps, and
-    merges whole models regardless of their ages. In its subsampled variant, it draws parameters with replacement, and
-    weights both models equally. The paper's experiments use a trace of phones that go offline and return;
-    `networks.Faulty` simulates such churn.
+    We found no code by the authors. The third-party library gossipy measures the age of a neural network in training
+    steps, and merges whole models regardless of their ages. In its subsampled variant, it draws parameters with
+    replacement, and weights both models equally. The paper's experiments use a trace of phones that go offline and
+    return; `networks.Faulty` simulates such churn.
 
-    Learning rate schedules depend on the round. With `schedule_by_age`, they instead depend on the model's age,
-    measured in local phases. If a local phase has one step, the schedule `inverse_time:1` then gives the step size
-    `η/k` in the model's `k`-th step. This is the paper's choice for linear models.
+    By default, the learning rate schedule is a function of the round. With `schedule_by_age`, it is instead a function
+    of the model's age, divided by the number of examples on which a device trains after one message. If a device takes
+    one step per message, the schedule `inverse_time:1` then gives the step size `η/k` in the model's `k`-th step. This
+    is the paper's choice for linear models.
 
     Args:
       population: devices of one architecture.
@@ -140,7 +143,11 @@ def gossip(
         return State(jnp.zeros((), jnp.int32), devices, age, turn, in_transit)
 
     def send(key: jax.Array, state: State, targets: jax.Array) -> tuple[Any, PyTree, jax.Array, jax.Array]:
-        """Return the messages in transit, and the parameters, ages and receivers of those that may arrive now."""
+        """Add this round's messages to the buffer of messages in transit.
+
+        Return the buffer, and the parameters, age and receiver of each message. A message that does not arrive in this
+        round has the receiver `N`, the number of devices.
+        """
         params = state.devices[0].params
         if not message_delay:
             return (), params, state.age, targets

@@ -1,4 +1,4 @@
-"""Gradient tracking: devices step along estimates of the mean gradient, and mix these estimates like the parameters."""
+"""Gradient tracking: devices step along estimates of the mean gradient, and mix both estimates and parameters."""
 
 from typing import NamedTuple
 
@@ -17,7 +17,7 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
       correction: `c_n`, stacked like the parameters: estimate of the mean gradient of all devices, minus the device's
         own gradient.
       mixer: the mixer's state for the parameters and the gradient estimates together.
@@ -41,9 +41,10 @@ def gradient_tracking(population: Population, mixer: Mixer) -> Algorithm:
     message contains the parameters and `y`, so it is twice as large as in D-SGD. A compressor treats the two as one
     vector.
 
-    The mixer must preserve the mean. `choco` and `push_sum` work, because `y` is carried from round to round, as they
-    require. To compress messages, use `choco`, which sends the compression error later. Other mixers that compress are
-    rejected, because `y` would drift.
+    The mixer must preserve the mean. `choco` and `push_sum` need a value that is carried from round to round. `y` is
+    such a value, so both mixers work. To compress messages, use `choco`, which makes up for the compression error in
+    later messages. Other mixers that compress are rejected, because the mean of `y` would drift away from the mean
+    gradient.
 
     Args:
       population: devices of one architecture.

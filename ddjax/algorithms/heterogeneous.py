@@ -16,11 +16,12 @@ Devices = tuple[Device, ...]
 
 
 class State(NamedTuple):
-    """State between rounds.
+    """State of a model-heterogeneous algorithm between rounds.
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group, with the models by which the devices predict.
+      devices: the models with which the devices predict: a `Device` for each group of devices with one architecture,
+        stacked along a leading device axis.
       server: everything else that the algorithm keeps.
     """
 
@@ -33,9 +34,9 @@ class Turn(NamedTuple):
     """Inputs of one round.
 
     Attributes:
-      keys: random streams of the round.
+      keys: the random keys of the round.
       round: `[]` number of rounds done.
-      problem: the problem.
+      problem: the data of the devices and their communication graph.
       reached: `[N]` bool, the devices that take part; `None` for all.
     """
 
@@ -46,11 +47,14 @@ class Turn(NamedTuple):
 
     @property
     def answers(self) -> jax.Array:
-        """Number of answers from each device, `[N]`: 1 if it takes part, and otherwise 0."""
+        """Number of times that each device replies to the server in this round, `[N]`: 1 if it takes part, else 0."""
         return jnp.ones_like(self.problem.private_counts, jnp.int32) * (1 if self.reached is None else self.reached)
 
     def train(self, population: Population, devices: Devices, **options: Any) -> tuple[Devices, Phase]:
-        """Run the local phase with fresh optimizers on the devices that take part; options as in `Population.train`."""
+        """Run this round's local training on the devices that take part, starting with fresh optimizers.
+
+        `options` are passed to `Population.train`. Return the trained devices and the training metrics.
+        """
         fresh = tuple(
             jax.vmap(group.learner.restart)(stacked.params)
             for group, stacked in zip(population.groups, devices, strict=True)
@@ -68,10 +72,11 @@ def build_heterogeneous(
 
     Args:
       population: the devices, which start from different random parameters.
-      init: `(key, devices, problem) → (devices, server)`.
+      init: `(key, devices, problem) → (devices, server)`, which makes the initial state. `server` is all state other
+        than the devices.
       step: `(turn, devices, server) → (devices, server, Phase, message counts)`, which runs one round. This function is
         responsible for leaving out the devices that do not take part.
-      message_bytes: as in `Algorithm`.
+      message_bytes: `(problem) → Traffic`, the size in bytes of each kind of message.
     """
 
     def start(key: jax.Array, problem: Problem) -> State:

@@ -26,8 +26,8 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
-      mixer: the mixer's state.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
+      mixer: state of the mixer, the operation that combines the values of the devices.
       labels: `[N, R, K]` soft labels of the reference examples; 0 for examples without a label.
       taken: `[N, R]` bool, whether the device has a label for the reference example.
     """
@@ -44,7 +44,8 @@ class Detector(NamedTuple):
 
     Attributes:
       score: `(learner, device, x [B, …]) → [B]`, a score that is higher for a stronger resemblance.
-      calibrated: whether the threshold comes from `roc_threshold` and not from a setting.
+      calibrated: whether each device computes its own threshold on the score with `roc_threshold`, instead of using a
+        fixed threshold that the user sets.
     """
 
     score: Callable[[Learner, Device, jax.Array], jax.Array]
@@ -80,13 +81,13 @@ def idkd(
     detector: str = "msp",
     confidence_threshold: float = 0.98,
 ) -> Algorithm:
-    """In-distribution knowledge distillation (Ravikumar, Saha, Aketi, Roy, TMLR 2024): D-SGD on homogenized data.
+    """In-distribution knowledge distillation (Ravikumar, Saha, Aketi, Roy, TMLR 2024): D-SGD plus pseudo-labelled data.
 
     After `homogenize_after` rounds of `dsgd`, and only once, every device sends its soft decisions on the reference
     examples about which it is confident. Ideally, these examples come from the distribution of its own data. A device
     labels an example with the mean of the confident soft decisions that it has for the example, from its neighbours and
     from itself. From then on, the device draws its minibatches from its own examples and the labelled examples
-    together. A label is sent as one number per class and the index of its example (4 bytes).
+    together. Each soft decision is sent as one number per class, together with the 4-byte index of its example.
 
     The `detector` selects the examples about which a device is confident:
 
@@ -189,7 +190,7 @@ def idkd(
 
 
 def roc_threshold(private: jax.Array, count: jax.Array, public: jax.Array) -> jax.Array:
-    """Find the `t` that maximizes Youden's index, `P(private score ≥ t) − P(public score ≥ t)`.
+    """Find the threshold `t` that maximizes Youden's index, `P(private score ≥ t) − P(public score ≥ t)`.
 
     Args:
       private: `[n_max]` scores of the private examples, padded on the right.
@@ -212,7 +213,7 @@ def roc_threshold(private: jax.Array, count: jax.Array, public: jax.Array) -> ja
 
 
 def _counts_per_link(matrix: MixingMatrix, counts: jax.Array) -> jax.Array:
-    """Assign the number of messages of each sender, `counts` `[N]`, to each link of the sender."""
+    """Return the number of messages on each link, if device `n` sends `counts[n]` messages to each out-neighbour."""
     return matrix.links() * (counts[matrix.senders] if isinstance(matrix, Links) else counts)
 
 

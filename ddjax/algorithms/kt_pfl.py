@@ -22,7 +22,7 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
       coefficients: `[N, N]` `c[n, m]`, the weight with which device `n` learns from device `m`; initially `1 / N`.
     """
 
@@ -45,7 +45,7 @@ def kt_pfl(
     then takes one gradient step on the knowledge coefficients `c[n, m]`, the weights with which device `n` learns from
     device `m`. For each device, the objective is `mean_b ‖s_n − Σ_m c[n, m] s_m‖² + ρ Σ_m (c[n, m] − 1 / N)²`. The
     server sets negative coefficients to 0 and divides the coefficients of each device by their sum. It sends device `n`
-    the mixture `z_n = Σ_m c[n, m] s_m`. The devices make passes over the public examples to minimize the cross-entropy
+    the mixture `z_n = Σ_m c[n, m] s_m`. The devices train on these public examples to minimize the cross-entropy
     `−Σ z_n log s_n`. Soft decisions are computed at temperature 1.
 
     In the authors' code, the distances are means over classes, the server's step size adapts from round to round, and
@@ -54,8 +54,9 @@ def kt_pfl(
     Args:
       population: the devices; their architectures may differ.
       reference_batch_size: `b`, number of public examples drawn without replacement in each round.
-      distillation_epochs: number of passes over these examples.
-      knowledge_step_size: step size of the server's gradient step; with 0, the mixture is the mean.
+      distillation_epochs: number of epochs for which devices train on these examples in each round.
+      knowledge_step_size: step size of the server's gradient step; with 0, `z_n` is the unweighted mean of all soft
+        decisions.
       knowledge_penalty: `ρ ≥ 0`; a larger value keeps the coefficients nearer to `1 / N`.
 
     Raises:

@@ -15,21 +15,21 @@ from ddjax.types import Algorithm, Problem, PyTree, Traffic
 def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -> Algorithm:
     """LG-FedAvg (Liang et al. 2020, algorithm 1): local representations, and a global last layer.
 
-    A device receives the last layer, trains its whole model, and sends the last layer, which the server averages as in
-    `fedavg`. A device predicts with the averaged last layer. Features are average-pooled to the feature width of the
-    narrowest model.
+    A device receives the last layer from the server, trains its whole model, and sends the last layer, which the server
+    averages as in `fedavg`. A device predicts with the averaged last layer. So that all last layers have the same
+    shape, their inputs are average-pooled to the smallest input width among the models.
 
-    This is the model-heterogeneous variant that the benchmark library HtFLlib implements. The authors share the last
-    two or three layers of one architecture, and first train the whole model by `fedavg`. To pretrain in the same way,
-    pass the model from a `fedavg` run to `--weights`.
+    This is the model-heterogeneous variant that the benchmark library HtFLlib implements. In the authors' experiments,
+    all devices have one architecture and share its last two or three layers. The authors first train the whole model by
+    `fedavg`. To pretrain in the same way, pass the model from a `fedavg` run to `--weights`.
 
     Args:
       population: the devices; their architectures may differ.
       compressor: compression of messages, as in `ServerLink`.
 
     Raises:
-      InputError: a simulation raises this error if a last layer is not a dense layer with a bias, or has as many inputs
-        as outputs.
+      InputError: the last layer of a model is not a dense layer with a bias, or it has as many inputs as outputs. The
+        error is raised by the simulation, not by this call.
 
     Examples:
       >>> ddjax.lg_fedavg(population).message_bytes(problem).up

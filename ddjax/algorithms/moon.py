@@ -26,8 +26,8 @@ def moon(
     The loss of an example has the additional term `−μ log(e^(s/τ) / (e^(s/τ) + e^(s'/τ)))`. Here, `s` is the cosine
     similarity between the features of the device's model and of the server's model, and `s'` is the same similarity
     with the device's previous model in place of the server's. The previous model comes from the last round in which the
-    device took part. As in the authors' code, it is initially a separate, randomly initialized model. A step costs two
-    more forward passes, and each device stores a model.
+    device took part. As in the authors' code, the previous model is initially a separate, randomly initialized model.
+    Compared with `fedavg`, a step costs two more forward passes, and each device must store its previous model.
 
     The features are the inputs of the last layer. The paper's models have a projection head of two dense layers before
     the last layer. ddjax adds no layers, so include such a head in your model to match the paper.
@@ -35,13 +35,13 @@ def moon(
     Args:
       population: devices of one architecture.
       fraction: `C` in (0, 1], the fraction of the devices that take part in a round.
-      extra_loss_weight: `μ ≥ 0`; with 0, the algorithm is `fedavg`.
-      contrastive_temperature: `τ > 0`.
+      extra_loss_weight: `μ ≥ 0`, the weight of the contrastive term; with 0, the algorithm is `fedavg`.
+      contrastive_temperature: `τ > 0`, the temperature of the contrastive term.
       compressor: compression of messages, as in `ServerLink`.
 
     Raises:
-      InputError: the devices have several architectures, or a number is out of bounds. `Algorithm.check` raises this
-        error if the last layer is not dense.
+      InputError: the devices have several architectures, or a numeric argument is outside the range given above.
+        `Algorithm.check` raises this error if the last layer is not dense.
 
     Examples:
       >>> ddjax.moon(population).message_bytes(problem).up

@@ -20,13 +20,13 @@ States = tuple[MixerState, ...]
 
 
 class ParameterExchange(NamedTuple):
-    """Exchange of parameters, as pure functions on the stacked devices of all groups.
+    """Pure functions with which devices of the same architecture periodically average their parameters.
 
     Attributes:
-      init: `(devices) → states`, the mixer's state for each architecture.
+      init: `(devices) → states`, which returns the initial state of the mixer for each architecture.
       mix: `(keys, round [], devices, states, network) → (devices, states, Traffic)`, called in every round after the
         local steps. In a round without an exchange, it changes nothing and counts no message.
-      message_bytes: `() → Traffic` of ints.
+      message_bytes: `() → Traffic`, the size in bytes of each kind of message.
       check: `(network)`; raises `InputError` for a graph on which parameters cannot be mixed.
     """
 
@@ -39,10 +39,11 @@ class ParameterExchange(NamedTuple):
 def parameter_exchange(population: Population, mixer: Mixer, every: int) -> ParameterExchange:
     """Mix parameters periodically, over the links between devices of one architecture.
 
-    Groups with the same learner have the same architecture. The devices of an architecture form a subgraph (see
-    `networks.parts.induced_subgraph`), in which a device without a neighbour keeps its parameters. Optimizer state is
-    not sent. If the topology cycles through several graphs, the cycle advances once per exchange instead of once per
-    round. Otherwise, all exchanges would use the same graph whenever `every` is a multiple of the cycle's length.
+    Two groups of devices count as one architecture if they share the same `Learner` object. The devices of an
+    architecture form a subgraph (see `networks.parts.induced_subgraph`), in which a device without a neighbour keeps
+    its parameters. Optimizer state is not sent. If the topology cycles through several graphs, the cycle advances once
+    per exchange instead of once per round. Otherwise, all exchanges would use the same graph whenever `every` is a
+    multiple of the cycle's length.
 
     Args:
       population: the devices.
@@ -121,7 +122,7 @@ def parameter_exchange(population: Population, mixer: Mixer, every: int) -> Para
 
 
 def merge_traffic(*messages: Traffic) -> Traffic:
-    """Merge several `Traffic` values, which have different kinds of messages."""
+    """Merge several `Traffic` values into one; no kind of message may occur in more than one of them."""
     directions = zip(*messages, strict=True)
     return Traffic(
         *({kind: counts for kinds in direction for kind, counts in kinds.items()} for direction in directions)
@@ -129,7 +130,7 @@ def merge_traffic(*messages: Traffic) -> Traffic:
 
 
 def group_by_architecture(population: Population) -> list[tuple[list[int], np.ndarray]]:
-    """Return, for each architecture, the indices of its groups and of its devices."""
+    """Return, for each architecture, the indices of its entries in `population.groups` and of its devices."""
     groups: dict[int, list[int]] = {}
     for number, group in enumerate(population.groups):
         groups.setdefault(id(group.learner), []).append(number)
@@ -138,7 +139,7 @@ def group_by_architecture(population: Population) -> list[tuple[list[int], np.nd
 
 
 def concatenate_params(devices: Devices, groups: list[int]) -> PyTree:
-    """Stack the parameters of several groups."""
+    """Concatenate, along the device axis, the parameters of the groups of devices with the indices `groups`."""
     if len(groups) == 1:
         return devices[groups[0]].params
     return jax.tree.map(lambda *leaves: jnp.concatenate(leaves), *(devices[group].params for group in groups))
@@ -151,7 +152,12 @@ def _format_ranges(numbers: np.ndarray) -> str:
 
 
 def _check_members(members: list[np.ndarray], network: Network, mixer: Mixer) -> None:
-    """Reject a graph if no device can exchange parameters, or if a subgraph lacks needed doubly stochastic weights."""
+    """Raise `InputError` if devices of the same architecture cannot mix their parameters on this graph.
+
+    `members` lists the devices of each architecture. The check fails if no device can reach another device of its
+    architecture. It also fails if the mixer needs doubly stochastic weights, but the links within an architecture do
+    not have such weights.
+    """
     submatrices = [matrix[numbers][:, numbers] for matrix in network.sample_matrices() for numbers in members]
     if not mixer.traits & {"central", "relayed"} and not network.draws:
         linked = any(matrix.nnz > np.count_nonzero(matrix.diagonal()) for matrix in submatrices)

@@ -23,14 +23,15 @@ from ddjax.types import Algorithm, Device, Info, Mixer, MixerState, Problem, PyT
 
 
 class State(NamedTuple):
-    """State between rounds.
+    """State of an algorithm with personalized models between rounds.
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: the stacked personalized models, as a `Device` for the only group.
-      common: the shared parameters. With a server, they are unstacked; with a mixer, each device has its own copy, and
-        the copies are stacked.
-      mixer: the mixer's state; with a server, the residuals of error feedback, as in `ServerLink`.
+      devices: a tuple with one `Device`, which holds the personalized models stacked along a leading device axis.
+      common: the shared parameters. With a server, there is a single copy. With a mixer, each device has its own copy,
+        and the copies are stacked.
+      mixer: the mixer's state. With a server, this field instead holds the residuals of error feedback (see
+        `ServerLink`).
     """
 
     round: jax.Array
@@ -54,11 +55,14 @@ def build_personalized(
       population: devices of one architecture.
       mixer: operation with which neighbours combine their shared parameters; `None` for a server that averages as in
         `fedavg`.
-      fraction: `C` in (0, 1], the fraction of the devices that the server draws in a round; 1 with a mixer.
-      train: `(key, round, devices, common, problem, ids) → (devices, common, Phase)`, the local steps of the devices
-        `ids`, starting from their personalized models and the shared parameters that they received.
+      fraction: `C` in (0, 1], the fraction of the devices that the server draws in a round. It must be 1 if a mixer is
+        given.
+      train: `(key, round, devices, common, problem, ids) → (devices, common, Phase)`, which runs the local steps of the
+        devices `ids`. `devices` are their personalized models, and `common` are the shared parameters that they
+        received.
       part: `(params, problem)` → the part of the parameters that is shared.
-      join: `(common, params) → params`, the personalized models of all devices after a round.
+      join: `(common, params) → params`, which combines the newly averaged shared parameters with each device's own
+        parameters at the end of a round, and returns the personalized models.
       compressor: compression of messages to and from the server, as in `ServerLink`.
 
     Raises:
@@ -140,7 +144,10 @@ def keep_local_layers(
     fraction: float,
     compressor: Compressor | None,
 ) -> Algorithm:
-    """Make `fedavg` in which some parameters stay on each device; `stays(problem)` marks them in a pytree of bool."""
+    """Make a variant of `fedavg` in which some parameters stay on each device and are not averaged.
+
+    `stays(problem)` returns a pytree of bool that is true for these parameters.
+    """
     group = population.groups[0]
 
     def part(params: PyTree, problem: Problem) -> PyTree:

@@ -1,4 +1,4 @@
-"""Quasi-global momentum: D-SGD whose momentum follows the path of the mixed parameters."""
+"""Quasi-global momentum: D-SGD whose momentum is computed from the change of the parameters after mixing."""
 
 from typing import NamedTuple
 
@@ -20,9 +20,9 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
       momentum: `m̂_n`, the momentum of each device, stacked like the parameters.
-      mixer: the mixer's state.
+      mixer: state of the mixer, the operation that combines the values of the devices.
     """
 
     round: jax.Array
@@ -37,7 +37,7 @@ def quasi_global_momentum(
     """QG-DSGDm (Lin, Karimireddy, Stich, Jaggi, ICML 2021, algorithm 1): D-SGD with quasi-global momentum.
 
     Local steps follow `g_n + β m̂_n`, where `g_n` is the gradient and `m̂_n` the momentum of device `n`. Then the
-    parameters `θ_n` are mixed. The momentum follows the change of the parameters over the round,
+    parameters `θ_n` are mixed. The momentum is a moving average of the change of the parameters over the round,
     `m̂_n ← β m̂_n + (1 − β) (θ_n^before − θ_n^after) / (η τ)`, where `τ` is the number of local steps of the device (1
     in the paper). The momentum is the same in all these steps; it is initially 0 and is not sent. As in the paper's
     experiments, both formulas use the same `β` (`μ = β` in the paper). All devices start from common parameters. A
@@ -50,7 +50,7 @@ def quasi_global_momentum(
       population: devices of one architecture, which take plain SGD steps.
       mixer: operation that mixes the parameters.
       learning_rate: `η`, the learning rate of the devices' SGD steps: a positive number, or a schedule over rounds.
-      momentum: `β` in [0, 1].
+      momentum: the momentum coefficient `β`, in [0, 1].
 
     Raises:
       InputError: the devices have several architectures, `η` is not positive, or `β` is outside [0, 1].

@@ -52,36 +52,39 @@ TRAITS = {
 @with_legacy_fields()
 @dataclasses.dataclass(frozen=True)
 class AlgorithmEntry(ConfiguredEntry):
-    """Algorithm in the registry.
+    """Registry entry that says how to build an algorithm, which settings it accepts, and what it sends.
 
     `build` is `(population, **settings) → Algorithm`, or `(population, mixer, **settings) → Algorithm` if the algorithm
     has a mixer.
 
     Attributes:
       mixes: quantity that the mixer receives, `parameters` or `soft_decisions`; empty if there is no mixer.
-      weights: `(mixer, settings) → str`, the stochasticity that the mixing matrix needs, as a key of
-        `networks.checks.STOCHASTIC`.
-      fixed: settings that this algorithm fixes, with their values; for example, `choco` fixes `mixing`.
-      contents: a text for each kind of message, used in the description of a run. The mixer's messages have the kind
-        `value`, whose text is `mixes` by default. In a text, `{batch}` stands for the number of reference examples per
-        round, `{reference}` for the size of the reference set, `{outputs}` for the number of classes, `{decisions}` for
-        `soft decisions of 10 classes`, and `{logits}` for `logits of 10 classes`; in regression, the last two stand for
-        `predictions`.
-      measure: function in `theory.convergence` that computes the `Quantities` of a state; `None` if the algorithm has
-        no such function.
+      weights: `(mixer, settings) → str`, which returns a key of `networks.checks.STOCHASTIC`. The key says which sums
+        of the mixing matrix must be 1, such as `row` for each row.
+      fixed: settings whose values this algorithm prescribes, with those values. For example, the algorithm `choco`
+        prescribes the setting `mixing`.
+      contents: for each kind of message, a phrase that says what the message contains; the description of a run shows
+        it. The mixer's messages have the kind `value`, and their default phrase is the attribute `mixes`. In a phrase,
+        `{batch}` stands for the number of reference examples per round, `{reference}` for the size of the reference
+        set, `{outputs}` for the number of classes, `{decisions}` for words such as `soft decisions of 10 classes`, and
+        `{logits}` for words such as `logits of 10 classes`. In regression, the last two stand for `predictions`.
+      measure: function in `theory.convergence` that computes convergence diagnostics (`Quantities`) from the
+        algorithm's state; `None` if the algorithm has no such function.
       parameter_mixer: name of the argument of `build` that takes a second mixer, for parameters; empty if there is no
-        such argument. The second mixer is passed if the setting `parameters_every` is not 0. It is separate because
-        mixers have different defaults for parameters and soft decisions.
+        such argument. The second mixer is passed if the setting `parameters_every` is not 0. A second mixer is needed
+        because mixers have different defaults for parameters and soft decisions.
       sends: quantity that passes through `Population.heard`, where Byzantine devices can corrupt it: `parameters`,
         `logits` or `soft_decisions`; empty if there is none.
       offers: what a new device that joins after the last round receives from the trained devices: `parameters`,
         `soft_decisions` or `nothing`; empty if the algorithm does not support new devices. By default, the quantity
         that is mixed or sent.
-      traits: further properties of the algorithm, as in `TRAITS`.
-      refuses: settings that the algorithm rejects, each with the reason as a clause that follows `because`.
-      defaults: this algorithm's own defaults, by setting, which apply if the setting is 0 or empty. Each default is a
-        value, or a function of the settings that returns the value.
-      family: heading under which the help lists the algorithm; by default, the quantity that it sends.
+      traits: further properties of the algorithm, as a set of keys of `TRAITS`.
+      refuses: settings that the algorithm rejects, each with the reason. The error message puts the reason after the
+        word `because`.
+      defaults: this algorithm's own default values, by the name of the setting. A default applies if the setting is 0
+        or empty. Each default is a value, or a function of the settings that returns the value.
+      family: heading under which the help lists the algorithm; by default, the heading names the quantity that the
+        algorithm sends.
     """
 
     mixes: str = ""
@@ -106,7 +109,10 @@ class AlgorithmEntry(ConfiguredEntry):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """All settings that the entry names, and `personal_steps` if a device trains on its own examples."""
+        """Names of all settings that this algorithm uses.
+
+        They include `personal_steps` if the devices train on their own examples.
+        """
         names = with_link_rates(super().names)
         return names if "pooled" in self.traits or "learning_rate" not in names else (*names, "personal_steps")
 
@@ -116,7 +122,7 @@ class AlgorithmEntry(ConfiguredEntry):
         return self.offers == "parameters" and not self.traits & {"personal", "pooled"}
 
     def named(self, name: str, **fixed: Any) -> "AlgorithmEntry":
-        """Return a variant of this algorithm that has another name and fixes some settings."""
+        """Return a copy of this registry entry with the name `name`, in which the settings in `fixed` are preset."""
         return dataclasses.replace(self, name=name, fixed=fixed)
 
 
@@ -126,7 +132,7 @@ AVERAGING = partial(AlgorithmEntry, uses=(*TRAINING, *MIXING), mixes="parameters
 
 class _Algorithms(Registry[AlgorithmEntry]):
     def usage(self) -> str:
-        """List the algorithms by family, for a help text."""
+        """List the algorithms for a help text, grouped under the heading in their attribute `family`."""
         families: dict[str, list[str]] = {}
         for entry in self.entries():
             families.setdefault(entry.family, []).append(entry.usage)

@@ -23,11 +23,11 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
-      start: `θ⁰`, the common initial parameters, unstacked.
-      sums: `[E, …]`, last sum sent over each of the `E = 2 (N − 1)` directed links; the links are sorted by receiver,
-        then by sender.
-      counts: `[E]` int32, number of devices in each sum.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
+      start: `θ⁰`, the common initial parameters, without a device axis.
+      sums: `[E, …]`, the last sum of parameters that was sent over each of the `E = 2 (N − 1)` directed links; the
+        links are sorted by receiver, then by sender.
+      counts: `[E]` int32, number of devices whose parameters each sum includes.
     """
 
     round: jax.Array
@@ -121,7 +121,7 @@ def relaysgd(population: Population) -> Algorithm:
 
 
 def _check_tree(network: Network) -> None:
-    """Raise `InputError` if a connected graph is not an undirected tree."""
+    """Raise `InputError` unless the graph is an undirected tree; the graph is assumed to be connected."""
     (matrix,) = network.sample_matrices()
     links = (matrix != 0).astype(int)
     links.setdiag(0)

@@ -29,10 +29,11 @@ class State(NamedTuple):
 
     Attributes:
       round: `[]` number of rounds done.
-      params: `x`, the server's parameters, unstacked.
-      control: `c`, the server's control variate, unstacked.
-      controls: `c_n`, the control variates of the devices, stacked.
-      lost: residuals of error feedback, as in `ServerLink`; empty without a compressor.
+      params: `x`, the server's parameters, without a device axis.
+      control: `c`, the server's control variate, without a device axis.
+      controls: `c_n`, the control variates of the devices, stacked along a leading device axis.
+      lost: compression errors that error feedback adds to the next messages (see `ServerLink`); empty without a
+        compressor.
     """
 
     round: jax.Array
@@ -70,7 +71,7 @@ def scaffold(
     Args:
       population: devices of one architecture.
       fraction: `C` in (0, 1], the fraction of the devices that take part in a round.
-      server_step_size: `η_g ≥ 0`.
+      server_step_size: `η_g ≥ 0`, the factor by which the server multiplies the mean update of the devices.
       compressor: compression of messages, as in `ServerLink`.
 
     Raises:

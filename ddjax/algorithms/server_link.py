@@ -18,9 +18,9 @@ class ServerLink(NamedTuple):
     """Link between each device and a server.
 
     With a compressor, each device sends the difference between its new value and the value that it received. The server
-    sends the difference from its previous broadcast. Under partial participation, a device may have missed that
-    broadcast, so the server sends its whole value, uncompressed. Both directions use error feedback, as in
-    DoubleSqueeze (Tang et al., ICML 2019): the compression error, or residual, is added to the next message.
+    sends the difference between its new value and its previous broadcast. Under partial participation, a device may
+    have missed that broadcast, so the server sends its whole value, uncompressed. Both directions use error feedback,
+    as in DoubleSqueeze (Tang et al., ICML 2019): the compression error, or residual, is added to the next message.
 
     Attributes:
       compressor: compression of one message; `None` for none.
@@ -39,7 +39,10 @@ class ServerLink(NamedTuple):
         ids: jax.Array | slice,
         reached: jax.Array | None,
     ) -> tuple[PyTree, Residuals]:
-        """Upload `x` `[m, …]` from devices `ids` as a change from `last`; return the decoded `x` and the residuals."""
+        """Send `x` `[m, …]` from the devices `ids` to the server; a compressor is applied to the difference `x − last`.
+
+        Return `x` as the server reconstructs it, and the updated error-feedback residuals `lost`.
+        """
         if not self.compressor:
             return x, lost
         devices, server = lost
@@ -51,7 +54,11 @@ class ServerLink(NamedTuple):
         return jax.tree.map(jnp.add, last, sent), (devices, server)
 
     def down(self, key: jax.Array, last: PyTree, x: PyTree, lost: Residuals) -> tuple[PyTree, Residuals]:
-        """Broadcast the unstacked `x` as a change from `last`; return the decoded `x` and the residuals."""
+        """Send `x`, which has no device axis, from the server to the devices.
+
+        With a compressor and full participation, the message is the compressed difference `x − last`. Return `x` as the
+        devices reconstruct it, and the updated error-feedback residuals `lost`.
+        """
         if not self.compressor or self.partial:
             return x, lost
         devices, server = lost
@@ -60,7 +67,10 @@ class ServerLink(NamedTuple):
         return jax.tree.map(lambda last, sent: last + sent[0], last, sent), (devices, server)
 
     def message_bytes(self, kind: str, x: PyTree) -> Traffic:
-        """Return the sizes of messages of one kind, which contain `x` `[N, …]`."""
+        """Return the size in bytes of one upload and of one download, under the message name `kind`.
+
+        A message contains one device's slice of `x` `[N, …]`.
+        """
         size = compressed_bytes(self.compressor, x)
         return Traffic(up={kind: size}, down={kind: stacked_bytes(x) if self.partial else size})
 
@@ -71,7 +81,10 @@ def server_link(compressor: Compressor | None, problem: Problem, taking: int) ->
 
 
 def init_residuals(compressor: Compressor | None, x: PyTree, size: int) -> Residuals:
-    """Return the zero residuals of `size` devices and of the server, for messages shaped like the unstacked `x`."""
+    """Return the initial error-feedback residuals, all zero, of `size` devices and of the server.
+
+    `x` has the shape of one message, without a device axis. Without a compressor, the result is empty.
+    """
     return tuple(
         jax.tree.map(lambda leaf, count=count: jnp.zeros((count, *leaf.shape), leaf.dtype), x)
         for count in (size, 1)

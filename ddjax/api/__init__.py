@@ -1,1 +1,1 @@
-"""`ddjax.train` and `ddjax.sweep`: the commands as functions for notebooks and programs."""
+"""`ddjax.train` and `ddjax.sweep`: the command-line commands as Python functions, for notebooks and scripts."""

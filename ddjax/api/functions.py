@@ -53,14 +53,14 @@ def train(
 ) -> TrainedRun:
     """Train simulated devices with a federated or decentralized algorithm, as the command `ddjax train` does.
 
-    Every flag of the command is a keyword. These keywords also take Python objects:
+    Every flag of the command is a keyword argument. The following keywords also accept Python objects:
 
     - `dataset`: arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`, a DataFrame (with `target_column`), a dataset
       of PyTorch or Hugging Face, a list with one dataset per device, or `{"train": …, "test": …}`.
     - `models`: a PyTorch or Flax NNX class, a function that constructs a model, or a PyTorch module. With a list of
       models, the devices are divided evenly among them, and `{model: count}` gives each model its number of devices.
-    - `optimizer` and `server_optimizer`: an Optax optimizer such as `optax.adam(0.01)`, or a function of the learning
-      rate.
+    - `optimizer` and `server_optimizer`: an Optax optimizer such as `optax.adam(0.01)`, or a function that takes the
+      learning rate and returns an optimizer.
     - `topology`: a NetworkX graph, whose nodes in sorted order are the devices.
 
     Files are written only if you set `output_dir`. After an interrupt (Ctrl-C, or the stop button of a notebook), the
@@ -74,11 +74,11 @@ def train(
       **settings: the settings; `flagfile` reads more settings from a flag file.
 
     Returns:
-      A `TrainedRun` with the results and the trained models, as `load_run` returns for a stored run.
+      A `TrainedRun` with the results and the trained models, of the same type that `load_run` returns for a stored run.
 
     Raises:
-      InputError: a setting, the data or the folder is unsuitable.
-      DivergedError: a device diverged.
+      InputError: a setting, the data or the output folder is unsuitable.
+      DivergedError: the training of a device diverged.
 
     Examples:
       >>> run = ddjax.train(algorithm="fedavg", models="linear", devices=4, rounds=20, eval_every=10, verbose=False)
@@ -116,7 +116,7 @@ def _is_callback(value: Any) -> bool:
 
 
 class _Reporter(Reporter):
-    """Reporter of a sweep whose messages name Python keywords instead of command-line flags."""
+    """Reporter that shows a sweep's progress and messages, with Python keywords in place of command-line flags."""
 
     def __init__(self, verbose: bool):
         self._verbose = verbose
@@ -137,24 +137,25 @@ class _Reporter(Reporter):
 def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.DataFrame:
     """Train with every combination of the listed values of the settings, as the command `ddjax sweep` does.
 
-    The keywords are those of `train`, but a list gives several values to try. A list inside that list is a single
-    value, which means what a list means in `train`. For example, `models=["mlp", ["mlp", Net]]` compares one
-    architecture with a mixture of two. Files are written only if you set `output_dir`; repeating the call then resumes
-    the sweep. After an interrupt, the function returns the finished runs, with a warning. Runs that fail or diverge
-    cause a warning, too.
+    The keywords are those of `train`, but a list gives several values to try. A list nested in that list counts as one
+    value, and is interpreted as `train` would interpret it. For example, `models=["mlp", ["mlp", Net]]` compares a run
+    in which all devices have `mlp` with a run in which the devices are divided between `mlp` and `Net`. Files are
+    written only if you set `output_dir`; repeating the call then resumes the sweep. After an interrupt, the function
+    returns the finished runs, with a warning. Runs that fail or diverge cause a warning, too.
 
     Args:
       *positional: not accepted; every setting is a keyword.
-      verbose: whether to print the plan of the sweep, and to show a progress bar.
+      verbose: whether to print which runs the sweep will make, and to show a progress bar.
       **settings: the settings; `flagfile` reads more settings from a flag file. `output_dir` is another name for
         `sweep_dir`.
 
     Returns:
-      The table of `results.csv`: a row for each run and evaluation, with a column for each setting and each metric.
-        With `select`, the table has the test results of the selected configurations.
+      The table of `results.csv`: a row for each run and evaluation, with a column for each setting and each metric. If
+        the setting `select` is used to choose the best hyperparameters, the table has the test results of the chosen
+        configurations.
 
     Raises:
-      InputError: a setting, the data or the folder is unsuitable.
+      InputError: a setting, the data or the output folder is unsuitable.
 
     Examples:
       >>> results = ddjax.sweep(algorithm=["local", "dsgd"], models="linear", devices=4, rounds=10, verbose=False)
@@ -185,7 +186,7 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
 
 
 def _document_keywords(function: Any, settings: Mapping[str, Field]) -> None:
-    """Put the settings into the signature and the docstring of a function, where `help()` and notebooks find them."""
+    """Add the settings to the signature and the docstring of `function`, so that `help()` and notebooks show them."""
     signature = inspect.signature(function)
     kind, lines, section = inspect.Parameter.KEYWORD_ONLY, [], ""
     parameters = [inspect.Parameter(field.flag, kind, default=field.default) for field in settings.values()]

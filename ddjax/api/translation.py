@@ -1,4 +1,7 @@
-"""Translation of Python keywords into settings, and of the flags in messages into Python keywords."""
+"""Translation between the Python API and the command line.
+
+Keyword arguments become settings, and command-line flags in messages to the user become keyword names.
+"""
 
 import contextlib
 import difflib
@@ -71,7 +74,10 @@ def errors_in_keywords() -> Iterator[None]:
 
 @contextlib.contextmanager
 def read_keywords(keywords: Mapping[str, Any], sweeping: bool) -> Iterator[tuple[GivenSettings, ObjectNames]]:
-    """Turn keywords into settings; Python objects among the values are registered until the `with` block ends.
+    """Convert the keyword arguments of `train` or `sweep` into settings, for use in a `with` block.
+
+    Settings refer to Python objects, such as models or arrays, by name. These objects are therefore registered under
+    temporary names until the block ends.
 
     Args:
       keywords: keyword → value; `None` stands for the default.
@@ -113,7 +119,10 @@ def read_keywords(keywords: Mapping[str, Any], sweeping: bool) -> Iterator[tuple
 
 
 def _find_included_files(keywords: Mapping[str, Any]) -> Sequence[str]:
-    """List the Python files to include: from the keyword `include` if it is given, otherwise from the flag file."""
+    """List the user's Python files that the setting `include` names.
+
+    The setting comes from the keyword `include` if it is given, and otherwise from the flag file.
+    """
     if "include" in keywords or "flagfile" not in keywords:
         return _convert("include", keywords.get("include", ()), ObjectNames())
     from ddjax.cli.flags import included_files  # loads absl
@@ -129,7 +138,7 @@ def _read_flag_file(name: Any, accepted: Mapping[str, Field]) -> dict[str, Any]:
 
 
 def _check_name(keyword: str, accepted: Mapping[str, Field]) -> str:
-    """Return the name under which a keyword's setting is stored; raise `InputError` if it is not in `accepted`."""
+    """Return the internal name of the setting for `keyword`; raise `InputError` if that name is not in `accepted`."""
     if (name := stored_name(keyword)) in accepted:
         return name
     if name in _FIELDS:
@@ -143,7 +152,7 @@ def _check_name(keyword: str, accepted: Mapping[str, Field]) -> str:
 
 
 def _axis(name: str, value: Any, sweeping: bool) -> list[Any]:
-    """List the values of a keyword: several if a sweep varies this setting, and otherwise one."""
+    """Return the values to run for the setting `name`: several if a sweep varies it, and otherwise just `[value]`."""
     if not (sweeping and name in LISTED):
         return [value]
     if name in ("dataset", "reference_dataset", "extra_test"):
@@ -176,7 +185,7 @@ def _convert(name: str, value: Any, names: ObjectNames) -> Any:
 
 
 def _join_group(item: Any) -> str:
-    """Write an item of `include`, `zip` or `exclude` in the syntax of its flag."""
+    """Format one item of the setting `include`, `zip` or `exclude` as it would be written on the command line."""
     if isinstance(item, Mapping):
         return ",".join(f"{name}={value}" for name, value in item.items())
     return ",".join(item) if isinstance(item, list | tuple) else str(item)

@@ -1,4 +1,4 @@
-"""Properties of the accelerators that are present."""
+"""Memory and compute capability of this machine's accelerators (GPUs or TPUs)."""
 
 import re
 from typing import Any
@@ -13,10 +13,10 @@ def free_accelerator_memory(accelerator: Any) -> int | None:
 
 
 def plannable_memory() -> int | None:
-    """Return the memory budget, in bytes per accelerator, for a program that is traced now; `None` for a CPU.
+    """Return how many bytes per accelerator the function that JAX is now tracing may use; `None` for a CPU.
 
-    The budget is the free memory. With several processes, it is the total memory, because all processes must trace the
-    same program.
+    With one process, this is the accelerator's free memory. With several processes, it is the total memory, because
+    free memory may differ between processes, and all of them must compile the same computation.
     """
     config: Any = jax.config
     default = config.jax_default_device  # each thread of a sweep has its own
