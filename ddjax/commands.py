@@ -1,4 +1,4 @@
-"""Command lines for messages, spelled as the user types them: `ddjax train`, or a script in a clone."""
+"""Spelling of commands in messages, to match how the user started ddjax: as `ddjax train`, or through a script."""
 
 import shlex
 import sys
@@ -28,7 +28,7 @@ def command_invocation(name: str) -> str:
 
 
 def message_prefix(name: str) -> str:
-    """Return the prefix of a command's messages: `plots.py` for a script, otherwise as in `command_invocation`."""
+    """Return the prefix of a command's messages, such as `ddjax plots`, `python -m ddjax plots` or `plots.py`."""
     return f"{name}.py" if _is_script() else command_invocation(name)
 
 

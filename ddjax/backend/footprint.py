@@ -1,4 +1,4 @@
-"""Memory and operations that a program needs, estimated only from its shapes."""
+"""Estimates of the memory and the operations that a JAX program needs, computed from array shapes alone."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -8,7 +8,7 @@ from jax.extend.core import Var
 
 
 def unpadded_bytes(shape: Any) -> int:
-    """Return the bytes of an array of this shape and dtype."""
+    """Return the size in bytes, without padding, of an array with the shape and dtype of the argument `shape`."""
     return math.prod(shape.shape) * shape.dtype.itemsize
 
 
@@ -32,13 +32,13 @@ def byte_counter_for(platform: str) -> Callable[[Any], int]:
 def peak_bytes(jaxpr: Any, shards: int = 1, size: Callable[[Any], int] = unpadded_bytes) -> int:
     """Estimate the peak memory of a program in bytes, without its inputs, summed over all shards.
 
-    Each array takes memory from the operation that creates it to the operation that last uses it. The arrays really
-    need less than this estimate, because a compiler fuses much of the program and updates arrays in place. The estimate
-    leaves out memory that the compiler itself needs.
+    Each array takes memory from the operation that creates it to the operation that last uses it. The arrays need less
+    memory in practice, because the compiler fuses many operations and updates arrays in place. The estimate leaves out
+    memory that the compiler itself needs.
 
     Args:
       jaxpr: the program.
-      shards: number of shards over which the parts of the program within `shard_map` are spread.
+      shards: number of shards on which the code inside `shard_map` runs.
       size: function that counts the bytes of one array (see `byte_counter_for`).
     """
     last: dict[Var, int] = {}
@@ -71,7 +71,11 @@ def operation_count(jaxpr: Any) -> int:
 
 
 def outline_program(jaxpr: Any) -> Iterator[tuple]:
-    """Yield the name of each operation, with the lengths of scans and the shapes of the costly operations' inputs."""
+    """Yield `(name, scan length, input shapes)` for each operation of a jaxpr, including nested operations.
+
+    The length is `None` unless the operation is a scan. Input shapes are listed only for matrix multiplications,
+    convolutions and calls of foreign functions.
+    """
     for equation in jaxpr.eqns:
         name = equation.primitive.name
         costly = name in ("dot_general", "conv_general_dilated", "ffi_call")

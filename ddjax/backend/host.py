@@ -25,7 +25,7 @@ def available_cores() -> int:
 
 
 def cpu_name() -> str:
-    """Return the model of this machine's CPU or, if the operating system does not say, the name of the machine."""
+    """Return the model name of the CPU, or the machine's name if the operating system does not report the model."""
     names = re.findall(r"^model name\s*:\s*(.*)", _CPUS.read_text(), re.MULTILINE) if _CPUS.exists() else []
     return names[0] if names else platform.node()
 
@@ -78,7 +78,10 @@ def _cgroup_directories(controller: str) -> Iterator[Path]:
 
 
 def _read_words(path: Path) -> list[str]:
-    """Return the words of a file, or an empty list if it cannot be read, as in a cgroup without this limit."""
+    """Return the whitespace-separated words of a file, or an empty list if the file cannot be read.
+
+    For example, the file for a resource limit may not exist in a cgroup that does not set that limit.
+    """
     try:
         return path.read_text().split()
     except OSError:

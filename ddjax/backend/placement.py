@@ -1,4 +1,7 @@
-"""Placement of examples on accelerators as flat rows; private examples go to the shard of their device."""
+"""Placement of examples on accelerators, with each example flattened to one row.
+
+The private examples of a simulated device are stored on the accelerator (shard) that simulates that device.
+"""
 
 import dataclasses
 import math
@@ -20,7 +23,9 @@ from ddjax.types import Problem
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Examples:
-    """Examples `[M, …]`, each stored as a flat row, because a TPU would pad each row of pixels to whole tiles.
+    """Array of examples `[M, …]` that stores each example as one flat row.
+
+    Flat rows save memory on a TPU, which would pad each row of an image's pixels to whole tiles.
 
     An instance can be used like an array `[M, …]`, with operators, methods, indices and functions of `jax.numpy`.
     Within `sharding.map_device_shards`, sharded examples contain only the rows of the current shard, but are still
@@ -29,8 +34,8 @@ class Examples:
     Attributes:
       rows: the flat examples, `[M, D]`, or labels, `[M]`.
       example_shape: shape of one example.
-      layout: number of devices of each architecture, in order, for which the rows are sharded; empty if the rows are
-        replicated. Every shard has the same number of rows.
+      layout: number of simulated devices with each model architecture, in device order; these numbers determine how the
+        rows are sharded. Empty if the rows are replicated. Every shard has the same number of rows.
     """
 
     rows: Any
@@ -64,7 +69,7 @@ class Examples:
         return iter(self[:])
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
-        """Return all examples on the host."""
+        """Return all examples as a NumPy array in host memory."""
         return np.asarray(sharding.to_host(self.rows), dtype).reshape(self.shape)
 
     def __jax_array__(self) -> jax.Array:
@@ -72,7 +77,7 @@ class Examples:
         return jnp.asarray(self[:])
 
     def __getattr__(self, name: str) -> Any:
-        """Return a method or an attribute of the array, such as `mean`."""
+        """Look up an attribute or a method, such as `mean`, on the array `[M, …]` of all examples."""
         if name.startswith("_") or name in self.__dataclass_fields__:  # as while an object is copied
             raise AttributeError(name)
         return getattr(self.__jax_array__(), name)
@@ -105,7 +110,7 @@ for _name in ["lt", "le", "gt", "ge", "ne", "neg", "abs", "invert"]:
 
 
 def as_flat_examples(x: Any) -> Examples:
-    """Store examples `[M, …]` (an array or its shape) as flat rows that are replicated on every shard."""
+    """Flatten examples `[M, …]` to one row each, without sharding them; `x` may be a `jax.ShapeDtypeStruct`."""
     if isinstance(x, Examples):
         return x
     rows = (len(x), math.prod(x.shape[1:])) if x.ndim > 1 else x.shape
@@ -116,7 +121,7 @@ def as_flat_examples(x: Any) -> Examples:
 
 
 def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
-    """Gather the examples of a subset of the devices on the shards that execute these devices.
+    """Collect the examples of `C` selected devices, each on the shard that will simulate the device.
 
     Only examples that lie on another shard are sent, one device at a time. Few examples move if the devices are in
     ascending order.
@@ -126,7 +131,8 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
       data: sharded `Examples` `[M, …]`, from which the rows are taken.
 
     Returns:
-      The new row numbers, `[C, n_max]`, and the data with only these rows.
+      The row numbers `[C, n_max]` of the devices' examples in the collected data, followed by one `Examples` of
+      collected rows for each item of `data`.
     """
     (devices, max_examples), shards = indices.shape, sharding.shard_count()
     rows_per_shard, devices_per_shard = len(data[0].rows) // shards, -(-devices // shards)
@@ -164,9 +170,9 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
 
 
 def place_problem(problem: Problem, mesh: Mesh, groups: Sequence[int]) -> Problem:
-    """Place a problem on a mesh.
+    """Place the data of a learning problem on a mesh of accelerators.
 
-    Each accelerator gets the private examples of its devices, and everything else is replicated.
+    Each accelerator gets the private examples of the devices that it simulates, and everything else is replicated.
 
     A process reads only the private examples of its own devices. If the problem has shapes (`jax.ShapeDtypeStruct`) in
     place of arrays, the result has shapes, too.
@@ -175,7 +181,7 @@ def place_problem(problem: Problem, mesh: Mesh, groups: Sequence[int]) -> Proble
       problem: problem with NumPy or JAX arrays. Every process must pass the same arrays, unless they are already on
         this mesh.
       mesh: mesh with the axis `devices`.
-      groups: number of devices of each architecture, in the order of the device numbers; the devices of each
+      groups: number of devices with each model architecture, in the order of the device numbers; the devices of each
         architecture are distributed evenly over the accelerators.
     """
     if isinstance(problem.x, Examples) and problem.x.spread:
@@ -205,11 +211,11 @@ class Layout(NamedTuple):
     """Assignment of private examples to several shards.
 
     Attributes:
-      indices: `[N, n_max]`, `Problem.private_indices` renumbered for the stored order.
-      source: `[M']` row of `Problem.x` that each stored row copies; each of the `S` shards stores `M' / S` rows. `None`
-        if only shapes are known.
+      indices: `[N, n_max]`, for each device, the numbers of the stored rows that hold its examples.
+      source: `[M']`, for each stored row, the row of `Problem.x` of which it is a copy. Each of the `S` shards stores
+        `M' / S` rows. `None` if only the shapes of the arrays are known.
       total: number `M'` of stored rows.
-      groups: see `place_problem`.
+      groups: number of devices with each model architecture (see `place_problem`).
     """
 
     indices: Any
@@ -218,7 +224,7 @@ class Layout(NamedTuple):
     groups: tuple[int, ...]
 
     def lay(self, x: Any, mesh: Mesh) -> Examples:
-        """Store examples `[M, …]` (an array or its shape) in this layout."""
+        """Distribute examples `[M, …]` over the shards in this layout; `x` may be a `jax.ShapeDtypeStruct`."""
         example_shape, spread = tuple(x.shape[1:]), sharding.leading_axis_sharding(mesh)
         shape = (self.total, math.prod(example_shape)) if example_shape else (self.total,)
         if self.source is None or isinstance(x, jax.ShapeDtypeStruct):
@@ -235,14 +241,15 @@ class Layout(NamedTuple):
 def assign_rows_to_shards(indices: Any, counts: Any, shards: int, groups: tuple[int, ...]) -> Layout:
     """Assign private examples to the shards of the devices that hold them.
 
-    All shards get as many rows as the largest one needs, so devices with very uneven numbers of examples waste memory.
+    Every shard is padded to as many rows as the fullest shard has. This wastes memory if the numbers of examples differ
+    greatly between devices.
 
     Args:
       indices: `Problem.private_indices`, an array or its shape.
       counts: `Problem.private_counts`, an array or its shape; for a shape, every device is assumed to hold
         `n_max` examples.
       shards: number of shards.
-      groups: see `place_problem`.
+      groups: number of devices with each model architecture (see `place_problem`).
     """
     devices, max_examples = indices.shape
     shard = np.concatenate([np.arange(size) // -(-size // shards) for size in groups])
@@ -265,9 +272,9 @@ def assign_rows_to_shards(indices: Any, counts: Any, shards: int, groups: tuple[
 
 
 def group_sizes(state: Any, problem: Problem) -> list[int]:
-    """Return the number of devices of each architecture, in the order of the groups, from the shapes of a state.
+    """Return the number of devices with each model architecture, read from the array shapes of an algorithm's state.
 
-    If the state does not distinguish architectures, there is one number for all devices.
+    If the state does not group the devices by architecture, the list holds only the total number of devices.
     """
     sizes = [jax.tree.leaves(stacked)[0].shape[0] for stacked in getattr(state, "devices", ())]
     devices = len(problem.private_indices)

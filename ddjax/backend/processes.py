@@ -1,4 +1,7 @@
-"""Agreement among the processes that share a run. Every process must make the same calls, in the same order."""
+"""Collective operations by which the processes of a multi-process run agree on a value.
+
+Every process must make the same calls, in the same order.
+"""
 
 from collections.abc import Callable
 
@@ -10,7 +13,7 @@ from ddjax.errors import InputError
 
 
 def max_over_processes(number: float) -> float:
-    """Return the largest of the numbers that the processes pass; with several processes, it is rounded to float32."""
+    """Return the maximum of `number` over all processes; it is rounded to float32 if there are several processes."""
     if jax.process_count() == 1:
         return number
     return float(multihost_utils.process_allgather(np.float32(number)).max())

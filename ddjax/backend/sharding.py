@@ -1,7 +1,9 @@
-"""Sharding of the device axis over accelerators, hosts or CPU host devices, on a one-dimensional `jax.sharding.Mesh`.
+"""Sharding of the simulated devices over a one-dimensional `jax.sharding.Mesh`.
 
-Sharding changes no result, apart from the order in which a few sums over devices are computed. Everything
-that belongs to one device is computed on one shard. If the number of devices is not a multiple of the number of shards,
+The mesh may consist of accelerators, on one or several hosts, or of JAX's CPU devices.
+
+Sharding changes no result, apart from the order in which a few sums over devices are computed. Everything that belongs
+to one device is computed on one shard. If the number of devices is not a multiple of the number of shards, dummy
 devices are added as padding, and are removed before any other code sees them. The functions use the *ambient mesh*,
 which `Simulation` sets with `jax.set_mesh`. Without a mesh, everything runs on one accelerator.
 """
@@ -31,12 +33,12 @@ def make_device_mesh(accelerators: Sequence[jax.Device] | None = None) -> Mesh:
 
 
 def shard_count() -> int:
-    """Count the accelerators over which the ambient mesh shards the device axis."""
+    """Return the number of accelerators that share the simulated devices in the current mesh (see `jax.set_mesh`)."""
     return jax.sharding.get_abstract_mesh().shape.get(AXIS, 1)
 
 
 def mesh_platform(mesh: Mesh | None = None) -> str:
-    """Return `cpu`, `gpu` or `tpu`: the platform of a mesh, or of the ambient mesh if none is given."""
+    """Return `cpu`, `gpu` or `tpu`: the platform of `mesh`, or by default of the mesh set with `jax.set_mesh`."""
     if mesh is not None:
         name = mesh.devices.flat[0].platform
     else:
@@ -56,9 +58,10 @@ def leading_axis_sharding(mesh: Mesh) -> NamedSharding:
 
 
 def stacked_shardings(mesh: Mesh, tree: PyTree) -> PyTree:
-    """Return shardings that split each leaf (an array or its shape) along its leading axis between compiled calls.
+    """Return the sharding in which each leaf of `tree` is stored between calls of a compiled function.
 
-    A leaf whose leading axis does not divide evenly is replicated between calls, and sharded only inside a call.
+    A leaf (an array or its shape) is split along its leading axis if that axis divides evenly over the accelerators.
+    Any other leaf is replicated between calls, and sharded only inside a call.
     """
 
     def layout(leaf) -> NamedSharding:
@@ -69,14 +72,18 @@ def stacked_shardings(mesh: Mesh, tree: PyTree) -> PyTree:
 
 
 def replicate_stacked(tree: PyTree) -> PyTree:
-    """Replicate stacked arrays on every accelerator of the ambient mesh, for example before a loop over devices."""
+    """Copy arrays `[N, …]`, which have one row per simulated device, in full to every accelerator of the current mesh.
+
+    This is needed, for example, before a loop over the devices.
+    """
     return tree if shard_count() == 1 else jax.lax.with_sharding_constraint(tree, P())
 
 
 def place_on_mesh(tree: PyTree, layout: PyTree) -> PyTree:
     """Place arrays on a mesh; every process must pass the same arrays.
 
-    If any array is a shape (`jax.ShapeDtypeStruct`), all become shapes, so no accelerator is needed.
+    If any leaf is a `jax.ShapeDtypeStruct`, all leaves are returned as `jax.ShapeDtypeStruct`s, so no accelerator is
+    needed.
 
     Args:
       tree: pytree of arrays.
@@ -107,16 +114,17 @@ def to_host(x: Any) -> np.ndarray:
 
 
 def map_device_shards(function: Callable[..., PyTree], shared: PyTree, *arguments: PyTree) -> PyTree:
-    """Call a function of stacked pytrees on every shard, with the devices of that shard.
+    """Call `function` on every shard, passing it only the rows of `arguments` that belong to that shard's devices.
 
     Args:
-      function: `(shared, *arguments)`, which takes leaves `[n, …]` for any `n`, treats each device independently, and
-        returns leaves `[n, …]`. It must not close over a traced array.
-      shared: values that are the same for all devices; each shard gets only its own rows of sharded `Examples`.
+      function: function that is called as `function(shared, *arguments)`. It takes leaves `[n, …]` for any `n`, treats
+        each device independently, and returns leaves `[n, …]`. It must not close over a traced array.
+      shared: values that are the same for all devices. Sharded `Examples` are an exception: each shard gets only its
+        own rows of them.
       arguments: pytrees with leaves `[N, …]`.
 
     Raises:
-      ValueError: the private examples were sharded for groups with different numbers of devices.
+      ValueError: the private examples were sharded for a number of devices that does not match `arguments`.
     """
     shards = shard_count()
     if shards == 1:
@@ -140,7 +148,9 @@ def map_device_shards(function: Callable[..., PyTree], shared: PyTree, *argument
 
 
 def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
-    """Add a halo of rows from the preceding and following shards, cyclically; call this within `map_device_shards`.
+    """Extend `x` with rows from the preceding and following shards (a halo), treating the shards as a ring.
+
+    Call this function within `map_device_shards`.
 
     Args:
       x: rows of this shard; every shard has the same number of rows.
@@ -150,7 +160,10 @@ def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
     shards, rows = shard_count(), len(x)
 
     def distant_rows(count: int, distance: int) -> list[jax.Array]:
-        """Collect `count` rows from increasingly distant shards; only the last shard may contribute in part."""
+        """Fetch `count` rows from other shards, starting with the shard at offset `distance` and moving outwards.
+
+        Each of these shards sends all its rows, except the farthest, which sends only as many as are still needed.
+        """
         parts = []
         while count > 0:
             part = (x[:count] if distance > 0 else x[-count:]) if count < rows else x
@@ -163,7 +176,7 @@ def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
 
 
 def map_column_shards(function: Callable[[PyTree, jax.Array], jax.Array], shared: PyTree, x: jax.Array) -> jax.Array:
-    """Call `function(shared, x)` for `x` `[N, …]` on every shard, with all rows and a slice of the columns.
+    """Compute `function(shared, x)` in parallel, giving each shard all `N` rows of `x` but only some of its columns.
 
     An all-to-all exchange reshards `x` from rows to columns, and a second exchange reshards the result back. An
     all-gather of `x` would move several times as many bytes, and would keep all of `x` on every accelerator. On a CPU,

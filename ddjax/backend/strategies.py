@@ -1,8 +1,8 @@
 """Execution strategies: rules that choose the fastest implementation for a platform, array shapes and a mesh.
 
 The rules for CPUs come from measurements. The rules for TPUs and GPUs are derived from the speed and the memory
-bandwidth of a chip, and were checked against the programs that the compilers generate (`ddjax benchmark
---target`). Each strategy can be forced by a setting, and `--autotune` measures instead of following the rules.
+bandwidth of a chip, and were checked against the programs that the compilers generate (`ddjax benchmark --target`). A
+setting can override each rule, and `--autotune` chooses strategies by timing them instead.
 """
 
 import contextlib
@@ -20,9 +20,10 @@ class Chip(NamedTuple):
     Attributes:
       flops: floating-point operations per second in matrix multiplications at full float32 precision.
       bandwidth: bytes per second that the memory of the chip reads or writes.
-      gather: number of passes over the values of all devices that the `gather` strategy makes per neighbour (a guess).
-      shift: number of such passes that the `shift` strategy makes per neighbour. On a TPU, there are two, because a
-        shifted array has two parts, and each part costs a pass over the whole array.
+      gather: cost per neighbour of mixing with the `gather` strategy (a guess). The unit is one pass through memory
+        over the values of all devices.
+      shift: cost per neighbour of the `shift` strategy, in the same unit. On a TPU, it is 2, because a cyclically
+        shifted array consists of two slices, and each slice costs a pass over the whole array.
     """
 
     flops: float
@@ -47,7 +48,7 @@ def choose_mixing_strategy(
 
     Args:
       platform: `cpu`, `gpu` or `tpu`.
-      devices: `N`.
+      devices: number `N` of simulated devices.
       heard: mean in-degree, the number of neighbours from which a device receives values.
       message: number `P` of values that each device holds.
       shards: number of accelerators that share the work.
@@ -72,21 +73,22 @@ def choose_mixing_strategy(
 
 
 def choose_convolution_strategy(platform: str) -> str:
-    """Choose how to convolve: by ddjax's CPU `kernels`, by `products` (matrix multiplications), or `native`.
+    """Choose `kernels` (ddjax's CPU kernels), `products` (matrix multiplications) or `native` (XLA) for convolutions.
 
     On a CPU, native convolutions take 10 to 60 times as long as matrix multiplications. On a GPU, native convolutions
     use cuDNN, as in PyTorch; `products` would move twice as many bytes, and be memory-bound. On a TPU, matrix
-    multiplications take twice as long as native convolutions. With 16 or 32 channels, either strategy fills at most a
-    quarter of a TPU's matrix unit.
+    multiplications take twice as long as native convolutions. With 16 or 32 channels, both `products` and `native` use
+    at most a quarter of a TPU's matrix unit.
     """
     return "kernels" if platform == "cpu" else "native"
 
 
 def choose_micro_batch(platform: str, convolutional: bool) -> int:
-    """Choose the micro-batch size of a learner, the number of examples processed at a time; 0 means the whole batch.
+    """Choose the micro-batch size, the number of examples that a model processes at a time; 0 means the whole batch.
 
-    The number for CPUs comes from measurements: with so few examples, the patches of convolutions that are built from
-    matrix multiplications stay in cache. The CPU kernels copy no patches, so they do not count as `convolutional` here.
+    `convolutional` says whether the model computes convolutions as matrix multiplications of image patches. On a CPU, a
+    small micro-batch keeps these patches in cache; its size comes from measurements. ddjax's CPU kernels copy no
+    patches, so `convolutional` should be false for a model that uses them.
     """
     return 8 if convolutional and platform == "cpu" else 0
 
@@ -102,7 +104,7 @@ _LARGE_CNN_BYTES = 600_000
 
 
 def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int, distills: bool = False) -> int | None:
-    """Choose the number of devices that one accelerator vectorizes at a time, the `chunk` of a group.
+    """Choose the chunk size: how many simulated devices one accelerator processes at a time, in vectorized form.
 
     `None` means as many as fit in memory (see `chunk_size_that_fits`).
     """
@@ -116,8 +118,9 @@ def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int
 def chunk_size_that_fits(platform: str, count: int, bytes_each: float) -> int:
     """Choose a chunk size for processing `count` devices or examples that need `bytes_each` bytes each.
 
-    A chunk takes at most an eighth of the free memory, which leaves room for the state and its messages. The limit is
-    rounded down to a power of two, so that small changes of the free memory seldom change the program.
+    A chunk takes at most an eighth of the free memory, which leaves room for the training state and the messages
+    between devices. This memory limit is rounded down to a power of two, so that small changes of the free memory
+    seldom change the compiled program.
     """
     free = plannable_memory()
     limit = 2 ** int(math.log2(max(_ABSENT_MEMORY[platform] if free is None else free, 8) / 8))
@@ -146,8 +149,8 @@ def loop_in_cuda_graph(enabled: bool) -> Iterator[None]:
 def loop_compiler_options(platform: str, operations: int) -> dict[str, str]:
     """Return compiler options for the loop over rounds, given the number of primitive operations in one round.
 
-    On a CPU, a long program is compiled at LLVM's optimization level 1. It then compiles faster and runs no slower,
-    because most of its time goes into matrix multiplications.
+    On a CPU, a program with many operations is compiled at LLVM's optimization level 1. It then compiles faster and
+    runs no slower, because most of its time goes into matrix multiplications.
 
     On a GPU, XLA's defaults apply, so the host waits for the loop condition in each round. `loop_in_cuda_graph` avoids
     this wait, but loops in CUDA graphs have crashed processes (openxla/xla 35760 and 46952).
@@ -171,9 +174,9 @@ def one_shot_compiler_options(platform: str) -> dict[str, str]:
 def matmul_precision(platform: str, precision: str) -> str:
     """Return JAX's name for the precision of matrix multiplications.
 
-    On a GPU, a name such as "TF32_TF32_F32" fixes the algorithm, whereas "tensorfloat32" means float32 in some kernels,
-    and "bfloat16" means TF32. A TPU multiplies in passes of bfloat16: one pass for `bfloat16`, three for `tf32`, and
-    six for `float32`.
+    On a GPU, the result names an exact algorithm, such as "TF32_TF32_F32", because JAX's general names are unreliable
+    there: "tensorfloat32" means float32 in some kernels, and "bfloat16" means TF32. A TPU builds each product from
+    bfloat16 multiplications: one for `bfloat16`, three for `tf32`, and six for `float32`.
 
     Args:
       platform: `cpu`, `gpu` or `tpu`.

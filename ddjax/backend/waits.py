@@ -12,7 +12,10 @@ _YOUNG_OBJECTS = 100_000  # allocations between two garbage collections; Python'
 
 @contextlib.contextmanager
 def observe_waits(observer: Observer) -> Iterator[None]:
-    """Enter the context `observer(activity)` for each `waiting_for(activity)` inside this `with` block."""
+    """Register `observer` to be told about slow steps, such as compilation, inside this `with` block.
+
+    Each `with waiting_for(activity)` block then runs inside the context manager `observer(activity)`.
+    """
     token = _OBSERVER.set(observer)
     try:
         yield

@@ -1,1 +1,1 @@
-"""The commands: flags, signals and console output. Nothing in `ddjax.experiments` imports this package."""
+"""The command-line interface: flags, signals and console output. `ddjax.experiments` never imports this package."""

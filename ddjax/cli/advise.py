@@ -44,12 +44,15 @@ _PROJECT = ("dataset", "devices", "topology", "clock")  # settings that describe
 
 @functools.cache
 def default_search_space() -> CommandLine:
-    """Read the default search space."""
+    """Read the flag file that lists the algorithms and hyperparameter values that `ddjax advise` tries by default."""
     return parse_command_line(plan.sweep_fields(), ["", "--flagfile=advice"])
 
 
 def advice_fields() -> dict[str, Field]:
-    """Return the command's flags: the limits, and a sweep's flags with their defaults taken from the search space."""
+    """Return the flags of `ddjax advise` by name: the limits on traffic and time, and the flags of a sweep.
+
+    The sweep flags take their defaults from the default search space.
+    """
     flags = {
         name: dataclasses.replace(
             field, default=field.default if name in ADDED_SETTINGS else default_search_space().values[name]
@@ -61,10 +64,13 @@ def advice_fields() -> dict[str, Field]:
 
 
 def add_search_defaults(command_line: CommandLine) -> CommandLine:
-    """Fill in omitted flags from the default search space, if at least one candidate algorithm uses them.
+    """Take the value of each omitted flag from the default search space.
+
+    A filled-in flag is marked as `present` only if the sweep itself or at least one candidate algorithm uses it.
 
     Raises:
-      InputError: a flag that describes the project has several values, or an algorithm is unknown.
+      InputError: a flag that describes the user's project, such as `--dataset` or `--devices`, has several values, or
+        an algorithm is unknown.
     """
     values, flag_names = default_search_space().values | command_line.values, command_line.present
     for name in flag_names & LISTED.keys():
@@ -78,7 +84,7 @@ def add_search_defaults(command_line: CommandLine) -> CommandLine:
 
 
 def format_assumed_flags(cells: Sequence[SweepRun], metric: str, limits: Limits, flag_names: frozenset[str]) -> str:
-    """Format the flags that describe the project but were not given, with their assumed values."""
+    """List the omitted flags that describe the user's project, such as `--dataset`, with their assumed values."""
     settings = cells[0].settings
     values = {name: getattr(settings, name) for name in _PROJECT if any(run.values[name] for run in cells)}
     values |= {"partition": settings.partition or TASKS[metric].partition}

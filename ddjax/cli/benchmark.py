@@ -7,8 +7,8 @@
 The command prints a row for each combination of the comma-separated values and writes all rows as JSON. It measures
 each row in a fresh process, on random data, with the compiled loop of `ddjax train`. Each measurement is repeated, and
 one repeat runs as many rounds as fit into `--seconds`. A *device-step* is one round of one device: one optimizer step
-and, with distillation and D-SGD, the device's share of the mixing. The workload `evaluation` is not a round; it
-evaluates all devices on `--test_examples` examples and the reference set.
+and, with distillation and D-SGD, the device's share of the mixing. The workload `evaluation` (`--work=evaluation`) does
+not train. It evaluates all devices on `--test_examples` examples and the reference set.
 
 - `us_per_device_step`: median over the repeats, in microseconds; `us_per_device_step_repeats` lists all repeats.
 - `seconds_compile`: time to trace and compile the loop over rounds. For the workload `evaluation`, it is the time of
@@ -21,9 +21,10 @@ evaluates all devices on `--test_examples` examples and the reference set.
   fits into cache may exceed `peak_bytes_per_second`.
 - `peak_memory_bytes`: peak memory of the process up to the first repeat, including libraries and compilation; on a GPU,
   peak memory of the arrays.
-- `ratio_to_parts`: time of a distillation round divided by the time of its two parts. One part is the local step of
-  `local_sgd`. The other is the forward and backward pass over a reference minibatch, without sampling, mixing or an
-  optimizer. The parts are measured after each repeat. The value is the median; `ratios_to_parts` lists all ratios.
+- `ratio_to_parts`: time of a distillation round divided by the total time of its two main computations, timed
+  separately. One is the local step of `local_sgd`. The other is the forward and backward pass over a reference
+  minibatch, without sampling, mixing or an optimizer. Both are measured after each repeat. The value is the median;
+  `ratios_to_parts` lists all ratios.
 - `ratio_to_torch`, and likewise for each other baseline: the baseline's time divided by the time of the same work in
   ddjax. The baseline and ddjax are timed in turn, and each pair of repeats gives a ratio. The value is the median;
   `ratios_to_torch` lists all ratios. `processor_ratio_to_torch` compares CPU times, which are less sensitive to other
@@ -31,7 +32,7 @@ evaluates all devices on `--test_examples` examples and the reference set.
 
 With `--target`, nothing is allocated or run. The command compiles the same programs from the shapes of their arrays,
 each in a fresh process. A row describes the compiled program on one chip, for one round or one evaluation.
-docs/execution.md says how far to trust the rows.
+docs/execution.md says how accurate these predictions are.
 
 - `fits`: whether `held_bytes` (the data and the training state) and `temporary_bytes` fit into `available_bytes`. If
   the compiler refuses the program, `refusal` holds the compiler's message, and other values are missing.
@@ -47,8 +48,8 @@ docs/execution.md says how far to trust the rows.
 - `forms`, `product`, `forms_picked`: the execution strategy of each model, the strategy for multiplying by the mixing
   matrix `W`, and a sentence that describes both.
 
-`--save=FILE` stores the rows. `--compare=FILE` lists the rows that are worse than the stored ones; the exit code is 1
-if there are any.
+`--save=FILE` stores the rows. `--compare=FILE` lists the rows whose results are worse than those stored in FILE; the
+exit code is 1 if there are any.
 """
 
 import datetime
@@ -76,7 +77,7 @@ from ddjax.experiments.storage.files import write_atomically
 
 
 def run_benchmark(command_line: CommandLine) -> int:
-    """Measure or predict the requested rows; return 1 if a row is worse than in the file given by `--compare`."""
+    """Run the requested benchmarks or predictions; return 1 if a result is worse than in the `--compare` file."""
     settings = command_line.take(BenchmarkSettings)
     accelerators, workloads = parse_targets(settings, command_line.present), expand_cases(settings)
     planned = [(target, case) for target in accelerators for case in workloads]
@@ -104,7 +105,7 @@ def run_benchmark(command_line: CommandLine) -> int:
 
 
 def _run_jobs(jobs: Sequence[Job], columns: tables.Columns, output: Path, include: Sequence[str]) -> list[dict]:
-    """Run each job in a fresh process, print its row, and write all rows so far."""
+    """Run each job in a fresh process and print its results as a table row; update the file `output` after each job."""
     print(tables.pad_columns(columns, columns), flush=True)
     rows: list[dict] = []
     for number, (case, job) in enumerate(jobs, 1):
@@ -117,7 +118,7 @@ def _run_jobs(jobs: Sequence[Job], columns: tables.Columns, output: Path, includ
 
 
 def _print_regressions(rows: Sequence[dict], baseline: Sequence[dict], settings: BenchmarkSettings) -> int:
-    """Print the rows that got worse; return 1 if any did."""
+    """Print the benchmark results that are worse than in `baseline`; return 1 if there are any."""
     lines = [line for row in rows if (line := comparison.describe_regression(row, baseline, settings.tolerance))]
     print(*(lines or [f"no row is worse than in {settings.compare}"]), sep="\n")
     return bool(lines)

@@ -16,8 +16,8 @@ def print_overview(built: Experiment, flag_names: Collection[str] = ()) -> None:
 
     Args:
       built: the experiment.
-      flag_names: names of the settings that the user gave; the overview lists any of these settings that have no
-        effect.
+      flag_names: names of the settings that the user gave; the overview points out those that have no effect on this
+        experiment.
     """
     print("\n".join(describe_experiment(built, flag_names)))
 
@@ -29,7 +29,7 @@ def print_results(experiment: Experiment, last: Evaluation, summary: dict, model
       experiment: the experiment.
       last: last evaluation of the run.
       summary: content of `summary.json`.
-      models: models that the run keeps.
+      models: the devices whose trained models the run saves.
     """
     lines, width = describe_results(experiment, last, summary, str(models))
     print("\n".join(["", *lines]))
@@ -37,10 +37,10 @@ def print_results(experiment: Experiment, last: Evaluation, summary: dict, model
 
 
 def print_wall_time(seconds: Mapping[str, float], width: int = 14) -> None:
-    """Print the wall time of each phase, rounded to 0.1 s, and the sum of the rounded times.
+    """Print the wall time of each stage of a run, such as training, rounded to 0.1 s, and the sum of these times.
 
     Args:
-      seconds: seconds of each phase and their `total` (see `stopwatch.Clock.seconds`).
+      seconds: seconds by name of the stage, and their sum under the key `total` (see `stopwatch.Clock.seconds`).
       width: width of the first column.
     """
     tenths = {name: round(10 * value) for name, value in seconds.items() if name != "total"}

@@ -1,11 +1,11 @@
-"""Study convergence: measure the quantities that the theory bounds, at log-spaced rounds, and fit their rates.
+"""Measure the quantities that convergence theory bounds, at log-spaced rounds, and fit their convergence rates.
 
     ddjax convergence --topology=ring,directed_ring --consensus=tracking --precision=float64
 
-A study measures these quantities exactly. It takes the flags of `ddjax train`, as comma-separated lists like those of
-`ddjax sweep`. A *curve* is one combination of flags, run with every seed. The study writes into --output_dir:
-convergence.csv (a row per curve, seed and round), devices.csv (a row per curve, seed, round and device), summary.json,
-summary.md, and figures (PNG and PDF).
+A *study* is the set of runs that this command makes. It computes these quantities exactly, rather than estimating them.
+It takes the flags of `ddjax train`, as comma-separated lists like those of `ddjax sweep`. A *curve* is one combination
+of flags, run with every seed. The study writes into --output_dir: convergence.csv (a row per curve, seed and round),
+devices.csv (a row per curve, seed, round and device), summary.json, summary.md, and figures (PNG and PDF).
 """
 
 import datetime
@@ -28,7 +28,10 @@ from ddjax.experiments.sweeps.plan import LISTED, SweepRun, SweepSettings
 
 
 def plan_study_runs(command_line: CommandLine) -> list[SweepRun]:
-    """Return the runs of a study, which are planned like those of a sweep but with different defaults."""
+    """Return the runs of a convergence study: one per combination of flag values, as in a sweep.
+
+    Omitted flags take the defaults of `ddjax convergence`, which differ from those of `ddjax sweep`.
+    """
     lists = DEFAULTS | {name: command_line.values[name] for name in LISTED if name in command_line.present}
     cells = plan.plan_runs(lists, shared_settings(command_line.values), command_line.take(SweepSettings))
     for cell in cells:
@@ -37,7 +40,7 @@ def plan_study_runs(command_line: CommandLine) -> list[SweepRun]:
 
 
 def run_study(command_line: CommandLine) -> int:
-    """Run the study that the command line describes, and return the exit code."""
+    """Run the convergence study that the command line describes, and return the exit code."""
     settings = command_line.take(StudySettings)
     settings.check()
     cells = plan_study_runs(command_line)
@@ -51,7 +54,7 @@ def run_study(command_line: CommandLine) -> int:
 
 
 def _run_and_report(settings: StudySettings, cells: Sequence[SweepRun], folder: Path) -> int:
-    """Run the study, write the results into a folder, and return the exit code."""
+    """Run the convergence study, write the results into `folder`, and return the exit code."""
     planned = running.plan_curves(cells, settings, data_lines)
     for line in dict.fromkeys(line for curve in planned for line in curve.lines):
         print(f"  {line}", flush=True)

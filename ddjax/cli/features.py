@@ -41,7 +41,7 @@ _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
 
 @dataclasses.dataclass(frozen=True)
 class FeatureSettings:
-    """Settings of `ddjax features`, apart from the settings for reading data, which `ddjax train` also has."""
+    """Settings of `ddjax features`, except the data-reading settings that it shares with `ddjax train`."""
 
     output: str = setting(
         "features.npz", "New .npz file for the features; pass it to --dataset to train on them.", section="Features"
@@ -101,7 +101,7 @@ def _run_features(command_line: CommandLine) -> None:
 
 
 def _print_dataset(source: str, dataset: data.Dataset, examples: RawExamples) -> None:
-    """Print what ddjax read."""
+    """Print a summary of the dataset that was read from `source`."""
     targets = f"{dataset.outputs} classes" if dataset.y_train.dtype.kind != "f" else "numbers to predict"
     owners = "" if dataset.owner is None else f", {format_count(len(np.unique(dataset.owner)), 'owner')}"
     kind = examples.kind.replace("sounds", "audio clips")
@@ -116,7 +116,10 @@ def _print_dataset(source: str, dataset: data.Dataset, examples: RawExamples) ->
 def _load_model(
     model: str, examples: RawExamples, dataset: data.Dataset
 ) -> tuple[Callable[[Sequence[Any]], np.ndarray], Sequence[Any]]:
-    """Return a function from `B` examples to features `[B, D]`, and the model's `Origin` fields if it is pretrained."""
+    """Load a model, and return a function that maps `B` examples to features `[B, D]`, with the model's origin.
+
+    The origin is the first four fields of a pretrained model's `Origin`; it is empty for other models.
+    """
     if not is_pretrained(model):
         return module_features(model, examples.kind, dataset.x_train.shape[1:], dataset.outputs), ()
     pretrained = Pretrained(model, examples.kind)
@@ -130,7 +133,10 @@ def _load_model(
 
 
 def _labels_to_names(names: Sequence[str], numbers: np.ndarray) -> np.ndarray:
-    """Replace the indices `numbers` by their `names`, if there are names; names that are all integers become ints."""
+    """Return `names[i]` for each `i` in `numbers`, or `numbers` unchanged if `names` is empty.
+
+    If every name spells an integer, the names are returned as integers.
+    """
     if not names:
         return numbers
     integers = all(name.removeprefix("-").isdecimal() and str(int(name)) == name for name in names)
@@ -145,7 +151,7 @@ class _Progress:
         self._total, self._count, self._start, self._said = total, 0, time.monotonic(), time.monotonic()
 
     def add(self, count: int) -> None:
-        """Count examples that are done."""
+        """Advance the progress by `count` finished examples."""
         self._count += count
         self._bar.update(count)
         moment = time.monotonic()
@@ -154,7 +160,7 @@ class _Progress:
             print(f"{self._count:,}/{self._total:,} examples, about {format_duration(remaining)} left", file=sys.stderr)
 
     def close(self) -> None:
-        """Leave the bar on the screen."""
+        """Close the progress bar, and leave its last state on the screen."""
         self._bar.close()
 
 

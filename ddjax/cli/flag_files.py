@@ -44,7 +44,7 @@ def expand_flag_files(arguments: Sequence[str]) -> list[str]:
 
 
 def _by_stored_name(argument: str) -> str:
-    """Rename a flag, such as `--byzantine=flip:0.2`, to the name under which `config.json` stores its setting."""
+    """Replace the flag name in an argument like `--byzantine=flip:0.2` by the setting's name in `config.json`."""
     return re.sub(r"^(--?)(\w+)(?==|$)", lambda flag: flag[1] + stored_name(flag[2]), argument)
 
 
@@ -54,10 +54,12 @@ def names_in_files(arguments: Sequence[str]) -> frozenset[str]:
 
 
 def inherited_flags(arguments: Sequence[str]) -> frozenset[str]:
-    """Return the names of the flags set only in flag files; empty unless the command line overrides a file's flag.
+    """Return the names of the flags that only flag files set, provided the command line overrides any flag of a file.
 
-    For example, a user who overrides the algorithm in a flag file does not want the file's settings that only the
-    original algorithm uses.
+    If the command line overrides nothing, the result is empty.
+
+    An override can make these flags irrelevant. For example, if the command line replaces a flag file's algorithm, the
+    user does not want the file's settings for the original algorithm.
     """
     line_names = _count_flags(arguments)
     replaced = (_count_flags(expand_flag_files(arguments)) - line_names).keys() & line_names.keys()
@@ -71,7 +73,7 @@ def _count_flags(arguments: Sequence[str]) -> Counter[str]:
 
 
 def bundled_flag_files() -> list[str]:
-    """Return the names of ddjax's flag files, such as `ring16`."""
+    """Return the names of the flag files that ship with ddjax, such as `ring16`."""
     return sorted(path.stem for path in PUBLISHED.glob("*.flags"))
 
 
@@ -114,14 +116,17 @@ def _read_flags(name: str, parents: tuple[Path, ...]) -> Iterator[str]:
 
 
 def _resolve_include(flag: str, folder: Path) -> str:
-    """Look for the file of an `--include` flag in the flag file's `folder` if it is not in the current folder."""
+    """Make the path in an `--include` flag point into `folder` if the file is there but not in the working directory.
+
+    `folder` is the folder of the flag file that contains `flag`. Any other flag is returned unchanged.
+    """
     name, _, file = flag.partition("=")
     sibling = os.path.join(folder, file)
     return f"{name}={sibling}" if name == "--include" and not os.path.exists(file) and os.path.isfile(sibling) else flag
 
 
 def _find_flag_file(name: str, parents: tuple[Path, ...]) -> Path:
-    """Find a flag file: at the given path, else beside the flag file that includes it, else among ddjax's files."""
+    """Find a flag file by trying `name` as a path, then beside the including file, then among ddjax's bundled files."""
     path = Path(name).expanduser()
     siblings = [parents[-1].parent / path] if parents else []
     for candidate in (path, Path(f"{path}.flags"), *siblings):

@@ -27,7 +27,7 @@ CommandLine = GivenSettings
 
 
 def _reword_flag_error(message: str) -> str:
-    """Reword the error messages for a value of the wrong type, and for `--seeds` outside a sweep."""
+    """Make absl's error message plainer if a value has the wrong type, or if `--seeds` is used outside a sweep."""
     for pattern, replacement in (
         ("invalid literal for int.*", "must be a whole number"),
         ("could not convert string to float.*", "must be a number"),
@@ -56,7 +56,7 @@ def _add_sweep_hint(message: str, fields: Mapping[str, Field], flag_values: Mapp
 
 
 def _expand_switches(arguments: Sequence[str], fields: Mapping[str, Field]) -> list[str]:
-    """Expand a switch such as `--audit` to `--audit=true`, because a sweep defines its switches as string flags."""
+    """Expand a Boolean flag such as `--audit` to `--audit=true`, because a sweep parses Boolean flags as strings."""
     switches = [name for name, field in fields.items() if field.default in ("True", "False")]
     values = {f"--{name}": f"--{name}=true" for name in switches}
     opposites = {f"--no{name}": f"--{name}=false" for name in switches}
@@ -139,11 +139,12 @@ def run_with_flags(
 
     Args:
       body: function that runs the command and returns its exit code, or `None` for 0.
-      fields: flags of the command, by name; or a function that returns them, if included files can add flags.
+      fields: flags of the command, by name; or a function that returns them, if the user's `--include` files can add
+        flags.
       summary: start of `--help`: what the command does, and an example.
       argv: name of the script, then its arguments; `None` for the command line of the process.
-      arguments: names of the arguments that are not flags; empty if there are no such arguments.
-      hint: end of the message after an interruption; it says what remains and how to continue.
+      arguments: names of the positional arguments; empty if the command takes none.
+      hint: end of the message that is printed after an interruption; it says what was saved and how to continue.
 
     Returns:
       The exit code (see `run_guarded`).
@@ -194,15 +195,18 @@ def _requested_help(argv: Sequence[str], fields: Mapping[str, Field], summary: s
 def run_guarded(
     body: Callable[[list[str]], int | None], argv: Sequence[str] | None, hint: str = "what was written is kept"
 ) -> int:
-    """Run a command, which ends with a one-line message on a user's mistake or a signal, but survives output errors.
+    """Run a command, and end it with a one-line message if the user made a mistake or a signal arrives.
+
+    A failure to write to stdout or stderr does not stop the command.
 
     Args:
       body: function that takes the command line and returns an exit code, or `None` for 0.
       argv: name of the script, then its arguments; `None` for the command line of the process.
-      hint: end of the message after an interruption; it says what remains and how to continue.
+      hint: end of the message that is printed after an interruption; it says what was saved and how to continue.
 
     Returns:
-      The exit code: 0 for success, 2 for a user's mistake, 3 for a run that diverged, 128 + number for a signal.
+      The exit code: 0 for success, 2 for a user's mistake, 3 for a run that diverged, and 128 + `n` after signal number
+      `n`.
     """
     line = list(sys.argv if argv is None else argv)
     script = Path(line[0]).name

@@ -27,7 +27,9 @@ def full_help(summary: str, fields: Mapping[str, Field]) -> str:
 
 
 def main_help(summary: str, fields: Mapping[str, Field]) -> str:
-    """Return the text of `--help`: the main settings, those that the user added or extended, and the sections.
+    """Return the text of `--help`, which describes only the main settings and lists the sections of the full help.
+
+    It also describes the settings that the user's code added, or for which it registered new choices.
 
     Args:
       summary: what the command does, and an example.
@@ -56,7 +58,11 @@ def main_help(summary: str, fields: Mapping[str, Field]) -> str:
 
 
 def _brief_choices(field: Field) -> str:
-    """List a flag's choices; a long list is shortened, unless it lists algorithms or has a user's components."""
+    """Format the values that a flag accepts, for `--help`.
+
+    A long list is cut to a few examples, unless it lists the algorithms or includes a component that the user
+    registered.
+    """
     if field.registry is None or field.name == "algorithm" or field.registry.additions() or len(field.registry) <= 8:
         return field.choices
     first = [entry.name for entry in field.registry.entries() if entry.usage == entry.name][:6]
@@ -101,7 +107,7 @@ def _format_default(field: Field) -> str:
 
 
 def _by_section(fields: Iterable[Field]) -> str:
-    """Describe flags in full, under the titles of their sections."""
+    """Return the full help of each flag in `fields`, grouped under section titles."""
     sections: dict[str, list[str]] = {}
     indent = " " * 6
     for field in fields:

@@ -44,7 +44,7 @@ class PlotSettings:
 
 
 def _run_plots(command_line: CommandLine) -> None:
-    """Draw the runs that the command line names."""
+    """Plot the results of the runs that the command line names."""
     settings, arguments = command_line.take(PlotSettings), command_line.arguments
     kinds = [name for name in ("network", "partition", "confusion") if getattr(settings, name)]
     if len(arguments) < 2 or (kinds and len(arguments) > 2):

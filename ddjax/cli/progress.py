@@ -34,7 +34,7 @@ def open_progress_bar(hidden: bool = False, **options: Any) -> Any:
 
 
 class Pace:
-    """Rate of a run so far, and the time left at this rate.
+    """Speed of a run so far, in rounds per second, and the time left at this speed.
 
     One-time costs must not be extrapolated to the remaining rounds. The rate therefore ignores the first scans
     (compiled loops over rounds), which allocate memory and contain few rounds. Likewise, the mean time per evaluation
@@ -71,7 +71,10 @@ class Pace:
         self._slowest = max(self._slowest, seconds)
 
     def rate(self) -> float:
-        """Compute the rounds per second of training; 0 until a scan has finished after the warm-up."""
+        """Compute the training speed in rounds per second; 0 until there is a measurement.
+
+        The first scans (compiled loops over rounds) are a warm-up, and are not measured.
+        """
         warm = self._warm or self._latest
         seconds = self._latest.seconds_train - warm.seconds_train
         return (self._latest.round - warm.round) / seconds if seconds > 0 else 0.0
@@ -88,7 +91,9 @@ class Pace:
 
 
 class WaitDisplay:
-    """Observer for `observe_waits` that shows on stderr what a run is waiting for, and for how long.
+    """Display on stderr of the slow step that a run is waiting for, such as compilation, and of the time waited.
+
+    Pass an instance to `observe_waits`.
 
     In a terminal, it shows one line that disappears after the wait. Otherwise, it prints a line whenever nothing has
     been printed for ten seconds.
@@ -103,7 +108,7 @@ class WaitDisplay:
 
     @contextlib.contextmanager
     def __call__(self, activity: str) -> Iterator[None]:
-        """Show an activity while a block runs."""
+        """Show the label `activity` while the `with` block runs."""
         with contextlib.ExitStack() as stack:
             self._waits.append((activity, time.monotonic()))
             stack.callback(self._waits.pop)
@@ -139,10 +144,10 @@ class Display:
     Args:
       rounds: number of rounds of the whole run.
       start: number of rounds that are already done.
-      eval_every: as in `Pace`.
+      eval_every: number of rounds between two evaluations; 0 if only the last round is evaluated.
 
     Attributes:
-      waits: display of what the run waits for between updates of the progress.
+      waits: display that names slow steps, such as compilation, between progress updates.
     """
 
     def __init__(self, rounds: int, start: int, eval_every: int = 0):
@@ -165,7 +170,7 @@ class Display:
         return ", ".join(parts if self._scores else parts[1:])
 
     def progress(self, progress: Progress) -> None:
-        """Show the progress at the end of a scan."""
+        """Show the progress at the end of a scan, which is a compiled loop over rounds."""
         self._pace.follow(progress)
         advanced, self._round = progress.round > self._round, progress.round
         self._bar.set_postfix_str(text := self._describe(), refresh=False)
@@ -175,7 +180,7 @@ class Display:
             print(f"round {progress.round:,}/{self._rounds:,}: {text}", file=sys.stderr)
 
     def evaluation(self, latest: Evaluation) -> None:
-        """Show an evaluation."""
+        """Show the scores of the latest evaluation."""
         self._scores, self._evaluated = summarize_evaluation(latest), latest.round
         self._bar.set_postfix_str(self._describe())
 

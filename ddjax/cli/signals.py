@@ -1,4 +1,6 @@
-"""Signals that ask a command to end: Ctrl-C, the end of a batch job or of a spot machine, or a closed terminal.
+"""Handling of signals that ask a command to end.
+
+They come from Ctrl-C, the end of a batch job, the preemption of a spot instance, or a closed terminal.
 
 If a job requests it, Slurm sends SIGUSR1 some time before the job ends.
 """
@@ -22,7 +24,7 @@ class Interrupted(KeyboardInterrupt):
 
     Attributes:
       number: number of the signal.
-      hint: last text that was passed to `set_interrupt_message`; empty for the command's usual text.
+      hint: last text that was passed to `set_interrupt_message`; if it is empty, the command prints its default hint.
     """
 
     def __init__(self, number: int):
@@ -31,12 +33,12 @@ class Interrupted(KeyboardInterrupt):
 
 
 class _State:
-    """State that the handlers share with the command.
+    """State that the signal handlers share with the running command.
 
     Attributes:
       number: number of the signal that arrived; 0 for none.
       polls: whether the command calls `pending_signal` itself, so that a signal raises no exception.
-      hint: part of the message that says what remains and how to continue.
+      hint: text to print after an interruption; it says what was saved and how to continue.
     """
 
     number = 0
@@ -62,7 +64,7 @@ def set_interrupt_message(text: str) -> None:
 
 
 def describe_signal(number: int) -> str:
-    """Describe a signal for a message."""
+    """Return a message such as `interrupted (SIGTERM)` for the signal `number`."""
     return f"interrupted ({signal.Signals(number).name})"
 
 

@@ -1,4 +1,7 @@
-"""Stdout and stderr of a command, which may be closed, on a full disk, a broken pipe, or limited to ASCII."""
+"""Protection of a command against failed writes to stdout and stderr.
+
+A stream may be closed, go to a full disk or a broken pipe, or accept only ASCII.
+"""
 
 import contextlib
 import errno
@@ -27,7 +30,7 @@ class _Stream:
         return getattr(self._stream, name)
 
     def write(self, text: str) -> int:
-        """Write a text, or drop it if a write has failed."""
+        """Write `text`, or discard it if this or an earlier write fails."""
         if self._lost:
             return len(text)
         try:
@@ -41,7 +44,7 @@ class _Stream:
         return len(text)
 
     def flush(self) -> None:
-        """Write the buffered text, or drop it if a write has failed."""
+        """Flush the stream, unless an earlier write has failed."""
         if self._lost:
             return
         try:
@@ -66,7 +69,7 @@ def tolerate_output_errors(script: str) -> Iterator[None]:
     """Keep a command running when writing to its stdout or stderr fails.
 
     Args:
-      script: name of the command, for the message if stdout is full.
+      script: name of the command, for the message that is printed if stdout goes to a full disk.
     """
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:  # closed; the next file to be opened must not take its place

@@ -26,7 +26,7 @@ from ddjax.phrases import format_count
 
 
 class _Console(Reporter):
-    """Print the plan and the results on stdout, and progress and problems on stderr."""
+    """Reporter that prints a sweep's planned runs and results on stdout, and its progress and problems on stderr."""
 
     own_process = True
 

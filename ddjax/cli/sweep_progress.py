@@ -1,4 +1,4 @@
-"""Live progress of a sweep or a study, on stderr."""
+"""Live progress of a sweep or a convergence study, on stderr."""
 
 import dataclasses
 import sys
@@ -18,7 +18,11 @@ _SAY_EVERY = 30.0  # seconds between two lines if stderr is not a terminal and n
 
 @dataclasses.dataclass
 class _Run:
-    """Active run: start time, first progress report `(time, fraction of rounds)`, and fraction of rounds done."""
+    """Progress of a run that has begun but not yet ended.
+
+    `begun` is its start time, and `share` is the fraction of its rounds that are done. `first` is `(time, share)` at
+    its first progress report.
+    """
 
     begun: float
     first: tuple[float, float] | None = None
@@ -32,10 +36,10 @@ class _Run:
 
 
 class Pace:
-    """Time left for concurrent runs: the remaining work divided by the rate so far.
+    """Estimate of the time until all runs of a sweep have ended, from the remaining work and the speed so far.
 
     Args:
-      works: name → work of each run, in any unit.
+      works: estimated amount of work of each run, in any unit, by the name of the run.
     """
 
     def __init__(self, works: Mapping[str, float]):
@@ -56,13 +60,16 @@ class Pace:
         run.first, run.share = run.first or (moment, share), share
 
     def end(self, name: str, moment: float, ran: bool) -> None:
-        """Record that a run has ended; its time enters the rate only if `ran` says that it finished."""
+        """Record that a run has ended.
+
+        Its duration is used to estimate the speed only if `ran` is true, which means that the run finished.
+        """
         run = self._running.pop(name)
         if ran:
             self._measured.append((self._works[name], moment - run.begun))
 
     def seconds_left(self, moment: float) -> float | None:
-        """Compute the seconds from `moment` until the last run has ended; `None` before there is a rate."""
+        """Estimate the seconds from `moment` until the last run ends; `None` while the speed is unknown."""
         ahead = {name: run.seconds_left(moment) for name, run in self._running.items()}
         measured = self._measured + [
             (self._works[name], moment - self._running[name].begun + remaining)
@@ -89,8 +96,8 @@ class Display(SweepDisplay):
     context manager, the display calls `tick` every second, even while runs compile or report no rounds.
 
     Args:
-      total: number of runs of the sweep, or of this shard.
-      done: number of these runs that were done before.
+      total: number of runs of the sweep, or of this process's share of a sweep that is split with `--shard`.
+      done: number of these runs that had already finished before this command started.
       works: name → estimated work of each remaining run, in any unit.
       stage: text appended to the estimate "about … left", if these runs are only one stage of the sweep.
       timer: function that returns the time in seconds, from a monotonic clock.
@@ -127,7 +134,7 @@ class Display(SweepDisplay):
             self.tick()
 
     def tick(self) -> None:
-        """Draw the line again, or print a line if none was printed in the last 30 seconds."""
+        """Redraw the progress line in a terminal; elsewhere, print it if nothing was printed in the last 30 seconds."""
         with self._lock:
             self._draw()
             if self._now() - self._said > _SAY_EVERY:

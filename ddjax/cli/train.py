@@ -28,7 +28,9 @@ from ddjax.simulation import Checkpoints
 
 
 class _Console(Callback):
-    """Callback that prints the results, and updates the hint on how to resume that an interrupted run prints.
+    """Callback that prints the results at the end of a run.
+
+    It also keeps up to date the message that tells the user how to resume the run after an interruption.
 
     Attributes:
       started: whether the run has begun.

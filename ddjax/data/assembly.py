@@ -1,4 +1,4 @@
-"""Assembly of a dataset from the splits that a reader returns: the test set is chosen, and preprocessing is fitted."""
+"""Assembly of a dataset from the splits that a file reader returns: choosing a test set and fitting preprocessing."""
 
 from functools import partial
 from typing import Any
@@ -29,7 +29,7 @@ _BYTES_PER_LETTER = 8  # of a text while it is split into words
 
 
 def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
-    """Make a dataset from the splits that any reader returned.
+    """Make a dataset from the splits (such as `train` and `test`) that a file reader returned.
 
     The test set is the split `test` if it has labels, else the split `validation` if it has labels, else a random fifth
     of the training split. With `options.unlabeled`, there is no test set.
@@ -72,7 +72,7 @@ def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
 
 
 def _read_test_split(splits: Splits, training: str, roles: Roles | None) -> tuple[Any, tuple[str, ...]]:
-    """Return the first test split that has labels (or `None`), and notes for the user."""
+    """Read the first split that can serve as the test set and has labels; return it (or `None`) and user messages."""
     notes: tuple[str, ...] = ()
     read = [training]
     for name in splits.test_splits():
@@ -86,14 +86,14 @@ def _read_test_split(splits: Splits, training: str, roles: Roles | None) -> tupl
 
 
 def _has_labels(table: Table, target: str) -> bool:
-    """Return whether a table has targets other than missing values and −1."""
+    """Return whether the column `target` exists and holds any value that is neither missing nor −1 (unlabeled)."""
     if target not in table.names:
         return False
     return table.kind(target) != "values" or bool({*table.texts(target, class_names=False)} - {"", "-1"})
 
 
 def _role_notes(roles: Roles, options: ReadOptions) -> tuple[str, ...]:
-    """Return notes that name the input column, the inferred target column, and the unused columns."""
+    """Return messages that tell the user which columns of a table are the input, the target, or unused."""
     if not roles.input:
         return (f"the target is the column {roles.target!r}",) if roles.target and not options.target_column else ()
     target = f", and the target is {roles.target!r}" if roles.target else ""
@@ -102,7 +102,10 @@ def _role_notes(roles: Roles, options: ReadOptions) -> tuple[str, ...]:
 
 
 def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, notes: tuple[str, ...]) -> Dataset:
-    """Make a dataset from numeric and categorical columns, or one text column; test rows follow the first `rows`."""
+    """Make a dataset from a table whose inputs are numeric and categorical columns, or a single text column.
+
+    The first `rows` rows of the table are the training split, and any further rows are the test split.
+    """
     path, target = table.path, roles.target
     texts = table.texts(roles.input) if roles.input else []
     check_memory(path, _BYTES_PER_LETTER * sum(map(len, texts)) + 16 * table.rows * len(roles.used))

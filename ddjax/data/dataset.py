@@ -16,10 +16,10 @@ class Column(NamedTuple):
       kind: `number`, `category` (one-hot encoded), `text` or `ignored`.
       missing: number of rows without a value.
       filled: median over the training rows, which replaces missing numbers; `None` if the column holds no numbers.
-      categories: texts of a `category` column, in sorted order.
+      categories: distinct values of a `category` column, in sorted order.
       why: reason why the column is ignored (`asked` if the user requested it); empty if the column is used.
-      decimal: decimal separator of the numbers; empty if the numbers do not show it.
-      form: how dates and numbers with units are written (see `columns.ParsedColumn`).
+      decimal: decimal separator of the numbers; empty if it cannot be inferred from the values.
+      form: format of the values if they are dates or numbers with units (see `columns.ParsedColumn`).
     """
 
     name: str
@@ -33,13 +33,13 @@ class Column(NamedTuple):
 
 
 class Raw(NamedTuple):
-    """Texts or audio before their conversion to token ids or spectrograms; pretrained models take this form.
+    """Texts or audio before their conversion to token ids or spectrograms, for use as inputs of pretrained models.
 
     Attributes:
       train: `M` training texts, or audio clips `[M, S]`.
       test: test texts or audio.
       sample_rate: sample rate of audio, in Hz; 0 for texts.
-      notes: the subset of `Dataset.notes` that is about token ids.
+      notes: those messages in `Dataset.notes` that concern the conversion to token ids.
     """
 
     train: Sequence[str] | np.ndarray
@@ -66,8 +66,8 @@ class Dataset(NamedTuple):
       columns: interpretation of each column of a table, except the target column.
       notes: messages to the user about anything that may be unexpected.
       owners: names of the owners, such as speakers, in sorted order.
-      missing: Boolean masks for `x_train` and `x_test` that mark the missing values of a table, which medians replace;
-        `None` if no value is missing.
+      missing: Boolean masks for `x_train` and `x_test` that mark where a table had missing values. These values are
+        replaced by column medians. `None` if no value is missing.
       source: JSON-serializable details of how texts, audio or LIBSVM columns were converted to inputs.
       raw: texts or audio from which the inputs were made; `None` for other kinds of input.
     """
@@ -95,16 +95,16 @@ class Dataset(NamedTuple):
 
 
 def unlabeled_dataset(x: np.ndarray, **attributes: Any) -> Dataset:
-    """Make a dataset from only inputs `[M, …]`, for a reference set. All targets are 0, and the test set is empty."""
+    """Make a dataset from inputs `[M, …]` alone, for a reference set. All targets are 0, and the test set is empty."""
     y = np.zeros(len(x), np.int32)
     return Dataset(x, y, x[:0], y[:0], outputs=1, **attributes)
 
 
 def draw_test_split(rows: int, seed: int, source: str) -> tuple[np.ndarray, np.ndarray, tuple[str]]:
-    """Draw a fifth of `rows` examples for testing; `source` names the dataset in messages.
+    """Draw a random fifth of a dataset's `rows` examples as its test set; `source` names the dataset in messages.
 
     Returns:
-      The row numbers for training and for testing, and a note for the user.
+      The training row numbers, the test row numbers, and a message that tells the user about this split.
 
     Raises:
       InputError: there are fewer than five rows.

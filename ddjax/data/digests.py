@@ -1,4 +1,4 @@
-"""Digests of datasets, arrays and files, by which a resumed run recognizes its data."""
+"""Hashes of datasets, arrays and files, with which a resumed run checks that its data have not changed."""
 
 import hashlib
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""What every reader returns: the splits of a dataset, each a table or arrays, before any preprocessing."""
+"""The types that every dataset reader returns: splits, each a table or arrays, before any preprocessing."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -26,9 +26,9 @@ class Examples(NamedTuple):
       x: inputs `[M, …]`: numbers, texts, image files or audio clips (see `kind`).
       y: targets `[M, …]` as the files store them; `None` if there are none.
       owner: owner of each example `[M]`, a number or a name; `None` if the owners are unknown.
-      kind: form of `x`. The default, `arrays`, means numbers or texts. `fixed` means numbers whose dtype and axes are
-        fixed by the file format, such as IDX. `image files` means objects that Pillow can open, and `audio` means clips
-        that may differ in length.
+      kind: what `x` holds. The default, `arrays`, means numbers or texts. `fixed` means numbers whose dtype and axes
+        are fixed by the file format, such as IDX. `image files` means objects that Pillow can open, and `audio` means
+        clips that may differ in length.
       files: name of the file of each example; empty if one file holds all examples.
       classes: names of the labels 0, 1, …, if the files state them.
       source: further metadata of the inputs, such as the sample rate, with the keys of `metadata.Inputs`.
@@ -79,13 +79,18 @@ class Splits(NamedTuple):
         return candidates if len(names) > 1 else []
 
     def unused_notes(self, *used: str) -> tuple[str, ...]:
-        """Return a note that names all splits besides `used`."""
+        """Return a message that tells the user which splits are not read.
+
+        These are the splits that are not in `used`. The result is an empty tuple if all splits are read.
+        """
         unused = [repr(name) for name in self.readers if name not in used]
         return (f"splits that are not read: {join_names(unused)}",) if unused else ()
 
 
 def find_split_word(name: str) -> str:
-    """Return the word of `SPLIT_WORDS` in a name, such as `train` in `KDDTrain+`; empty if there is none.
+    """Find the word in a file or folder name that identifies a split, such as `train` in `KDDTrain+`.
+
+    The recognized words are those of `SPLIT_WORDS`. The result is empty if the name contains none of them.
 
     If a name has several such words, as `dev_7_train` does, a word for training or testing takes precedence.
     """
@@ -99,7 +104,7 @@ def _meaning(name: str) -> str:
 
 
 def concatenate_examples(path: str, parts: Sequence[Examples]) -> Examples:
-    """Join the examples of several files or devices; raise `InputError` if they differ in shape or in kind."""
+    """Join the examples of several files or devices; raise `InputError` if their shapes or types of input differ."""
     first = parts[0]
     if len(parts) == 1:
         return first._replace(path=path)
@@ -124,5 +129,5 @@ def concatenate_examples(path: str, parts: Sequence[Examples]) -> Examples:
 
 
 def object_array(items: Sequence[Any]) -> np.ndarray:
-    """Make an array `[M]` of Python objects; even arrays of equal length are not stacked."""
+    """Make a 1-D object array of `items`; unlike `np.array`, this never stacks arrays of equal length."""
     return np.fromiter(items, object, len(items))

@@ -17,7 +17,7 @@ _MOST, _OFTEN = 20, 5
 
 
 class Targets(NamedTuple):
-    """Training and test targets; `Dataset` explains the attributes."""
+    """Encoded training and test targets; the attributes have the same meaning as in `Dataset`."""
 
     y_train: np.ndarray
     y_test: np.ndarray
@@ -39,10 +39,11 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
 
     If no task is set, the targets are taken as classes if they are texts, Boolean values, integers or one-hot rows.
     Floating-point targets are classes only if they are whole numbers and each value occurs at least five times on
-    average. In addition, they must have exactly two values, or the values 0 to K − 1 or 1 to K with K at most 20. All
-    other floating-point targets are regression targets. (By contrast, scikit-learn's `type_of_target` treats all whole
-    numbers as classes.) A note tells the user if one-hot rows or floating-point numbers are taken for classes by these
-    rules. Classes are numbered in sorted order, so the labels in the data may start at any number and have gaps.
+    average. In addition, they must either take exactly two values, or cover a range 0 to K − 1 or 1 to K with K at most
+    20. All other floating-point targets are regression targets. (By contrast, scikit-learn's `type_of_target` treats
+    all whole numbers as classes.) A message in the result's `notes` tells the user if one-hot rows or floating-point
+    numbers are taken for classes by these rules. Classes are numbered in sorted order, so the labels in the data may
+    start at any number and have gaps.
 
     Args:
       train: training targets `[M]`, `[M, 1]` or `[M, K]`: texts, Boolean values, integers or floating-point numbers.
@@ -99,7 +100,7 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
 
 
 def _clean_targets(y: np.ndarray, name: str) -> np.ndarray:
-    """Drop a second axis of length 1, and tidy texts; if all texts spell numbers, convert them to numbers."""
+    """Clean up raw targets: reshape `[M, 1]` to `[M]`, normalize strings, and parse them if all of them are numbers."""
     if y.ndim == 2 and y.shape[1] == 1:
         y = y[:, 0]
     y = decode_utf8(y, name)
@@ -169,7 +170,10 @@ def _classification_targets(train: np.ndarray, test: np.ndarray, names: tuple[st
 
 
 def check_classes(dataset: Dataset, source: str) -> None:
-    """Raise `InputError` if the test and training sets share no class, as when one writes `no.` and the other `no`."""
+    """Raise `InputError` if the test and training sets share no class.
+
+    This happens, for example, if one set spells its labels with a final period (`no.`) and the other does not (`no`).
+    """
     if dataset.classes and len(dataset.y_test) and not np.isin(dataset.y_test, dataset.y_train).any():
         train, test = (
             join_names([dataset.classes[label] for label in np.unique(y).tolist()])
@@ -182,7 +186,10 @@ def check_classes(dataset: Dataset, source: str) -> None:
 
 
 def differ_in_case(kind: str, names: Iterable[str]) -> list[str]:
-    """Write a note for each name that differs from an earlier one only in capitalization."""
+    """Return a warning for each name that differs from an earlier one only in capitalization.
+
+    `kind` is the plural noun by which the warning refers to the names, such as `classes`.
+    """
     first: dict[str, str] = {}
     pairs = ((first.setdefault(name.casefold(), name), name) for name in names)
     return [
@@ -199,7 +206,7 @@ def _suggest_remedy(y: np.ndarray) -> str:
 
 
 def _format_class_name(value: object) -> str:
-    """Return the name of a class; whole floating-point numbers are written without a point."""
+    """Format a label as a class name; a whole floating-point number such as 3.0 becomes `3`."""
     return str(int(value) if isinstance(value, np.floating) and value.is_integer() else value)
 
 

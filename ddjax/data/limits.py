@@ -1,4 +1,4 @@
-"""Memory checks, which refuse a dataset before it is decoded."""
+"""Memory checks, which reject a dataset that is too large before it is decoded."""
 
 import contextlib
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ def check_memory(path: str, size: int) -> None:
 
 
 def _free_address_space() -> list[int]:
-    """Return the bytes that `ulimit -v` still allows; an empty list if there is no such limit."""
+    """Return a list with one item, the bytes that `ulimit -v` still allows; the list is empty if there is no limit."""
     if not _SIZES.exists():
         return []
     import resource  # missing on Windows
@@ -32,7 +32,7 @@ def _free_address_space() -> list[int]:
 
 @contextlib.contextmanager
 def report_memory_errors(path: str) -> Iterator[None]:
-    """Name the dataset if memory runs out although `check_memory` passed."""
+    """Turn a `MemoryError` inside this `with` block into an `InputError` that names the dataset `path`."""
     try:
         yield
     except MemoryError:

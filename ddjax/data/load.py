@@ -33,13 +33,13 @@ _READERS = {
 
 
 def find_dataset(spec: Any) -> DatasetEntry:
-    """Find the entry of `DATASETS` that can read `spec`, which is a name, a path or in-memory data.
+    """Find the entry of the registry `DATASETS` that can read `spec`, which is a name, a path or in-memory data.
 
     Args:
       spec: specification, as in `load_dataset`.
 
     Raises:
-      InputError: the name is unknown, the path does not exist, or no entry reads paths of this kind.
+      InputError: the name is unknown, the path does not exist, or the format of the file or folder is not supported.
 
     Examples:
       >>> from ddjax.data import find_dataset
@@ -93,8 +93,8 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
       **attributes: values for attributes of `ReadOptions`, such as `task="regression"`.
 
     Raises:
-      InputError: the name or path is unknown, an argument is malformed, an attribute does not apply to this
-        dataset, or the file contains a mistake.
+      InputError: the name or path is unknown, an argument is malformed, an attribute does not apply to this dataset, or
+        the content of the file is invalid.
 
     Examples:
       >>> digits = ddjax.load_dataset("digits")

@@ -21,7 +21,8 @@ class Inputs(TypedDict):
       shape: shape of one input, as the models take it.
       dtype: dtype of the inputs before scaling.
       tokens: whether the inputs are token ids.
-      tokenizer: pretrained models whose tokenizers made the ids, joined by `+`; an empty name stands for hashed words.
+      tokenizer: names of the pretrained models whose tokenizers made the ids, joined by `+`. An empty name means that
+        the ids are hashes of words.
       next_token: present if the target of an example is the token that follows it.
       vocabulary_size: number of possible token ids, if the data came as token ids.
       sample_rate: sample rate of audio, in Hz.
@@ -47,7 +48,10 @@ class Inputs(TypedDict):
 
 
 class ExampleCounts(TypedDict):
-    """Name of the partition, and sizes of the sets of examples; `evaluated_on` is `test` or `validation`."""
+    """Numbers of private, reference, validation and test examples, and the name of the partition among devices.
+
+    `evaluated_on` says on which set the run is evaluated: `test` or `validation`.
+    """
 
     partition: str
     private_least: int
@@ -61,7 +65,7 @@ class ExampleCounts(TypedDict):
 
 
 class ReferenceSet(TypedDict):
-    """Source of the reference set, the number of its examples that each device knows, and its size in bytes."""
+    """Source of the reference set, the number of its examples that each device holds, and its size in bytes."""
 
     source: str
     known: int
@@ -78,7 +82,8 @@ class Owners(TypedDict):
       devices: owners of each device, as a text.
       new_devices: owners of each new device (a device that joins after training, to be tested), as a text.
       shared: number of owners with examples both on a device that trains and on a new device.
-      whole: as `whole_owners` in `SplitOptions`.
+      whole: whether the partition was asked to keep the owners on new devices disjoint from those on training devices
+        (`whole_owners` in `SplitOptions`).
     """
 
     count: int
@@ -109,11 +114,12 @@ class Metadata(TypedDict):
       digest: digest of the data and the graph. This entry and the entries below it are added when an experiment is
         built.
       files: path → digest of each file that the run reads.
-      legacy_models: whether the run began before ddjax recorded pretrained models.
+      legacy_models: whether the run was started by an older version of ddjax, which did not record which pretrained
+        models a run uses.
       pretrained: name → origin of each pretrained model.
       frozen: name → digest of the frozen parameters of each model that has frozen parameters.
-      weights: name of each model → the model's parameters that the `--weights` file lacks, and the weights in that file
-        that the model does not use.
+      weights: mismatches between each model and the `--weights` file, by model name: the parameters that the file
+        lacks, and the weights in the file that the model does not use.
     """
 
     task: str
@@ -136,7 +142,7 @@ class Metadata(TypedDict):
 
 
 class Rows(NamedTuple):
-    """Rows of a dataset, by their use.
+    """Row numbers of a dataset's examples, grouped by what the examples are used for.
 
     Attributes:
       training: training examples, excluding the validation examples, in random order.
@@ -158,12 +164,12 @@ def describe_problem(
     scalings: tuple[Scaling | None, Scaling | None],
     options: SplitOptions,
 ) -> Metadata:
-    """Return the metadata of a problem, still without notes and owners.
+    """Describe how a dataset was preprocessed and divided; the caller adds the entries `notes` and `owners` later.
 
     Args:
-      dataset: dataset of the devices.
-      problem: problem that was made from it.
-      rows: rows that the problem uses.
+      dataset: dataset from which the devices' examples come.
+      problem: learning problem that was made from `dataset`.
+      rows: row numbers of the examples that the problem uses.
       scalings: scaling of the inputs (`None` for token ids), and scaling of the targets (`None` for classes).
       options: choices with which the dataset was divided.
     """
@@ -209,8 +215,10 @@ def describe_owners(
     Args:
       dataset: the dataset.
       parts: for each device, the rows of its examples.
-      new: the rows `[P]` that new devices hold, and for each row the number of its new device `[P]`, sorted by device.
-      whole_owners: as in `SplitOptions`.
+      new: two arrays `[P]` for the new devices, which join after training: the row numbers of their examples, and the
+        device that holds each example. Both are sorted by device.
+      whole_owners: whether the partition was asked to keep the owners on new devices disjoint from those on training
+        devices.
     """
     owner, (rows, holders) = np.asarray(dataset.owner), new
     of_devices = [np.unique(owner[part]) for part in parts]
@@ -227,7 +235,7 @@ def describe_owners(
 
 
 def _join_owner_names(names: Sequence[str]) -> str:
-    """Join the names of a device's owners on one line."""
+    """Join into one line the names of the owners (such as writers) whose examples one device holds."""
     names = [" ".join(name.split()) for name in names]
     if len(names) > 1:
         return f"{len(names):,} owners: " + (" + ".join(names) if len(names) < 4 else f"{names[0]} … {names[-1]}")
@@ -262,12 +270,12 @@ def collect_notes(
     evaluated_on: str,
     unlabeled: np.ndarray | None,
 ) -> Iterator[str]:
-    """Collect notes on properties of the data that the user may not expect.
+    """Yield messages that tell the user about properties of the data that may be unexpected.
 
     Args:
-      dataset: dataset of the devices.
-      problem: problem that was made from it.
-      rows: rows that the problem uses.
+      dataset: dataset from which the devices' examples come.
+      problem: learning problem that was made from `dataset`.
+      rows: row numbers of the examples that the problem uses.
       scaling: scaling of the inputs; `None` for token ids.
       evaluated_on: `test` or `validation`.
       unlabeled: inputs of the reference set `[R, …]` before preprocessing, if they come from another dataset; otherwise

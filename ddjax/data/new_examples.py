@@ -28,8 +28,8 @@ class NewExamples(NamedTuple):
       x: inputs `[M, …]`, as the models of the run take them.
       names: names of the files that hold the examples; empty unless each example is a file.
       notes: messages to the user about anything that may be unexpected.
-      identifiers: name → texts `[M]` that identify the examples. The names are `file`, for examples from several files,
-        and the columns of a table that are neither inputs nor the target.
+      identifiers: columns of strings `[M]` that identify the examples, by column name. They are the columns of a table
+        that are neither inputs nor the target, and the column `file` if the examples come from several files.
     """
 
     x: np.ndarray
@@ -42,7 +42,7 @@ class ExtraTest(NamedTuple):
     """Examples of an extra test set.
 
     Attributes:
-      x: inputs `[S, …]`, as the devices take them.
+      x: inputs `[S, …]`, preprocessed for the models of the run.
       y: targets `[S]` or `[S, K]`, as in `Problem.y_test`.
       notes: messages to the user about anything that may be unexpected.
     """
@@ -63,7 +63,8 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
       options: settings with which the training data were read.
 
     Raises:
-      InputError: the examples cannot be read, or differ in kind from the training examples.
+      InputError: the examples cannot be read, or their type of input (such as text or images) is not that of the
+        training examples.
     """
     fitted = Preprocessing.from_metadata(metadata)
     options = fitted.read_options(options)._replace(new=True, unlabeled=True)
@@ -95,7 +96,8 @@ def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions
       options: settings with which the training data were read.
 
     Raises:
-      InputError: the examples cannot be read, or differ in kind or in classes from the training examples.
+      InputError: the examples cannot be read, or their classes or their type of input (such as text or images) do not
+        match the training examples.
     """
     fitted = Preprocessing.from_metadata(metadata)
     if "next_token" in fitted.inputs:
@@ -126,11 +128,12 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
 
     Args:
       spec: name or path of the other dataset.
-      dataset: dataset of the devices.
+      dataset: dataset from which the devices' examples come.
       **attributes: values for attributes of `ReadOptions`.
 
     Raises:
-      InputError: the inputs cannot be read, or differ in kind from those of `dataset`.
+      InputError: the inputs cannot be read, or their type (such as text or images) is not that of the inputs of
+        `dataset`.
     """
     fitted = Preprocessing.from_metadata(describe_unscaled(dataset))
     options = fitted.read_options(ReadOptions(**attributes))._replace(unlabeled=True)
@@ -169,13 +172,16 @@ def _attributes_for(spec: str | Path, options: ReadOptions) -> dict[str, Any]:
 
 
 def _read_test_split(splits: Splits) -> tuple[Examples | Table, tuple[str, ...]]:
-    """Read the test split, or else the training split; also return notes on everything that is not read."""
+    """Read the test split, or the training split if there is none; also return messages that say what was not read."""
     name = next(iter(splits.test_splits()), "") or splits.training_split()
     return splits.readers[name](), splits.notes + splits.unused_notes(name)
 
 
 def _find_target(table: Table, fitted: Preprocessing, options: ReadOptions) -> str:
-    """Return `target_column`, or else the first column that was not an input in training, preferring a `ClassLabel`."""
+    """Return the name of the column that holds a table's targets: `options.target_column` if it is set.
+
+    Otherwise, choose the first column that was not an input during training, preferring columns of type `ClassLabel`.
+    """
     if options.target_column:
         return find_column("column", str(options.target_column), table.names)
     raw = Preprocessing.from_metadata(fitted.extractor.raw) if fitted.extractor else fitted
@@ -191,7 +197,10 @@ def _find_target(table: Table, fitted: Preprocessing, options: ReadOptions) -> s
 
 
 def _read_targets(table: Table, fitted: Preprocessing, name: str) -> np.ndarray:
-    """Return the unencoded targets of a table; labels become class names if the training data had these names."""
+    """Return the targets in the column `name`, not yet encoded as labels.
+
+    A `ClassLabel` column yields class names instead of indices if the training data used any of these names.
+    """
     table.check_columns([name])
     if table.kind(name) != "values" or {*table.classes.get(name, ())} & {*fitted.classes}:
         return read_array(table, name, table.rows) if name not in table.classes else np.array(table.texts(name))

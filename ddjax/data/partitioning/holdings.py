@@ -13,7 +13,7 @@ from ddjax.registry import Choice
 
 
 def count_new_devices(share: float, devices: int) -> int:
-    """Count the new devices, which join after training: `share · devices`, rounded, but at least 1 if `share > 0`.
+    """Return how many devices join only after training: `share · devices`, rounded, but at least 1 if `share > 0`.
 
     Raises:
       InputError: the share is not between 0 and 1.
@@ -32,24 +32,24 @@ def partition_examples(
     rng: np.random.Generator,
     listed: Sequence[np.ndarray] = (),
 ) -> tuple[Sequence[np.ndarray], np.ndarray, np.ndarray]:
-    """Partition the training examples among the devices that train and the new devices, which do not.
+    """Partition the training examples among the devices that train and the new devices, which join after training.
 
-    In a partition by owner, the new devices are drawn at random, because owners differ from each other. In other
-    partitions, the new devices are the last devices. The numbers of examples then do not depend on the seed, which
-    matters because programs are compiled for these numbers.
+    If examples are partitioned by owner (such as the writer), the new devices are drawn at random, because owners
+    differ from each other. In other partitions, the new devices are the last devices. The numbers of examples then do
+    not depend on the seed, which matters because programs are compiled for these numbers.
 
     Args:
       dataset: dataset with `M` training examples.
       targets: `[M, …]` scaled targets.
       private: rows of the examples to divide.
-      devices: number of participating devices.
+      devices: number of devices that train.
       options: how to divide the examples; `options.partition` must not be empty.
       rng: source of all randomness.
       listed: with the partition `indices`, the positions in `private` of each device's examples.
 
     Returns:
-      A tuple of the rows that each training device holds, the rows `[P]` that the new devices hold, and the number of
-      the new device `[P]` that holds each of those rows.
+      A tuple of three items: the row numbers of each training device's examples, the row numbers `[P]` of all examples
+      on new devices, and the index `[P]` of the new device that holds each of these examples.
 
     Raises:
       InputError: there are too few examples or owners, or the partition does not suit the dataset.
@@ -87,15 +87,17 @@ def partition_examples(
 def _split_by_new_owners(
     choice: Choice[PartitionEntry], owner: np.ndarray, sizes: tuple[int, int], most: int, rng: np.random.Generator
 ) -> list[np.ndarray]:
-    """Draw owners whose examples go to the new devices; all other examples go to the devices that train.
+    """Draw the owners (such as writers) whose examples go to the new devices, which join only after training.
+
+    All other examples go to the devices that train.
 
     This function is used if there are fewer owners than devices, so that an owner can have examples on several devices.
     The fraction of owners that are drawn equals the fraction of devices that are new.
 
     Args:
-      choice: partition by owner.
+      choice: the chosen partition, which must divide examples by owner.
       owner: owner of each example `[M]`.
-      sizes: number of participating devices, and of new devices.
+      sizes: number of devices that train, and number of new devices.
       most: largest number of examples per device; 0 for no limit.
       rng: source of all randomness.
 
@@ -118,9 +120,11 @@ def _split_by_new_owners(
 
 
 def index_partition(parts: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the rows that devices hold, each device's indices into these rows, and each device's example count.
+    """Concatenate the devices' row numbers `parts`; return them, each device's positions in them, and its count.
 
-    Only these rows are copied to the accelerator.
+    The positions have shape `[N, n_max]` and are padded with zeros; the counts `[N]` are the numbers of examples.
+
+    Only the dataset rows in the concatenation are copied to the accelerator.
     """
     rows = np.concatenate(parts)
     sizes = np.array([len(part) for part in parts], np.int32)

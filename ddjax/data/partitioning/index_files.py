@@ -66,7 +66,7 @@ def read_index_file(path: str, examples: int, devices: int) -> list[np.ndarray]:
 
 
 def _load_file(path: str) -> Any:
-    """Return the lists, dicts and arrays in a file."""
+    """Load a partition file, and return its content as lists, dicts or arrays."""
     suffix = Path(path).suffix.lower()
     try:
         if suffix == ".json":
@@ -100,7 +100,7 @@ def _load_npy(content: bytes, path: str) -> np.ndarray:
 
 
 def _natural_sort_key(name: Any) -> list[Any]:
-    """Return the key by which `client_2` precedes `client_10`."""
+    """Return a sort key that compares the numbers in a name by value, so that `client_2` precedes `client_10`."""
     return [int(piece) if n % 2 else piece for n, piece in enumerate(re.split(r"(\d+)", str(name)))]
 
 
@@ -133,10 +133,11 @@ def _group_by_device(path: str, holders: Any, examples: int) -> dict[str, Any]:
 
 
 def put_unlisted_first(order: np.ndarray, parts: Sequence[np.ndarray]) -> tuple[np.ndarray, int]:
-    """Reorder the training examples `[M]` so that unlisted examples come first; also return how many there are.
+    """Move the examples that a partition file assigns to no device to the front of `order`; also return their number.
 
-    An example is unlisted if the file gives it to no device. Validation examples and the reference set are taken from
-    the start of the order, so they change the partition only if there are too few unlisted examples.
+    `order` is a permutation `[M]` of the training examples, and `parts` holds the indices that the file lists for each
+    device. Validation examples and the reference set are taken from the start of the order, so devices lose examples to
+    them only if there are too few unassigned examples.
     """
     listed = np.isin(order, np.concatenate(parts))
     return order[np.argsort(listed, kind="stable")], int((~listed).sum())
@@ -145,7 +146,7 @@ def put_unlisted_first(order: np.ndarray, parts: Sequence[np.ndarray]) -> tuple[
 def select_listed(
     path: str, parts: Sequence[np.ndarray], indices: np.ndarray
 ) -> tuple[list[np.ndarray], tuple[str, ...]]:
-    """Find the examples that the file lists among the examples that remain available to devices.
+    """Look up the examples that a partition file lists for each device, skipping validation and reference examples.
 
     Args:
       path: path of the file, for messages.
@@ -153,7 +154,7 @@ def select_listed(
       indices: indices `[P]` of the examples that are neither validation nor reference examples.
 
     Returns:
-      For each device, the positions of its examples in `indices`; and notes on what the user may not expect.
+      For each device, the positions of its examples in `indices`; and messages to the user about anything unexpected.
 
     Raises:
       InputError: a device has no example left.

@@ -12,11 +12,11 @@ def hold_out_local_tests(
 ) -> tuple[Sequence[np.ndarray], np.ndarray, np.ndarray]:
     """Hold out a share of each device's examples at random.
 
-    A device keeps at least one example. If its share rounds to 0, nothing is held out.
+    A device keeps at least one example. If `share` times its number of examples rounds to 0, it holds out nothing.
 
     Args:
       parts: for each device, the rows of its examples.
-      share: share of the examples to hold out; 0 changes nothing and draws nothing.
+      share: share of the examples to hold out; with 0, nothing is held out and `rng` is not used.
       rng: source of all randomness.
       coins: whether to hold out each example independently, with `share` as its probability. The number of these
         examples is then random.
@@ -25,7 +25,7 @@ def hold_out_local_tests(
       A tuple of the rows that each device keeps, the held-out rows `[P]`, and the device `[P]` of each held-out row.
 
     Raises:
-      InputError: the share is outside [0, 1), or it rounds to 0 on every device.
+      InputError: the share is outside [0, 1), or it is so small that no device holds out an example.
     """
     if not 0 <= share < 1:
         raise InputError(f"private_test must be at least 0 and below 1, got {share}")

@@ -1,4 +1,4 @@
-"""Choices with which a dataset is divided among devices."""
+"""Options that control how a dataset is divided among devices."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -3,9 +3,9 @@
 A partition function takes the labels `[M]` of the examples; a partition that ignores labels also accepts regression
 targets. A partition by owner, such as `natural`, takes the owner (such as the writer) of each example instead. The
 function returns one array per device: the row numbers of the examples that the device holds. The arrays of the `N`
-devices are disjoint and not empty. Together they contain as many rows as the argument `total` asks for, except in a
-partition by owner, and in `pathological` if it leaves classes out. The partition `indices`, which is read from a file,
-is in the module `index_files`.
+devices are disjoint and not empty. Together they contain `total` rows, where `total` is an argument of the function.
+The exceptions are partitions by owner, and `pathological` if it leaves classes out. The partition `indices`, which is
+read from a file, is in the module `index_files`.
 """
 
 from collections.abc import Callable
@@ -79,8 +79,8 @@ def class_shares(labels: np.ndarray, total: int, devices: int, rng: np.random.Ge
 
     This is the "Dirichlet" partition of NIID-Bench (Li et al., ICDE 2022), PFLlib and Flower. A device that already
     holds the mean number of examples gets no examples of the remaining classes; Flower calls this `self_balancing`.
-    These libraries draw again until all devices have enough examples. Here, an empty device instead takes one example
-    from the device that has the most.
+    These libraries redraw the shares until all devices have enough examples. Here, an empty device instead takes one
+    example from the device that has the most.
     """
     chosen = rng.permutation(len(labels))[:total]
     parts: Parts = [chosen[:0]] * devices
@@ -155,7 +155,7 @@ def pathological(
 def natural(
     owner: np.ndarray, devices: int, rng: np.random.Generator, most: int = 0, named: bool = False, key: str = ""
 ) -> Parts:
-    """Give each device the examples of its owner, such as a speaker, a writer or a place.
+    """Partition examples by owner (such as a speaker, a writer or a place), with one owner per device if possible.
 
     If there are more owners than devices, owners with consecutive indices share a device, so that all devices hold
     about the same number of examples. If there are fewer owners than devices, the examples of an owner are spread at
@@ -186,7 +186,10 @@ def natural(
 
 
 def _merge_owners(groups: Parts, devices: int, rng: np.random.Generator) -> Parts:
-    """Join the examples of consecutive owners into parts of nearly equal size, one per device; shuffle each part."""
+    """Merge the examples of consecutive owners so that all devices get about equally many examples.
+
+    The examples of each device are shuffled.
+    """
     parts, place, examples = [], 0, sum(map(len, groups))
     for remaining in reversed(range(devices)):
         end, size = place + 1, len(groups[place])
@@ -207,12 +210,13 @@ def _split_owners(groups: Parts, devices: int) -> Parts:
 
 
 def owner_key(spec: str) -> str:
-    """Return the key in the specification of a partition by owner; empty if there is no key.
+    """Return the name of the field that holds each example's owner, such as `speaker` in `natural:speaker`.
 
-    The key names a column of a table, a feature of a TensorFlow dataset or an array in a NumPy archive.
+    The field is a column of a table, a feature of a TensorFlow dataset or an array in a NumPy archive. The result is
+    empty if `spec` names no field.
 
     Args:
-      spec: specification in `PARTITIONS`, such as `natural:speaker`; may be empty.
+      spec: name of a partition in `PARTITIONS`, with its arguments; may be empty.
 
     Raises:
       InputError: the name is unknown, or an argument is malformed.
@@ -277,7 +281,8 @@ def apply_partition(
     """Divide examples among devices.
 
     Args:
-      name: specification in `PARTITIONS` of a partition that uses neither owners nor a file.
+      name: name of a partition in `PARTITIONS`, with its arguments. Partitions by owner and partitions from a file are
+        not supported here.
       labels: targets of the examples: integer labels `[M]`, or floating-point numbers to predict `[M, K]`.
       devices: number of devices `N`.
       rng: source of all randomness.
@@ -290,8 +295,8 @@ def apply_partition(
         array contains at least one row.
 
     Raises:
-      InputError: the name is unknown, the partition needs labels but there are only numbers to predict, there are too
-        few examples, or `alpha` is not in (0, 1e6].
+      InputError: the name is unknown, the partition needs labels but the targets are for regression, there are too few
+        examples, or `alpha` is not in (0, 1e6].
 
     Examples:
       >>> labels = np.arange(900) % 3

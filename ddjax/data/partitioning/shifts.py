@@ -15,7 +15,7 @@ SHIFTS: Registry[Entry] = Registry("feature shift")
 
 
 def rotation(degrees: float) -> Shift:
-    """Make a shift that rotates images.
+    """Make a feature shift that rotates each device's images by a different angle.
 
     The angle grows linearly from `−degrees` on the first device to `degrees` on the last device.
     """
@@ -30,7 +30,7 @@ def rotation(degrees: float) -> Shift:
 
 
 def contrast(factor: float) -> Shift:
-    """Make a shift that multiplies inputs by a factor.
+    """Make a feature shift that multiplies each device's inputs by a different factor.
 
     The factor grows geometrically from `1/factor` on the first device to `factor` on the last device.
     """
@@ -38,7 +38,7 @@ def contrast(factor: float) -> Shift:
 
 
 def noise(deviation: float) -> Shift:
-    """Make a shift that adds normal noise to inputs.
+    """Make a feature shift that adds Gaussian noise of a different strength to each device's inputs.
 
     The standard deviation grows linearly from 0 on the first device to `deviation` on the last device.
     """
@@ -57,10 +57,10 @@ def apply_shift(spec: str, dataset: Dataset, problem: Problem, tests: int, rng: 
     randomly drawn device.
 
     Args:
-      spec: specification in `SHIFTS`.
+      spec: name of a feature shift in `SHIFTS`, with its arguments.
       dataset: dataset from which the inputs come.
       problem: problem whose inputs are NumPy arrays.
-      tests: number of devices to draw for the test set; the test examples cycle through the drawn devices.
+      tests: number of random devices to draw for the test set. Test example `i` gets the shift of draw `i % tests`.
       rng: source of randomness.
 
     Raises:

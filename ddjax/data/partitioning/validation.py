@@ -67,7 +67,7 @@ def remove_examples(dataset: Dataset, rows: np.ndarray) -> tuple[Dataset, np.nda
 
 
 def _select_rows(x: Any, mask: np.ndarray) -> Any:
-    """Return the rows that `mask` `[M]` selects, from an array or a `Streamed`."""
+    """Return the rows of `x` that `mask` `[M]` selects; `x` is an array or a lazily read `Streamed` array."""
     if not isinstance(x, Streamed):
         return x[mask]
 

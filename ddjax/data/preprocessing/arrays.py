@@ -46,7 +46,11 @@ def as_array(array: Any) -> np.ndarray:
 
 
 def convert_inputs(path: str, dataset: Dataset, kind: str, source: Mapping[str, Any]) -> Dataset:
-    """Convert texts, audio or numbers to the inputs that models take; `Examples` explains `kind` and `source`."""
+    """Convert a dataset's texts, audio or numbers to the inputs that models take.
+
+    `kind` and `source` are the attributes of the `Examples` that were read: the type of the inputs, and metadata such
+    as the sample rate.
+    """
     train, test, notes = dataset.x_train, dataset.x_test, dataset.notes
     if train.dtype.kind in "UST":
         if "sample_rate" in source:
@@ -86,7 +90,7 @@ def as_token_ids(x: np.ndarray, vocabulary_size: int, place: str) -> np.ndarray:
 
 
 def compact_inputs(numbers: np.ndarray) -> np.ndarray:
-    """Cast inputs to a smaller dtype if the values that models get after scaling stay the same."""
+    """Cast inputs to a smaller dtype to save memory, but only if the scaled values that models get stay the same."""
     if numbers.dtype.kind == "f":
         with np.errstate(over="ignore"):  # infinite numbers are refused later
             return numbers.astype(working_dtype(), copy=False)
@@ -96,7 +100,7 @@ def compact_inputs(numbers: np.ndarray) -> np.ndarray:
 
 
 def index_owners(path: str, name: str, examples: Examples) -> tuple[np.ndarray | None, tuple[str, ...]]:
-    """Return each example's owner as an index, and the sorted owner names to which the indices refer."""
+    """Return the index of each example's owner (such as its writer), and the sorted list of owner names."""
     if (owner := examples.owner) is None:
         return None, ()
     check_finite(path, name, owner)
@@ -124,7 +128,7 @@ def channels_first(shape: tuple[int, ...]) -> bool:
 
 
 def check_examples(path: str, train: Examples, test: Examples | None, task: str) -> None:
-    """Raise `InputError` if a shape, dtype or value is wrong, or if training and test examples differ in kind."""
+    """Raise `InputError` if a shape, dtype or value is invalid, or if the training and test arrays do not match."""
     for split, examples in {"train": train, **({"test": test} if test else {})}.items():
         check_inputs(path, split, examples)
         if task != NEXT_TOKEN:
@@ -176,7 +180,7 @@ def _check_targets(path: str, split: str, x: np.ndarray, y: np.ndarray | None) -
 
 
 def check_finite(path: str, name: str, values: np.ndarray) -> None:
-    """Raise `InputError` if an array holds a number that is not finite in the working dtype."""
+    """Raise `InputError` if `values` holds a NaN or an infinity, or a number that overflows the dtype used to train."""
     if values.dtype.kind != "f":
         return
     start = 0

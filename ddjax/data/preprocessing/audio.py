@@ -34,7 +34,7 @@ def log_mel(clips: np.ndarray, sample_rate: int, training: np.ndarray | None = N
       training: training clips `[M, S]`; `None` if `clips` are the training clips.
 
     Returns:
-      Spectrograms `[M, T, 32]` with `T` windows per clip, in the working dtype.
+      Spectrograms `[M, T, 32]` with `T` windows per clip, in the floating-point dtype used for training.
 
     Raises:
       InputError: the shape is not `[M, S]`, the sample rate is below 1,000 Hz, the audio clips are shorter than a
@@ -72,14 +72,17 @@ def log_mel(clips: np.ndarray, sample_rate: int, training: np.ndarray | None = N
 
 
 def audio_attributes(train: np.ndarray, test: np.ndarray, sample_rate: int) -> dict[str, Any]:
-    """Return the `Dataset` attributes for audio inputs."""
+    """Convert training and test clips to log-mel spectrograms, and return them in keyword arguments for `Dataset`."""
     x_train, x_test = log_mel(train, sample_rate), log_mel(test, sample_rate, train)
     raw = Raw(train, test, sample_rate)
     return {"x_train": x_train, "x_test": x_test, "source": describe_audio(train, sample_rate), "raw": raw}
 
 
 def describe_audio(clips: np.ndarray, sample_rate: int) -> dict[str, int]:
-    """Describe training clips `[M, S]`, so that `log_mel_as_trained` can treat new audio clips in the same way."""
+    """Return the sample rate, length and amplitude range of the training clips `[M, S]`.
+
+    `log_mel_as_trained` needs these values to preprocess new clips in the same way.
+    """
     return {"sample_rate": sample_rate, "samples": clips.shape[1], "full_scale": int(full_scale(clips)[1])}
 
 
@@ -97,7 +100,7 @@ def log_mel_as_trained(clips: np.ndarray, source: Mapping[str, Any]) -> np.ndarr
 
 
 def full_scale(clips: np.ndarray) -> tuple[float, float]:
-    """Return the number that represents silence, and the largest possible distance of a sample from this number."""
+    """Return the sample value that represents silence, and the largest possible amplitude around that value."""
     if clips.dtype.kind == "f":
         return 0.0, 1.0
     if clips.dtype.itemsize <= 2:
@@ -131,7 +134,10 @@ def pad_audio(clips: Sequence[np.ndarray], length: int) -> np.ndarray:
 def equalize_lengths(
     train: Sequence[np.ndarray], test: Sequence[np.ndarray], sample_rate: int
 ) -> tuple[np.ndarray, np.ndarray, tuple[str, ...]]:
-    """Cut or pad audio clips to the length that 95 % of the training clips do not exceed; also return notes."""
+    """Cut or pad all audio clips to the 95th percentile of the lengths of the training clips.
+
+    Return the training clips, the test clips, and a message for the user if any training clips were cut.
+    """
     length = int(np.quantile([len(clip) for clip in train], _CUT, method="higher"))
     notes: tuple[str, ...] = ()
     if long_clips := sum(len(clip) > length for clip in train):

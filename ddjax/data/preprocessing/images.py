@@ -14,7 +14,9 @@ if TYPE_CHECKING:
 
 
 def decode_images(files: Sequence[Any], path: str, mode: str = "") -> tuple[np.ndarray, tuple[str, ...]]:
-    """Decode images into one uint8 array, `[M, height, width]` or `[M, height, width, 3]`; return it and notes.
+    """Decode images into one uint8 array, `[M, height, width]` or `[M, height, width, 3]`.
+
+    Return this array and any messages for the user.
 
     A photo is turned upright, as its EXIF orientation says. Transparent parts become white.
 

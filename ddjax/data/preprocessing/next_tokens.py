@@ -29,11 +29,11 @@ def from_documents(
     Args:
       train: texts for training; a text of more than 48 words becomes several examples.
       test: texts for testing; if there are none, a fifth of the examples is drawn for testing.
-      seed: seed of this draw.
+      seed: seed for drawing the test examples.
       source: source of the texts, for messages.
-      owner: owner of each training text, as in `Dataset`.
+      owner: owner (such as the author) of each training text, as an index into `owners`.
       owners: names of the owners.
-      notes: messages to the user, which become the first notes of the dataset.
+      notes: messages to the user, which are put at the start of `Dataset.notes`.
 
     Raises:
       InputError: there are fewer than five examples.
@@ -50,7 +50,7 @@ def from_documents(
 
 
 def _chunk_texts(texts: Sequence[str]) -> tuple[list[str], np.ndarray]:
-    """Cut texts into parts of at most 48 words; also return, for each part, the index of its text."""
+    """Cut texts into chunks of at most 48 words; also return, for each chunk, the index of the text it came from."""
     pieces, rows = [], []
     for row, text in enumerate(texts):
         words = [*_WORD.finditer(text)]
