@@ -33,7 +33,10 @@ class DivergedError(FloatingPointError):
         self.round, self.device, self._reason = round, device, reason
 
     def advise(self, settings: Sequence[str]) -> None:
-        """Make the message suggest smaller values of `settings`; if there are none, it only gives the reason."""
+        """Change the error message so that it suggests smaller values for the hyperparameters named in `settings`.
+
+        If `settings` is empty, the message only says why the run counts as diverged.
+        """
         names = [name.replace("_", " ") for name in settings]
         listing = f"{', '.join(names[:-1])} or {names[-1]}" if len(names) > 1 else "".join(names)
         self.args = (f"{self._reason}; try a smaller {listing}" if names else self._reason,)
@@ -48,7 +51,7 @@ def missing_file_error(path: str) -> InputError:
 
 
 def changed_parameters_message(model: str) -> str:
-    """Return the message for a model whose frozen parameters have changed since its other parameters were trained."""
+    """Return the error message for a model whose frozen parameters are no longer those that were used in training."""
     return f"the frozen parameters that model {model!r} loads have changed since the run began; restore the originals"
 
 
@@ -67,7 +70,8 @@ def check_number(
 
     Args:
       name: name of the setting, for the error message.
-      value: value to check; only Python numbers are checked, so a schedule or a traced value passes.
+      value: value to check; only Python numbers are checked, so a learning-rate schedule or a JAX tracer is always
+        accepted.
       minimum: lower bound, which is itself accepted unless `positive` is true.
       maximum: the largest accepted value.
       positive: whether the number must be greater than `minimum`.

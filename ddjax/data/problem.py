@@ -1,4 +1,4 @@
-"""Problems: datasets divided among the devices of a communication graph."""
+"""Construction of a `Problem`: a dataset that is divided among the devices of a communication graph."""
 
 from collections.abc import Sequence
 from copy import deepcopy
@@ -34,7 +34,7 @@ from ddjax.types import Problem
 
 
 class Prepared(NamedTuple):
-    """Problem, with a description of how its data were interpreted.
+    """A `Problem` together with metadata that describe how its dataset was read and divided.
 
     Attributes:
       problem: the problem (see `types.Problem`).
@@ -82,52 +82,55 @@ def make_problem(
     Args:
       dataset: dataset to divide, or a `spec` of `load_dataset`, such as arrays `(x, y)`.
       network: communication graph, as in `prepare_problem`.
-      partition: specification in `PARTITIONS`; if empty, `dirichlet` for classification and `iid` for regression. The
-        "Dirichlet" partition of PFLlib, NIID-Bench and Flower is `class_shares`. With `indices:FILE`, the validation
-        examples and the reference set are taken, as far as possible, from examples that the file does not list.
+      partition: how the examples are divided among the devices, as a name from `PARTITIONS` with its arguments. If
+        empty, it is `dirichlet` for classification and `iid` for regression. The "Dirichlet" partition of PFLlib,
+        NIID-Bench and Flower is called `class_shares` here. With `indices:FILE`, the validation examples and the
+        reference set are taken, as far as possible, from examples that the file does not list.
       dirichlet_alpha: concentration of the partitions `dirichlet`, `class_shares` and `quantity`.
       examples_per_device: mean number of private examples per device. With the partitions `natural` and `indices`, it
         is the maximum instead. Use 0 to divide all training examples that are not used for the reference set or for
         validation.
       reference_size: number `R` of examples in the reference set (the public dataset). With 0, it is a quarter of the
-        training data, but at most 2,000. This default is also limited by the number of training examples in
-        `reference_dataset` or, with `indices:FILE`, by the number of examples that the file does not list.
+        training data, but at most 2,000. This default never exceeds the number of available examples: the training
+        examples of `reference_dataset` or, with `indices:FILE`, the examples that the file does not list.
       eval_examples: number of test examples, drawn at random; 0 for all.
       standardize: way to scale inputs: `columns`, `whole`, `pixels` or `none` (see `scaling.Scaling`); empty to decide
         from the data.
       seed: seed of all random draws.
       feature_shift: feature shift from `shifts.SHIFTS`, such as `rotation:30`, which changes the inputs of each device
         differently; empty for no shift. Each reference and test example gets the shift of a randomly drawn device.
-      reference_source: source of a reference set that is not drawn from the training data, as messages name it:
-        `noise`, or the name of `reference_dataset`. With `none`, the reference set is empty.
+      reference_source: where the reference set comes from. Leave it empty for the training data, or use `noise` for
+        random inputs or `none` for no reference set. If `reference_dataset` is given, this is its name in messages.
       reference_dataset: dataset from whose training inputs the reference set is drawn. With `None`, the reference set
         is drawn from the training data, or is noise if `reference_source` is set.
       reference_classes: names of the classes from which the reference set is drawn; empty for all classes.
       reference_alpha: concentration of the Dirichlet distribution from which the class shares of the reference set are
         drawn; 0 to use the class shares of the training data.
       reference_known: share of the reference set that each device knows; these examples are drawn at random per device.
-      reference_labels: whether the problem keeps the labels of the reference set. These labels exist only if the
-        reference set is drawn from the training data, because another dataset has its own classes.
+      reference_labels: whether the problem keeps the labels of the reference set. Labels can be kept only if the
+        reference set is drawn from the training data, because the classes of another dataset would not match.
       validation_examples: number of validation examples. They are drawn uniformly from the training data before all
         other examples, and no device holds them.
       evaluate_on: `test`, or `validation` to use the validation examples as the test examples of the problem.
-      shards: number of accelerators (or host devices of a CPU) over which the devices will be spread. If it is above 1
-        and there is no `feature_shift`, private inputs are prepared only when they are needed (see `rows.LazyRows`).
+      shards: number of JAX devices (accelerators or virtual CPU devices) over which the simulated devices will be
+        spread. If it is above 1 and there is no `feature_shift`, private inputs are preprocessed only when they are
+        needed (see `rows.LazyRows`).
       private_test: share of each device's examples that is held out as its local test set.
       new_devices: number of additional devices that do not train, as a fraction of the training devices. They get their
         examples from the same partition as the training devices. Nothing is fitted to these examples, not even the
         scaling or the imputation of missing values.
       audit: whether each example is assigned to the local test set by an independent random draw, as a
         membership-inference attack requires.
-      whole_owners: whether to keep the owners of examples (such as writers) on the new devices disjoint from the owners
-        on the training devices. Runs that were started at commit de43cb1 are resumed without this rule.
+      whole_owners: if true, no owner of examples (such as a writer in FEMNIST) has examples both on a training device
+        and on one of the `new_devices`. It is false when a run that was started with commit de43cb1 of ddjax is
+        resumed.
       extra_test: a second test set, which is read, scaled and labelled like the first: arrays `(x, y)`, a pandas
         `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. This set is not used with
         `evaluate_on="validation"`.
       reading: settings with which the dataset was read; a path in `extra_test` is read with the same settings.
 
     Raises:
-      InputError: `prepare_problem` refuses an argument.
+      InputError: an argument is invalid or does not suit the dataset (see `prepare_problem`).
 
     Examples:
       >>> problem = ddjax.make_problem(dataset, network, examples_per_device=100, reference_size=500)
@@ -170,15 +173,16 @@ def make_problem(
 
 
 def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
-    """Divide a dataset among the devices of a communication graph, and describe the result.
+    """Divide a dataset among the devices of a communication graph; return the `Problem` and metadata about it.
 
     By default, the reference set is drawn uniformly from the training data, and its labels are discarded. Private,
-    reference, validation and test examples are disjoint. Inputs and numbers to predict are scaled if necessary (see
+    reference, validation and test examples are disjoint. Inputs and regression targets are scaled if necessary (see
     `scaling.input_scaling` and `scaling.target_scaling`); token ids remain integers (int32).
 
     Args:
       dataset: dataset to divide, or a `spec` of `load_dataset`, such as arrays `(x, y)`.
-      network: a `networks.Network`, a mixing matrix `[N, N]`, or mixing matrices `[T, N, N]` that are used in turn.
+      network: a `networks.Network`, a mixing matrix `[N, N]`, or mixing matrices `[T, N, N]` that the rounds cycle
+        through.
       **choices: attributes of `SplitOptions`, such as `partition` and `reference_size`.
 
     Raises:
@@ -293,7 +297,9 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
 
 
 def _with_reference_size(options: SplitOptions, dataset: Dataset, total: int, unlisted: int) -> SplitOptions:
-    """Fill in the default size of the reference set, and check the dataset from which it is drawn.
+    """Return `options` with the default size of the reference set filled in, if no size was set.
+
+    If the reference set is drawn from another dataset, check that this dataset is large enough and has matching inputs.
 
     `total` is the number of training examples. `unlisted` is the number of these examples that the file of the
     partition `indices:FILE` gives to no device; with any other partition, it equals `total`.
@@ -341,10 +347,10 @@ def _check_split_options(options: SplitOptions, dataset: Dataset, total: int, te
 
 
 def pool(problem: Problem) -> Problem:
-    """Give all private examples to a single device, so that the algorithm `local` is centralized training.
+    """Give all private examples to a single device, so that training this device alone is centralized training.
 
-    The `Population` of this device should have `N` times the original batch size, where `N` is the original number of
-    devices. A round then processes as many examples as before.
+    Train this device with `N` times the original batch size, where `N` is the original number of devices. A round then
+    processes as many examples as before.
 
     Examples:
       >>> problem = ddjax.make_problem(dataset, network, reference_size=437)

@@ -1,4 +1,4 @@
-"""Sources of the reference set."""
+"""Construction of the reference set (the public dataset) from the training data, another dataset or noise."""
 
 from collections.abc import Sequence
 
@@ -25,7 +25,7 @@ def hold_out_reference(
       dataset: dataset with the training examples.
       order: row numbers `[M]` of the training examples, in random order.
       size: number `R` of reference examples.
-      rng: source of randomness for the class shares.
+      rng: generator from which the class proportions of the reference set are drawn.
       classes: names of the classes that may be chosen; empty for all classes.
       alpha: concentration of the Dirichlet distribution from which class shares are drawn; 0 to use the class shares of
         the training data.
@@ -113,7 +113,11 @@ def known_by_device(devices: int, size: int, share: float, rng: np.random.Genera
 
 
 def check_reference_source(dataset: Dataset, source: Dataset, size: int, name: str) -> None:
-    """Raise `InputError` if `source` has fewer than `size` inputs, or if they differ in kind from `dataset`'s."""
+    """Check that a reference set of `size` examples for `dataset` can be drawn from the dataset `source`.
+
+    Raise `InputError` if `source` is too small, or if its inputs do not match those of `dataset` in columns, shape or
+    dtype. `name` refers to `source` in the message.
+    """
     inputs, candidates = dataset.x_train, source.x_train
     if not 0 < size <= len(candidates):
         raise InputError(

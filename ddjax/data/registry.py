@@ -25,11 +25,12 @@ class ReadOptions(NamedTuple):
       target_key: feature of a TensorFlow dataset that is the target.
       owner_key: column of a table, feature of a TensorFlow dataset, or array in a NumPy archive that contains the
         owner of each example.
-      encoding: encoding of the file of a table.
+      encoding: character encoding of a text file that holds a table.
       comment: prefix of the lines that are skipped in a table.
       data_dir: folder with local copies of standard datasets, or with the prepared datasets of TensorFlow Datasets.
       sample_rate: sample rate of audio, in Hz.
-      unlabeled: whether only the training inputs are needed, for a reference set.
+      unlabeled: whether only the training inputs are needed, without targets, as when a reference set is drawn from
+        them.
       streamed: whether large training inputs may be streamed from disk (see `rows.Streamed`) instead of loaded.
       paths: whether to return the paths of images instead of their pixels, so that the images may differ in size.
       new: whether the examples are read for an already trained model; if so, no accompanying test file is read.
@@ -66,10 +67,11 @@ def _no_second_file(path: Path) -> None:
 class DatasetEntry(Entry):
     """Registry entry for a named dataset, such as `digits`, or for a file format, such as CSV.
 
-    `build` is `(options, *arguments) → Dataset` for a named dataset, and `(options, path) → Dataset` for a file format.
+    The function `build`, which loads the data, has the signature `(options, *arguments) → Dataset` for a named dataset,
+    and `(options, path) → Dataset` for a file format.
 
     Attributes:
-      form: form of the path in help texts, such as `FILE.csv`; empty for a named dataset.
+      form: placeholder for the path in help texts, such as `FILE.csv`; empty for a named dataset.
       suffixes: extensions of files in this format, in lower case and without a compression suffix such as `.gz`.
       recognize: function that returns whether an existing path has this format; it is used for paths without one of the
         `suffixes`.
@@ -77,8 +79,9 @@ class DatasetEntry(Entry):
         if there is no such file.
       generated: whether the dataset is generated, with as many training examples as `ReadOptions.train` says.
       yields_to_path: whether a readable file or folder with the same name takes precedence over the named dataset.
-      read: function that takes the same parameters as `build` and returns the splits before any preprocessing. Examples
-        for prediction are read with it. With `None`, they are taken from the test set that `build` returns.
+      read: function that takes the same parameters as `build` and returns the splits before any preprocessing. It is
+        used to read examples for prediction. If it is `None`, these examples are taken from the test set that `build`
+        returns.
     """
 
     form: str = ""
@@ -91,20 +94,21 @@ class DatasetEntry(Entry):
 
     @property
     def usage(self) -> str:
-        """Form of the path, or the name with its arguments, as the help text and messages show it."""
+        """How help texts and messages show this entry: as a path such as `FILE.csv`, or as a name with arguments."""
         return self.form or super().usage
 
 
 @dataclasses.dataclass(frozen=True)
 class PartitionEntry(Entry):
-    """Entry for a partition.
+    """Registry entry for a partition: a way to divide the training examples among the devices.
 
-    `build` is `(labels [M], total, devices, rng, alpha) → [N] arrays of row numbers` (`partitioning.partitions`).
+    The function `build(labels, total, devices, rng, alpha)` takes the labels `[M]` and returns one array of row numbers
+    for each of the `N` devices (see `partitioning.partitions`).
 
     Attributes:
-      by_label: whether the partition uses labels; if so, it does not accept numbers to predict.
-      by_owner: whether each device holds the examples of an owner. `build` then has the signature of
-        `partitions.natural`.
+      by_label: whether the partition uses labels; if so, it cannot be used for regression.
+      by_owner: whether each device holds the examples of an owner, such as a writer or a user. `build` then has the
+        signature of `partitions.natural`.
     """
 
     by_label: bool = False
@@ -113,7 +117,10 @@ class PartitionEntry(Entry):
 
 class _Partitions(Registry[PartitionEntry]):
     def parse(self, spec: str) -> Choice[PartitionEntry]:
-        """Parse a specification; the error for a mistake such as `dirichlet:0.1` points to `--dirichlet_alpha`."""
+        """Parse a partition's name with its arguments, such as `indices:FILE`.
+
+        For the common mistake `dirichlet:0.1`, the error message tells the user to set `--dirichlet_alpha` instead.
+        """
         name, _, text = spec.partition(":")
         if text and not self[name].arguments and "dirichlet_alpha" in self[name].uses:
             raise InputError(

@@ -1,4 +1,4 @@
-"""Rows that are produced on request, so that no process needs to hold all inputs."""
+"""Array-like objects that produce their rows on demand, so that no process needs to hold a whole dataset in memory."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -10,7 +10,7 @@ BLOCK = 2**14  # rows per block
 
 
 class Streamed:
-    """Rows `[M, …]` that are produced in order, one block at a time, and produced again for every access.
+    """Array `[M, …]` that is not kept in memory: every access produces its rows anew, in order and block by block.
 
     Args:
       shape: shape of all rows together.
@@ -73,7 +73,7 @@ class LazyRows:
     Args:
       x: inputs `[M, …]`.
       rows: numbers of the chosen rows, in the desired order.
-      ready: function of `(x, rows)` that returns these rows of `x` in the form in which models take them.
+      ready: preprocessing function; `ready(x, rows)` returns these rows of `x` as inputs for the models.
     """
 
     def __init__(self, x: Any, rows: np.ndarray, ready: Callable[[Any, np.ndarray], np.ndarray]):
@@ -100,7 +100,7 @@ class LazyRows:
 
 
 def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
-    """Allocate an array at a multiple of 64 bytes, so that JAX can use the array on a CPU without a copy."""
+    """Allocate an array whose address is a multiple of 64 bytes, so that JAX can use it on a CPU without a copy."""
     size = math.prod(shape) * dtype.itemsize
     memory = np.empty(size + 64, np.uint8)
     start = -memory.ctypes.data % 64

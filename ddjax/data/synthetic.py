@@ -107,11 +107,12 @@ def _draw_examples(
       owner: `[M]` device to which each example belongs.
       train: number of training examples, which come first.
       dimensions: length of an input.
-      place: function from standard normal numbers `[m, P]` and their owners to inputs, in float64.
-      target: function from such inputs and their owners to values `[m]`.
+      place: function that turns standard normal samples `[m, P]` into float64 inputs, given each sample's device.
+      target: function that computes the target values `[m]` of these inputs, given each input's device.
 
     Returns:
-      The training inputs and the test inputs in the working dtype, and the values of `target` for all inputs.
+      The training inputs and the test inputs in the floating-point dtype that is used for training, and the values of
+        `target` for all inputs.
     """
     dtype, unused, starts = working_dtype(), copy.deepcopy(rng), range(0, len(owner), BLOCK)
 

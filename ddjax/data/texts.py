@@ -1,4 +1,4 @@
-"""Functions that tidy the texts of a file and read them as numbers."""
+"""Normalization of the strings in a data file, and their parsing as numbers."""
 
 import math
 import re
@@ -37,7 +37,7 @@ class Numbers(NamedTuple):
       missing: whether each text marks a missing value, as `NA` does, `[M]` bool.
       strange: positions of the texts that are neither numbers nor markers of a missing value.
       like: number of `strange` texts that look like numbers, such as `34%`.
-      decimal: the decimal separator, a point or a comma; empty if the texts do not show it.
+      decimal: the decimal separator, a point or a comma; empty if it cannot be inferred from the texts.
     """
 
     values: np.ndarray
@@ -78,7 +78,10 @@ def decode_utf8(values: np.ndarray, name: str) -> np.ndarray:
 
 
 def no_text(texts: Sequence[str]) -> np.ndarray:
-    """Return a mask `[M]` of the tidied texts that mark a missing value in a text column, such as `NA`."""
+    """Return a mask `[M]` that is true where a text marks a missing value, such as `NA`.
+
+    The texts must have been normalized by `clean_text`.
+    """
     signs = {text for text in set(texts) if _NO_TEXT.fullmatch(text)}
     return np.array([text in signs for text in texts], bool)
 
@@ -93,12 +96,13 @@ def _parse_plain_numbers(texts: Sequence[str]) -> np.ndarray | None:
 
 
 def read_numbers(texts: Sequence[str], decimal: str = "") -> Numbers:
-    """Read tidied texts as numbers.
+    """Parse texts as numbers; the texts must have been normalized by `clean_text`.
 
     Args:
       texts: texts `[M]`.
       decimal: decimal separator, a point or a comma; empty to choose the separator with which more texts can be parsed.
-        In a tie, ambiguous texts with a comma, such as `1,234`, are listed in `Numbers.strange`.
+        If both parse equally many, ambiguous texts with a comma, such as `1,234`, count as unparsable (see
+        `Numbers.strange`).
     """
     if (plain := None if decimal == "," else _parse_plain_numbers(texts)) is not None:
         return Numbers(plain, np.zeros(len(texts), bool), [], 0, "" if _has_thousands_separators(texts) else ".")

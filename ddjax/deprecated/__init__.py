@@ -1,7 +1,10 @@
-"""Names, parameters and fields of released versions; each works, and a `DeprecationWarning` gives its present form.
+"""Backward compatibility: names, parameters and fields from earlier releases of ddjax.
 
-All layers may use this package, so it imports none of them. `imports` resolves former names. A function or class with
-former parameters or fields says so itself, with a decorator from `calls`.
+They still work, but emit a `DeprecationWarning` that names their replacement.
+
+Any subpackage of ddjax may import this package, so this package imports none of them. The module `imports` resolves
+deprecated names. Functions and classes declare their deprecated parameters and fields with the decorators in the module
+`calls`.
 """
 
 from ddjax.deprecated import imports

@@ -1,4 +1,4 @@
-"""Decorators with which a function or a class accepts the parameters and attributes of released versions."""
+"""Decorators that let a function or a class still accept the parameters and attributes of earlier releases."""
 
 import functools
 import inspect
@@ -17,19 +17,25 @@ FEDMD_MIXER = "fedmd has no mixer; for what 0.1 called fedmd, use distillation(�
 
 
 def _array(network: Any) -> Any:
-    """Return a network stored as an array in the form of 0.1, `[N, N]` or `[T, N, N]`; others are unchanged."""
+    """Return the mixing matrices of a dense `network` as an array `[N, N]` or `[T, N, N]`, as in ddjax 0.1.
+
+    Any other network is returned unchanged.
+    """
     matrices = getattr(network, "matrices", network)
     return matrices.weights if isinstance(matrices, sys.modules["ddjax.networks"].Dense) else network
 
 
 def _divergences(task: Any) -> dict[str, Callable]:
-    """Return the divergences of a task by name."""
+    """Return a dictionary from names to the divergence functions that `task` supports for comparing soft decisions."""
     names = ("squared_euclidean",) if task.metric == "mse" else sys.modules["ddjax.learning"].DIVERGENCES
     return {name: task.divergence(name) for name in names}
 
 
 def _step(learner: Any) -> Callable:
-    """Return the function `(key, device, minibatch, reference, targets) → (Device, StepInfo)` of a learner."""
+    """Rebuild the deprecated `Learner.step`, which computes a gradient and applies it to a device's model.
+
+    The returned function has the signature `(key, device, minibatch, reference, targets) → (Device, StepInfo)`.
+    """
 
     def step(key: Any, device: Any, minibatch: Any, reference: Any = None, targets: Any = None) -> tuple[Any, Any]:
         gradient, info = learner.gradient(key, device.params, minibatch, reference, targets)
@@ -59,7 +65,7 @@ _ATTRIBUTES: dict[str, dict[str, tuple[str, Callable[[Any], Any]]]] = {
 
 
 def _attribute(old: str, new: str, get: Callable[[Any], Any]) -> property:
-    """Make the property that gives an attribute of 0.1."""
+    """Make a property for the deprecated attribute `old`: it warns that `new` replaces it, and returns `get(self)`."""
 
     def warned(self: Any) -> Any:
         warnings.warn(f"{old} is now {new!r}", DeprecationWarning, stacklevel=2)
@@ -72,7 +78,8 @@ def renamed_parameters(**names: str) -> Callable[[Decorated], Decorated]:
     """Let a function also accept parameters by their former names.
 
     Args:
-      **names: former name → present name, or the message of a `TypeError` if the parameter has no successor.
+      **names: maps each former parameter name to its current name. For a parameter that was removed without
+        replacement, the value is instead the message of the `TypeError` to raise.
     """
 
     def decorate(function: Decorated) -> Decorated:
@@ -93,7 +100,9 @@ def renamed_parameters(**names: str) -> Callable[[Decorated], Decorated]:
 
 
 def with_legacy_fields(**names: str) -> Callable[[Decorated], Decorated]:
-    """Give a class the former attributes and fields that `_ATTRIBUTES` and `fields.FORMER` list under its name.
+    """Return a class decorator that keeps the deprecated attributes and fields of a class working.
+
+    They are looked up under the name of the class in `_ATTRIBUTES` and `fields.FORMER`.
 
     Args:
       **names: renamed parameters of its constructor, as in `renamed_parameters`.
@@ -116,7 +125,7 @@ def with_legacy_fields(**names: str) -> Callable[[Decorated], Decorated]:
 
 
 def warns_of_former_fedmd(fedmd: Decorated) -> Decorated:
-    """Say on each call what the name `fedmd` meant in 0.1."""
+    """Decorate `fedmd` so that each call warns that this name meant `server_distillation` in ddjax 0.1."""
 
     @functools.wraps(fedmd)
     def make(*args: Any, **kwargs: Any) -> Any:
@@ -127,7 +136,7 @@ def warns_of_former_fedmd(fedmd: Decorated) -> Decorated:
 
 
 def accepts_initial_and_rounds(schedule: Decorated) -> Decorated:
-    """Let `schedule` also take the initial step size and the number of rounds, and then return the step sizes."""
+    """Decorate `schedule` so that the deprecated call `schedule(spec, initial, rounds)` still returns step sizes."""
 
     @functools.wraps(schedule)
     def make(spec: str, *args: Any, **kwargs: Any) -> Any:
@@ -144,7 +153,7 @@ _MAKERS = ("MixerEntry", "ModelEntry")  # whose `build` is the function of 0.1; 
 
 
 def call_entry(entry: Any, *args: Any, **kwargs: Any) -> Any:
-    """Call an entry of a registry, which was a function in 0.1."""
+    """Call a registry entry as if it were a function, as it was in ddjax 0.1, and emit a deprecation warning."""
     makes = type(entry).__name__ in _MAKERS
     message = f"a {type(entry).__name__} is no function; call `build{'' if makes else '()'}(…)` of {entry.name!r}"
     warnings.warn(message, DeprecationWarning, stacklevel=2)
@@ -152,7 +161,10 @@ def call_entry(entry: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 def assign_entry(registry: Any, name: str, build: Callable) -> None:
-    """Add a mixer or a model to its registry, which was a dictionary in 0.1."""
+    """Support the deprecated `registry[name] = build` of ddjax 0.1, in which registries were dictionaries.
+
+    This works only for the registries of mixers and of models; the others raise `TypeError`.
+    """
     entry = type(registry.entries()[0])
     message = f"{registry.kind} {name!r}: register it by `add({entry.__name__}({name!r}, …))`"
     if entry.__name__ not in _MAKERS:

@@ -1,4 +1,4 @@
-"""Fields that classes had in released versions, and that other fields have since replaced."""
+"""Backward compatibility for class fields from earlier releases, which other fields have since replaced."""
 
 import functools
 import inspect
@@ -11,15 +11,18 @@ Values = dict[str, Any]
 
 
 class Former(NamedTuple):
-    """Fields that a class had in commit de43cb1.
+    """Description of the fields that a class had in commit de43cb1, and of how they map to its current fields.
 
     Attributes:
-      where: the current fields that replace the removed ones.
-      order: names of all fields in the order of that commit.
-      defaults: name → default, for each field that is gone.
-      fold: `(former, present) → values`, the current fields that correspond to `former`; `present` has their values.
-      read: `(name, instance) → value` of a field that is gone.
-      first: names of the fields in the order of 0.1, if it is another one and the argument `first[3]` is a text.
+      where: text for the deprecation warning that names the current fields which replace the removed ones.
+      order: names of all fields that the class had in that commit, in positional order.
+      defaults: default value of each removed field, by name.
+      fold: function `(former, present) → values` that translates removed fields to current fields. `former` holds the
+        values passed for removed fields, `present` holds the values of the current fields, and the result holds the
+        current fields to overwrite.
+      read: function `(name, instance) → value` that computes the value of a removed field from an instance.
+      first: positional order of the fields in ddjax 0.1, if it differs from `order`. A call is taken to use this order
+        if its fourth positional argument is `doubly`, `column`, `row` or `links`.
     """
 
     where: str
@@ -30,11 +33,11 @@ class Former(NamedTuple):
     first: tuple[str, ...] = ()
 
     def getters(self) -> Iterator[tuple[str, Callable[[Any], Any]]]:
-        """Yield the name of each field that is gone, with the function that reads it."""
+        """Yield the name of each removed field, with a function that computes its value from an instance."""
         return ((name, functools.partial(self.read, name)) for name in self.defaults)
 
     def accepted(self, function: Callable) -> Callable:
-        """Let `__new__`, `__init__` or `_replace` also take the fields that are gone."""
+        """Wrap `__new__`, `__init__` or `_replace` so that it also accepts the removed fields as arguments."""
         parameters = inspect.signature(function).parameters
         constructs = function.__name__ != "_replace"
         defaults = {name: parameter.default for name, parameter in parameters.items()}
@@ -77,7 +80,7 @@ _TRUTHS = {
 
 
 def _into_sets(former: Values, present: Values) -> Values:
-    """Convert the former Boolean fields of a mixer to `needs` and `traits`."""
+    """Translate the removed Boolean fields of a mixer to members of its current sets `needs` and `traits`."""
     values = {name: present[name] for name in ("needs", "traits")}
     for name, value in former.items():
         field, member, when = _TRUTHS[name]
@@ -91,7 +94,11 @@ def _truth(name: str, mixer: Any) -> bool:
 
 
 def _into_extras(former: Values, present: Values) -> Values:
-    """Put fields of an algorithm into its `extras`; its `check` now rejects faults that it does not support."""
+    """Translate the removed fields of an algorithm to items of its current dictionary `extras`.
+
+    The removed field `faultless` instead extends the algorithm's function `check`, so that it rejects a communication
+    graph with simulated faults.
+    """
     reason, check = former.pop("faultless", ""), present["check"]
 
     def check_all(problem: Any) -> None:
@@ -123,7 +130,7 @@ _ABOUT_ENTRIES: Values = {"pooled": False, "labels": False, "untimed": "", "pers
 
 
 def _into_traits(former: Values, present: Values) -> Values:
-    """Convert the former fields of an algorithm's entry to `traits`, `refuses` and `offers`."""
+    """Translate the removed fields of an algorithm's registry entry to its fields `traits`, `refuses` and `offers`."""
     names = {name for name in ("pooled", "labels", "personal") if former.get(name, name in present["traits"])}
     refuses = dict(present["refuses"]) if isinstance(present["refuses"], Mapping) else {}
     values = {"traits": names, "refuses": refuses | ({"clock": former["untimed"]} if former.get("untimed") else {})}

@@ -1,4 +1,4 @@
-"""An import hook that lets the names of released versions resolve, each with a warning that gives its present name."""
+"""An import hook that keeps names from earlier releases importable; each use warns and gives the current name."""
 
 import importlib
 import os
@@ -19,14 +19,20 @@ _OWNERS = {old.rpartition(".")[0] for old in (*MODULES, *_MEMBERS)}
 
 
 def present_name(old: str) -> str:
-    """Follow a name, without the prefix `ddjax.`, through all its renamings."""
+    """Return the current name of the module or member `old`, which may have been renamed several times.
+
+    Both names are dotted paths without the prefix `ddjax.`.
+    """
     module, _, name = old.rpartition(".")
     new = NAMES.get(old) or MODULES.get(old) or (f"{MODULES[module]}.{name}" if module in MODULES else "")
     return present_name(new) if new else old
 
 
 def _resolve(old: str) -> Any:
-    """Return the present value of a former name, and warn the caller of the function that calls this one."""
+    """Return the object that replaces the deprecated name `old`, and emit a `DeprecationWarning`.
+
+    The warning is attributed to the code two stack frames up, which used the deprecated name.
+    """
     module, _, name = old.rpartition(".")
     missing = AttributeError(f"module {f'ddjax.{module}'.rstrip('.')!r} has no attribute {name!r}")
     if old in FORMS:
@@ -44,7 +50,7 @@ def _resolve(old: str) -> Any:
 
 
 class _Module(types.ModuleType):
-    """Module that also has its former members."""
+    """Module type on which the deprecated names of moved or renamed members can still be accessed."""
 
     def __getattr__(self, name: str) -> Any:
         unloaded_submodule = any(os.path.isfile(f"{folder}/{name}.py") for folder in vars(self).get("__path__", ()))
@@ -55,21 +61,21 @@ class _Module(types.ModuleType):
 
 
 class _CallableModule(_Module):
-    """Module with the name of a function of 0.1; a call of the module calls this function."""
+    """Callable module whose name belonged to a function in ddjax 0.1; a call is forwarded to that function."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return _resolve(self.__name__.removeprefix("ddjax."))(*args, **kwargs)
 
 
 class _SourceLoader(SourceFileLoader):
-    """Loader of a module that exists, but lacks some of its former members."""
+    """Loader for a module that still exists; it keeps the deprecated names of the module's members accessible."""
 
     def create_module(self, spec: ModuleSpec) -> types.ModuleType:
         return (_CallableModule if spec.name.removeprefix("ddjax.") in _MEMBERS else _Module)(spec.name)
 
 
 class _AliasLoader(Loader):
-    """Loader of a module that has moved."""
+    """Loader that makes a moved module importable under its old name."""
 
     def create_module(self, spec: ModuleSpec) -> types.ModuleType:
         old = spec.name.removeprefix("ddjax.")
@@ -80,7 +86,7 @@ class _AliasLoader(Loader):
         pass
 
     def get_code(self, name: str) -> types.CodeType:
-        """Return what `python -m` runs for a command that has moved."""
+        """Return code that runs the moved module, so that `python -m` still works with the module's old name."""
         new = f"ddjax.{MODULES[name.removeprefix('ddjax.')]}"
         return compile(f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)", name, "exec")
 
@@ -99,6 +105,6 @@ class _Finder(MetaPathFinder):
 
 
 def install() -> None:
-    """Install the hook; this must precede the import of any other module of ddjax."""
+    """Install the import hook for deprecated names; call this before any other module of ddjax is imported."""
     sys.meta_path.insert(0, _Finder())
     sys.modules["ddjax"].__class__ = _Module

@@ -1,4 +1,4 @@
-"""Modules by their names in released commits after 0.1."""
+"""Table that maps the old names of modules to their newer names, for modules that moved after ddjax 0.1."""
 
 # Module then → its next name, which may have changed again.
 MODULES = {

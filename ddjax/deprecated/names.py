@@ -1,4 +1,7 @@
-"""Tables of the names that modules, functions and classes had in released versions; `imports` resolves them."""
+"""Tables of the names that modules, functions and classes had in earlier releases.
+
+The import hook in the module `imports` uses these tables to find the current names.
+"""
 
 import functools
 import sys
@@ -107,7 +110,7 @@ def _matrix(network: Any) -> Any:
 
 
 def _check_mixing_matrix(matrix: Any, stochastic: str = "doubly") -> None:
-    """Check an array or a sparse array `[N, N]`."""
+    """Check that a dense or sparse mixing matrix `[N, N]` is valid; this replaces a function of ddjax 0.1."""
     networks = sys.modules["ddjax.networks"]
     network = networks.as_network(matrix.toarray() if hasattr(matrix, "toarray") else matrix)
     networks.check_network(network, stochastic)
@@ -119,7 +122,11 @@ def _convolutional(ddjax: Any) -> tuple[str, ...]:
 
 
 def _accounting(name: str) -> Callable:
-    """Make a function of `accounting` that also takes an array, or no network if there is only a server."""
+    """Return a factory that builds the ddjax 0.1 version of the function `name` in `simulation.accounting`.
+
+    That version also accepts a mixing matrix as the network. The network may be omitted if devices communicate only
+    with a server.
+    """
 
     def make(ddjax: Any) -> Callable:
         def count(messages: Any, message_bytes: Any, devices: int = 1, network: Any = None) -> Any:

@@ -1,4 +1,4 @@
-"""Features of a pretrained model, and the raw texts, images and audio from which it computes them."""
+"""Extraction of features from raw texts, images and audio with a pretrained model."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
@@ -27,10 +27,11 @@ class RawExamples(NamedTuple):
       kind: `texts`, `images`, `sounds` (audio), `token ids` or `rows of numbers`.
       train: training examples as the dataset holds them.
       test: test examples as the dataset holds them.
-      read: function that converts a batch of these examples for a pretrained model. It returns strings, uint8 images
-        `[height, width, channels]`, audio clips `[S]` with values from −1 to 1, or rows of numbers.
+      read: function that converts a batch of these examples to the input format of a pretrained model. It returns
+        strings, uint8 images `[height, width, channels]`, audio clips `[S]` with values from −1 to 1, or rows of
+        numbers.
       sample_rate: sample rate of the audio, in Hz.
-      scale: value of a white pixel, or the full scale of the audio; otherwise 0.
+      scale: value of a white pixel, or the largest amplitude that the audio format can store; 0 for other examples.
     """
 
     kind: str
@@ -62,7 +63,11 @@ def raw_examples(dataset: Dataset) -> RawExamples:
 
 
 def read_raw(kind: str, scale: float, x: Any) -> list[Any]:
-    """Convert a few examples as `RawExamples.read` does."""
+    """Convert a batch `x` of raw examples to the input format of a pretrained model.
+
+    Images become uint8 arrays `[height, width, channels]`, and audio is scaled to values from −1 to 1. `kind` and
+    `scale` are as in `RawExamples`.
+    """
     if kind == "sounds":
         middle, stored_scale = full_scale(x)
         return [*((x - middle) / (scale if x.dtype.kind in "iu" and x.dtype.itemsize > 2 else stored_scale))]
@@ -77,16 +82,18 @@ def read_raw(kind: str, scale: float, x: Any) -> list[Any]:
 
 
 class FeatureExtractor(NamedTuple):
-    """How `ddjax features` computed the inputs of a dataset, so that new examples can get the same features.
+    """Record of how the command `ddjax features` turned a dataset's raw examples into features.
+
+    With this record, the features of new examples can be computed in the same way.
 
     Attributes:
-      model: name of a pretrained model, or of a PyTorch model in an included file.
-      kind: kind of the raw examples, as in `RawExamples`.
-      scale: as in `RawExamples`.
-      raw: the entries `inputs`, `columns` and `outputs` of the metadata of the raw examples.
+      model: name of a pretrained model, or of a PyTorch model in a Python file that was passed with `--include`.
+      kind: type of the raw examples, such as `texts` or `images` (see `RawExamples`).
+      scale: value of a white pixel, or the largest amplitude that the audio format can store.
+      raw: metadata of the raw examples, with the keys `inputs`, `columns` and `outputs`.
       options: values of `ReadOptions` with which the raw examples were read.
-      origin: fields of the `Origin` of a pretrained model; empty for a model in an included file.
-      include: names and digests of the included files.
+      origin: fields of the `Origin` of a pretrained model; empty for a model from `--include`.
+      include: names and digests of the Python files that were passed with `--include`.
     """
 
     model: str

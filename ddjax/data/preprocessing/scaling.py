@@ -27,8 +27,8 @@ class Scaling(NamedTuple):
     """Scaling `(x − offset) / scale`.
 
     Attributes:
-      how: `none`, `whole` (one offset and one scale for all numbers), `pixels` (from 0 for black to 1 for white) or
-        `columns`.
+      how: method of scaling: `none`, `whole` (one offset and one scale for all numbers), `pixels` (from 0 for black to
+        1 for white) or `columns` (one offset and one scale per column).
       offset: number `[]` to subtract, or `[P]` numbers, one per column.
       scale: positive divisor or divisors, in the same shape as `offset`.
       kinds: for each column, `deviation` if its scale is its standard deviation, or `range` if its scale is the largest
@@ -41,14 +41,16 @@ class Scaling(NamedTuple):
     kinds: tuple[str, ...] = ()
 
     def apply(self, x: np.ndarray, rows: np.ndarray | None = None) -> np.ndarray:
-        """Return scaled rows in the working dtype; scale a few rows at a time, so that no step copies all of `x`.
+        """Return the scaled rows of `x`, in the floating-point dtype that is used for training.
+
+        The rows are scaled in small blocks, which avoids a temporary copy of all of `x`.
 
         Args:
           x: unscaled numbers `[M, …]`.
           rows: indices of the rows to return, in this order; `None` for all rows.
 
         Raises:
-          InputError: the working dtype cannot hold a scaled number.
+          InputError: a scaled number is too large for that dtype.
         """
         dtype = working_dtype()
         rows = np.arange(len(x)) if rows is None else rows
@@ -71,11 +73,11 @@ class Scaling(NamedTuple):
 
     @classmethod
     def restored(cls, record: Mapping[str, Any]) -> "Scaling":
-        """Restore a scaling from the entries that `record` returned."""
+        """Restore a scaling from a dictionary that the method `record` returned."""
         return cls(record["how"], np.array(record.get("offset", 0.0)), np.array(record.get("scale", 1.0)))
 
     def record(self) -> dict[str, Any]:
-        """Return the entries for `config.json`."""
+        """Return this scaling as a dictionary that can be saved in `config.json`."""
         if self.how == "none":
             return {"how": "none"}
         kinds = {"kinds": list(self.kinds)} if self.kinds else {}
@@ -89,10 +91,10 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
     """Decide how inputs are scaled.
 
     Tabular data (a table such as a `.csv`, or integers `[M, P]`) are standardized by column, with means and standard
-    deviations of the training rows. Other integers are pixels. They are standardized by a single mean and a single
-    standard deviation, both computed from the reference set, which all devices know. Floating-point arrays remain
-    unchanged unless they are far from unit scale. In that case, arrays `[M, P]` are standardized by column, and arrays
-    with more axes are standardized like pixels.
+    deviations of the training rows. Other integer arrays are treated as pixels. They are standardized by a single mean
+    and a single standard deviation, both computed from the reference set, which all devices know. Floating-point arrays
+    remain unchanged unless they are far from unit scale. In that case, arrays `[M, P]` are standardized by column, and
+    arrays with more axes are standardized like pixels.
 
     Args:
       dataset: dataset whose inputs are not token ids.
@@ -100,8 +102,8 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
       standardize: one of `STANDARDIZE`; empty to decide from the inputs.
 
     Raises:
-      InputError: `standardize` is unknown, `standardize` is `columns` but the inputs have no columns, or the scale must
-        come from a reference set in which all values are equal.
+      InputError: `standardize` is unknown, `standardize` is `columns` but the inputs have no columns, or the scale has
+        to be computed from the reference set but all its values are equal.
     """
     if standardize and standardize not in STANDARDIZE:
         raise unknown_name_error("standardize", standardize, STANDARDIZE)
@@ -132,7 +134,7 @@ def white_level(images: Any) -> int:
     """Infer the value of a white pixel from the largest pixel value.
 
     Raises:
-      InputError: a pixel is negative, or larger than any usual value.
+      InputError: a pixel is negative, or larger than 65,535.
     """
     if images.dtype == np.uint8:
         return 255
@@ -147,7 +149,9 @@ def white_level(images: Any) -> int:
 
 
 def target_scaling(dataset: Dataset, standardize: str = "") -> Scaling:
-    """Decide how regression targets are scaled: by column if they come from a table or are far from unit scale.
+    """Decide how regression targets are scaled.
+
+    Each target column is standardized if the targets come from a table or are far from unit scale.
 
     If the targets are scaled, predicting their mean gives a mean squared error of 1. If `standardize` is `none`, the
     targets are not scaled; all other values of `standardize` apply only to inputs.
@@ -179,7 +183,7 @@ def scaled_targets(
 
 
 def reference_notes(scaling: Scaling, size: int) -> list[str]:
-    """Write a note if the input scale is estimated from a reference set whose `size` is too small for that."""
+    """Return a warning if the input scale was estimated from too few reference examples; `size` is their number."""
     if scaling.how != "whole" or not 0 < size < _ENOUGH:
         return []
     return [
@@ -189,7 +193,10 @@ def reference_notes(scaling: Scaling, size: int) -> list[str]:
 
 
 def scale_notes(train: np.ndarray, test: np.ndarray) -> list[str]:
-    """Write a note if the user's training and test inputs seem to differ in scale, as pixels in 0–255 and 0–1 do."""
+    """Return a warning if the training inputs and the test inputs seem to differ in scale.
+
+    For example, pixels may range from 0 to 255 in one set and from 0 to 1 in the other.
+    """
     axes = 0 if train.ndim == 2 else None  # a table has moments for each column
     moments = np.stack([np.atleast_1d(of(x, axes, dtype=float)) for x in (train, test) for of in (np.mean, np.std)])
     mean, deviation, center, spread = moments[:, (moments[1] > 0) & (moments[3] > 0)]

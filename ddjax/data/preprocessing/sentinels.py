@@ -15,13 +15,13 @@ _STEP = 2**18  # numbers per step, which fit into a processor's cache
 
 
 def refuse_masks(*arrays: Any) -> None:
-    """Raise `InputError` if one of the arrays is a masked array of NumPy with masked values."""
+    """Raise `InputError` if one of the arrays is a NumPy `MaskedArray` in which some values are masked."""
     if any(map(np.ma.is_masked, arrays)):
         raise InputError("the arrays hold masked values; fill them in with .filled(…), or remove these examples")
 
 
 def array_notes(dataset: Dataset) -> list[str]:
-    """Write notes on numbers in the inputs and in the targets that seem to mean "missing"."""
+    """Return warnings about inputs and targets that seem to be placeholders for missing values, such as −999."""
     remedy = "fill it in, for example with the median, or remove these examples"
     inputs = [] if dataset.tokens else [("training inputs", dataset.x_train), ("test inputs", dataset.x_test)]
     targets = [("training targets", dataset.y_train), ("test targets", dataset.y_test)]
@@ -32,16 +32,17 @@ def array_notes(dataset: Dataset) -> list[str]:
 
 
 def sentinel_notes(place: str, values: Any, remedy: str) -> list[str]:
-    """Write a note on each sentinel value: a number, such as −999, that seems to mark missing data.
+    """Return a warning for each sentinel value: a number, such as −999, that seems to mark missing data.
 
     A sentinel is the lowest or the highest number in its column, occurs several times, and lies far from all other
-    numbers. A negative whole number needs a smaller distance if it is the only negative value in its column.
+    numbers. If a negative integer is the only negative value in its column, it counts as a sentinel even at a smaller
+    distance from the other numbers.
 
     Args:
-      place: what holds the values, for the note, such as `column 'size'`.
+      place: how the warning refers to `values`, such as `column 'size'`.
       values: finite numbers `[M, …]`. In an array `[M, P]`, each column is checked separately; in any other array, all
         numbers are checked together. The array may be a `rows.Streamed`, and is read only once.
-      remedy: what the user should do with such a number, in the imperative.
+      remedy: advice with which the warning ends, such as `leave it empty`.
 
     Examples:
       >>> from ddjax.data.preprocessing.sentinels import sentinel_notes
@@ -72,15 +73,15 @@ def sentinel_notes(place: str, values: Any, remedy: str) -> list[str]:
 def _detect_sentinels(
     sign: int, extreme: np.ndarray, count: np.ndarray, neighbour: np.ndarray, last: np.ndarray, size: int
 ) -> np.ndarray:
-    """Return for each column whether its extreme number seems to mean "missing", `[P]` bool.
+    """Return for each column whether its lowest (or highest) number seems to mark missing data, `[P]` bool.
 
     Args:
       sign: 1 to check the lowest number of each column, or −1 to check the highest. With −1, the other arguments
         describe the negated columns.
       extreme: lowest number of each column.
       count: how often `extreme` occurs in each column.
-      neighbour: lowest of all other numbers; infinity if there are none.
-      last: highest number.
+      neighbour: second-lowest distinct number of each column; infinity if the column is constant.
+      last: highest number of each column.
       size: count of numbers in a column.
     """
     gap, spread = neighbour - extreme, last - neighbour
@@ -93,7 +94,10 @@ def _detect_sentinels(
 
 
 def _column_extremes(values: Any) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """Return each column's minimum, its count and the next larger value: once for `values`, and once for `-values`."""
+    """Return `(minimum, occurrences of the minimum, second-lowest distinct value)` for each column.
+
+    The result is a list of two such tuples of arrays: one for `values` and one for `-values`.
+    """
     parts: list[list[tuple[np.ndarray, ...]]] = [[], []]
     for block in iterate_blocks(values):
         table = block if values.ndim == 2 else block.reshape(-1, 1)

@@ -23,15 +23,16 @@ def tokenize(train: Sequence[str], test: Sequence[str]) -> tuple[np.ndarray, np.
 
     A text is converted to lower case and split into words and punctuation marks, which count as words. The id of a word
     is the CRC-32 of the word, modulo 4,095, plus 1 (hashing as in Weinberger et al., ICML 2009). Different words may
-    collide on one id. Words that no training text contains also have ids. The length `L` is that of the longest
-    training text, but at most 64 words; shorter texts are padded with the id 0, and longer texts are cut.
+    collide on one id. Words that occur in no training text get their ids in the same way. The length `L` is that of the
+    longest training text, but at most 64 words; shorter texts are padded with the id 0, and longer texts are cut.
 
     Args:
       train: `M` training texts.
       test: `T` test texts.
 
     Returns:
-      Token ids `[M, L]` of the training texts and `[T, L]` of the test texts, both int32, and notes for the user.
+      Token ids `[M, L]` of the training texts and `[T, L]` of the test texts, both int32, and messages that describe
+        the tokenization to the user.
     """
     cut = _split_words(train)
     longest = max(map(len, cut), default=0)
@@ -46,19 +47,22 @@ def tokenize(train: Sequence[str], test: Sequence[str]) -> tuple[np.ndarray, np.
 
 
 def text_attributes(train: Sequence[str], test: Sequence[str], notes: Sequence[str] = ()) -> dict[str, Any]:
-    """Return the `Dataset` attributes for text inputs; `notes` precede the notes on token ids."""
+    """Tokenize the texts, and return the result as keyword arguments for `Dataset`.
+
+    The messages in `notes` are placed before the tokenizer's own messages to the user.
+    """
     x_train, x_test, about = tokenize(train, test)
     raw = Raw(train, test, notes=about)
     return {"x_train": x_train, "x_test": x_test, "tokens": True, "notes": (*notes, *about), "raw": raw}
 
 
 def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
-    """Replace the token ids of a dataset of texts by those of pretrained models (see `Pretrained.token_ids`).
+    """Tokenize the texts of a dataset again, with the tokenizers of pretrained models (see `Pretrained.token_ids`).
 
     Args:
       dataset: dataset whose inputs were texts.
       models: names of the models. The token ids for all models are concatenated along axis 1, in blocks of equal width.
-        An empty name stands for the hashed words of `tokenize`.
+        For an empty name, words are hashed to ids as in `tokenize`.
     """
     raw: Any = dataset.raw
     parts = [load_pretrained(m).token_ids(raw.train, _LONGEST) if m else dataset.x_train for m in models]
@@ -76,7 +80,7 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
 
 
 def build_vocabulary(texts: Sequence[str]) -> tuple[str, ...]:
-    """Name each id from 1 to 4,095 by the most frequent word of `texts` that hashes to it."""
+    """Return a name for each token id from 1 to 4,095: the most frequent word in `texts` that hashes to this id."""
     names = [f"(id {number})" for number in range(1, VOCABULARY)]
     for word, _ in reversed(Counter(word for text in _split_words(texts) for word in text).most_common()):
         names[_hash_word(word) - 1] = word
@@ -84,7 +88,9 @@ def build_vocabulary(texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
-    """Take the last token of each text as its target; leave out texts of a single token.
+    """Turn a text dataset into one for next-token prediction: the last token of each text becomes its target.
+
+    Texts with fewer than two tokens are dropped.
 
     Args:
       dataset: dataset of texts, whose targets are ignored.
@@ -134,7 +140,7 @@ def token_ids(texts: Sequence[str], length: int, tokenizer: str = "", ends: bool
 
 
 def truncation_notes(texts: Sequence[str], length: int, tokenizer: str = "") -> list[str]:
-    """Write a note if `token_ids` cuts some of the texts."""
+    """Return a warning if some of the texts are too long for `length` token ids, and are therefore truncated."""
     models = len(tokenizer.split("+"))
     longer = token_ids(texts, length + models, tokenizer).reshape(len(texts), models, -1)
     if not (count := int(longer[:, :, -1].any(1).sum())):
@@ -149,7 +155,7 @@ def _split_words(texts: Sequence[str]) -> list[list[str]]:
 
 
 def _hash_texts(texts: Sequence[list[str]], length: int) -> np.ndarray:
-    """Hash the first `length` words of each text; each different word is hashed once."""
+    """Convert the first `length` words of each text to token ids by hashing; each distinct word is hashed only once."""
     words = {word for text in texts for word in text[:length]}
     ids = {word: _hash_word(word) for word in words}
     array = np.zeros((len(texts), length), np.int32)

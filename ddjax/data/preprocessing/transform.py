@@ -1,4 +1,4 @@
-"""Application of the preprocessing that was fitted in training to other examples; no example is dropped."""
+"""Preprocessing of new examples in the same way as the training examples. No example is ever dropped."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -52,13 +52,13 @@ class Preprocessing(NamedTuple):
     """Preprocessing that was fitted to the training examples, and that turns examples into inputs and targets.
 
     Attributes:
-      inputs: form of the inputs.
+      inputs: description of the training inputs, such as their shape, their dtype and whether they are token ids.
       columns: encoding of each column of a table; empty for arrays.
       extractor: model whose features are the inputs (see `ddjax features`); `None` if there is none.
       input_scaling: scaling of the inputs.
-      target_scaling: scaling of numbers to predict.
+      target_scaling: scaling of regression targets.
       classes: names of the classes; empty for regression.
-      outputs: number of classes, or of numbers to predict.
+      outputs: number of classes, or of regression targets per example.
     """
 
     inputs: Inputs
@@ -71,7 +71,9 @@ class Preprocessing(NamedTuple):
 
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any]) -> "Preprocessing":
-        """Restore the preprocessing from a `Metadata`; if the key `standardized` is absent, nothing is scaled.
+        """Restore the preprocessing from the `Metadata` that was saved with a run.
+
+        If the metadata lack the key `standardized`, neither inputs nor targets are scaled.
 
         Raises:
           InputError: the record of the feature extractor is damaged.
@@ -92,7 +94,10 @@ class Preprocessing(NamedTuple):
         )
 
     def read_options(self, options: ReadOptions) -> ReadOptions:
-        """Fill the unset `options` with the values that `ddjax features` used to read the raw examples."""
+        """Fill the unset fields of `options` with the values that the command `ddjax features` used to read its input.
+
+        Without a feature extractor, `options` is returned unchanged.
+        """
         recorded = self.extractor.options if self.extractor else {}
         return options._replace(**{name: getattr(options, name) or value for name, value in recorded.items()})
 
@@ -100,7 +105,8 @@ class Preprocessing(NamedTuple):
         """Encode examples with the same columns, categories, medians, tokenizer and feature extractor as in training.
 
         Raises:
-          InputError: there are no examples, or they differ in kind from the training examples.
+          InputError: there are no examples, or they are another type of data than the training examples, such as arrays
+            instead of a table.
         """
         if not (examples.rows if isinstance(examples, Table) else examples.x.shape[:1] != (0,)):
             raise InputError(f"{examples.path}: there are no examples")
@@ -113,7 +119,7 @@ class Preprocessing(NamedTuple):
         return Encoded(x, (*arrays.notes, *notes), used)
 
     def scale(self, encoded: Encoded) -> tuple[np.ndarray, tuple[str, ...]]:
-        """Scale encoded inputs for the models; also return the notes from encoding and from scaling."""
+        """Return the scaled inputs, and the warnings for the user that arose during encoding and scaling."""
         if self.inputs["tokens"]:
             return encoded.x.astype(np.int32), encoded.notes
         x = self.input_scaling.apply(encoded.x)
@@ -142,7 +148,7 @@ class Preprocessing(NamedTuple):
         return self.target_scaling.apply(numbers)
 
     def _find_columns(self, table: Table, names: Sequence[str]) -> tuple[str, ...]:
-        """Return the names of training columns as a table spells them."""
+        """Return the name that each of the training columns `names` has in `table`, where letter case may differ."""
         spelled = {name: match_ignoring_case(name, table.names) for name in names}
         if missing := [name for name in names if spelled[name] not in table.names]:
             raise InputError(
@@ -273,7 +279,10 @@ class Preprocessing(NamedTuple):
             return Encoded(compute_features(extractor.load_model(), kind, extractor.scale, x, bar.update), notes, used)
 
     def _outlier_notes(self, x: np.ndarray) -> Iterator[str]:
-        """Write a note if most standardized values, overall or in a table column, lie far from the training values."""
+        """Yield a warning if most standardized inputs `x` lie far from the training inputs.
+
+        For tabular data, each column is checked separately.
+        """
         if not self.columns:
             if np.median(np.abs(x)) > _FAR:
                 yield "the new inputs lie far from the training inputs; check that both have the same scale"
@@ -284,13 +293,13 @@ class Preprocessing(NamedTuple):
 
 
 def describe_unscaled(dataset: Dataset) -> dict[str, Any]:
-    """Return the entries of `Metadata` that are known before a dataset is partitioned and scaled."""
+    """Return the fields of the dataset's `Metadata` that are known before the dataset is partitioned and scaled."""
     columns = [column._asdict() for column in dataset.columns]
     return {"inputs": describe_inputs(dataset), "columns": columns, "outputs": dataset.outputs}
 
 
 def _read_numbers(table: Table, name: str) -> np.ndarray:
-    """Return a column of numbers `[M]` that has no missing value."""
+    """Return the column `name` as numbers `[M]`; raise `InputError` if a value is missing or is not a number."""
     values = read_array(table, name, table.rows)
     try:
         return values.astype(float) if values.dtype.kind == "U" else values
@@ -303,7 +312,11 @@ def _format_columns(names: Sequence[str]) -> str:
 
 
 def _check_range(path: str, x: np.ndarray, dtype: np.dtype) -> None:
-    """Refuse pixels from 0 to 1 where the models learned from pixels from 0 to 255, and the other way round."""
+    """Raise `InputError` if the pixels `x` seem to have another range than the training pixels of type `dtype`.
+
+    This is the case if `x` has fractions but the training pixels were integers, or if `x` is uint8 but the training
+    pixels were floating-point numbers.
+    """
     if dtype.kind in "iu" and x.dtype.kind == "f" and (x != np.round(x)).any():
         raise InputError(
             f"{path}: the models learned from whole numbers ({dtype}), but x holds {x[x != np.round(x)][0]:g}; undo "

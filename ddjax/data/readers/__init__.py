@@ -1,1 +1,1 @@
-"""Readers: each turns the files of one format, or in-memory objects, into tables or arrays by split."""
+"""Dataset readers. Each converts one file format, or in-memory objects, to a table or to arrays for each split."""

@@ -41,7 +41,10 @@ def read_arrow_file(file: Path, options: ReadOptions) -> Table:
 
 
 def _read_parquet(file: Path, options: ReadOptions) -> "pa.Table":
-    """Read the columns that are not ignored, after checking with the file's metadata that they fit into memory."""
+    """Read a Parquet file; the columns in `options.ignore_columns` may be skipped and filled with nulls.
+
+    Before reading, estimate from the file's metadata whether the data fit into memory.
+    """
     import pyarrow as pa
     import pyarrow.parquet as pq
 
@@ -80,7 +83,10 @@ def _read_parquet(file: Path, options: ReadOptions) -> "pa.Table":
 
 
 def _check_text_size(file: Path, data: "pa.Table") -> None:
-    """Refuse dictionary-encoded texts that, once decoded, would exceed the size limit or the free memory."""
+    """Raise `InputError` if the dictionary-encoded text columns would be too large once they are decoded.
+
+    They must fit both into the free memory and under the fixed size limit `LARGEST`.
+    """
     import pyarrow as pa
     import pyarrow.compute as pc
 

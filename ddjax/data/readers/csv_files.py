@@ -26,14 +26,15 @@ _OTHERS = {"<!doctype": "a web page", "<html": "a web page", "@relation": "an AR
 def read_table(path: str, encoding: str = "", comment: str = "", ignore_columns: str = "") -> Table:
     """Read the table in a file, which may be compressed, as columns of texts; an empty cell is null.
 
-    The separator is inferred from the first rows: it should split them into equally many fields, some of which are
-    numbers. Rows above the header that fill fewer columns are taken for titles and skipped.
+    The separator is inferred from the first rows: a separator is preferred if it splits every row into the same number
+    of fields, and if some of these fields are numbers. Leading rows with fewer non-empty fields than the header are
+    treated as titles and skipped.
 
     Args:
       path: path of the file.
       encoding: encoding of the file; empty to use the file's byte-order mark, or else UTF-8.
       comment: prefix of the lines that are skipped; empty to skip no line.
-      ignore_columns: names of unused columns, joined by `+`; only these names may occur twice in the header.
+      ignore_columns: names of unused columns, joined by `+`; any other name must be unique in the header.
 
     Raises:
       InputError: the file is missing or cannot be read, or the header or a row is malformed.
@@ -111,7 +112,7 @@ def _make_column(cells: list[str]) -> Any:
 
 
 def _has_row_names(head: Sequence[str], rows: Sequence[Sequence[str]], separator: str) -> bool:
-    """Return whether each row starts with a row name or number that has no field in the header, as R writes tables."""
+    """Return whether each row starts with a row name or number that has no header field, as in files from R."""
     names = [row[0] for row in rows if len(row) == len(head) + 1 > 2]  # a single name may be a title
     if len({*names}) < len(rows) or not any(row[-1].strip() for row in rows):  # a separator may end each row
         return False
@@ -120,7 +121,10 @@ def _has_row_names(head: Sequence[str], rows: Sequence[Sequence[str]], separator
 
 
 def _check_header(path: str, head: list[str], rows: Sequence[Sequence[str]], line: int) -> None:
-    """Refuse a header that is a row of data: it holds numbers, or texts that are also values of their columns."""
+    """Raise `InputError` if the supposed header `head` looks like a row of data.
+
+    It looks like data if it holds only numbers, or if its texts also occur as values in their columns.
+    """
     numbers = read_numbers(head)
     texts = [place for place in numbers.strange if head[place]]
     counted = [str(place) for place in range(len(head))]  # the names that pandas gives to columns

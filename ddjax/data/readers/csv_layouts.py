@@ -1,4 +1,4 @@
-"""Layout of a table in a text: its separator, and the rows above its header."""
+"""Detection of the layout of a CSV file: its separator, and the number of rows above its header."""
 
 import contextlib
 import csv
@@ -15,11 +15,13 @@ _YEAR = re.compile(r"(19|20)\d\d")
 
 
 class _Layout(NamedTuple):
-    """Layout inferred from a table's first rows; when layouts are compared as tuples, the larger is more plausible.
+    """Evidence from a table's first rows for one candidate separator.
+
+    Instances are compared as tuples, and the separator with the largest tuple is the most plausible.
 
     Attributes:
-      clear: whether most rows have the same number of fields, and the header names these fields.
-      several: whether a row has several fields.
+      clear: whether most rows have the same number of fields, and a plausible header was found.
+      several: whether a typical row has several fields.
       numbers: number of fields that are numbers.
       skipped: number of rows above the header, as a negative number.
     """
@@ -31,7 +33,10 @@ class _Layout(NamedTuple):
 
 
 def find_layout(text: str, separator: str = "") -> tuple[str, int]:
-    """Find the separator of a table, unless it is given, and the number of rows above the header."""
+    """Return the separator of the table in `text`, and the number of rows above its header.
+
+    The separator is inferred if `separator` is empty.
+    """
     layouts = {sign: _detect_header(text[:_LETTERS], sign) for sign in separator or SEPARATORS}
     best = max(layouts, key=lambda sign: layouts[sign])
     if best == " " and not (layouts[best].clear and layouts[best].numbers) and _is_one_column(text[:_LETTERS]):
@@ -53,7 +58,10 @@ def has_columns(text: str) -> bool:
 
 
 def read_rows(text: str, separator: str, empty: dict[int, int] | None = None) -> Iterator[tuple[int, list[str]]]:
-    """Yield `(line number, fields)` for each non-blank row; record blank rows in `empty` as line → field count."""
+    """Yield `(line number, fields)` for each row that is not blank.
+
+    If the dictionary `empty` is given, the number of fields of each blank row is stored in it under the line number.
+    """
     begin = 1
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=separator, strict=True, skipinitialspace=separator != "\t"
@@ -70,7 +78,10 @@ def read_rows(text: str, separator: str, empty: dict[int, int] | None = None) ->
 
 
 def _detect_header(text: str, separator: str) -> _Layout:
-    """Find the header row of a table by comparing how many non-empty fields the first rows have."""
+    """Find the header row by comparing the numbers of non-empty fields in the first rows of `text`.
+
+    The result also says how plausible the table looks with this `separator`.
+    """
     rows: list[list[str]] = []
     with contextlib.suppress(csv.Error):  # the rows before the error show the layout
         rows.extend(row for _, row in itertools.islice(read_rows(text, separator), _SAMPLE))

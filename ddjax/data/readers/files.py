@@ -1,4 +1,7 @@
-"""Discovery of a dataset's files, and of the split and device of each file. Other files are reported as skipped."""
+"""Discovery of the files of a dataset, and of the split and the device to which each file belongs.
+
+Files that do not belong to the dataset are reported to the user as skipped.
+"""
 
 import json
 import re
@@ -30,8 +33,9 @@ class DataFile(NamedTuple):
       path: path of the file.
       split: name of its split, such as `train`, `test` or `validation_matched`.
       device: name of the device that holds its examples; empty if the split is not divided among devices.
-      name: path below the folder of the dataset; empty if the dataset is this file.
-      constants: column → value, from parent folders named `column=value` (the Hive partitioning of Spark and pandas).
+      name: path relative to the folder of the dataset; empty if the dataset consists of this file alone.
+      constants: columns that have the same value in all rows of the file, as name → value. They come from parent
+        folders named `column=value` (the Hive partitioning of Spark and pandas).
     """
 
     path: Path
@@ -54,7 +58,7 @@ def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[li
       one_split: whether all images count as one split, whatever their folders are called.
 
     Returns:
-      The files in sorted order, and the names of all other files that are not hidden.
+      The files of the dataset in sorted order, and the names of the skipped files (not counting hidden files).
 
     Raises:
       InputError: the folder mixes formats or datasets, or it is unclear what a file is for.
@@ -85,7 +89,10 @@ def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[li
 def open_files(
     path: str, file_format: str, read: Callable[[str, Sequence[DataFile]], Any], one_split: bool = False
 ) -> Splits:
-    """Return the splits that `find_files` finds; `read(name, files)` is the function that reads one split."""
+    """Find the files of a dataset with `find_files`, and return its splits without reading them yet.
+
+    When a split is needed, it is read by `read(name, files)`, where `name` identifies the split in messages.
+    """
     files, skipped = find_files(path, file_format, one_split)
     readers = {}
     for split in dict.fromkeys(file.split for file in files):
@@ -104,7 +111,7 @@ def open_files(
 
 
 def devices_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
-    """Return a note if the files are training data of several devices."""
+    """If the files hold the training data of several devices, return a message that tells the user so."""
     count = len({file.device for file in files})
     if count < 2 or SPLIT_WORDS.get(find_split_word(files[0].split)) != "train":
         return ()
@@ -112,7 +119,10 @@ def devices_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
 
 
 def _select_format(root: Path, everything: Sequence[Parts], file_format: str) -> list[Parts]:
-    """Return the files of a format; for a folder saved by Hugging Face `datasets`, only those in `state.json`."""
+    """Select from the paths `everything` the files that have the format `file_format`.
+
+    In a folder saved by Hugging Face `datasets`, only the files that `state.json` lists are selected.
+    """
     members = [parts for parts in everything if format_by_name(parts) == file_format.replace("leaf", "json")]
     if holds_examples := {"leaf": is_leaf, "json": is_json_table}.get(file_format):
         return [parts for parts in members if holds_examples(root.joinpath(*parts))]
@@ -127,7 +137,10 @@ def _select_format(root: Path, everything: Sequence[Parts], file_format: str) ->
 
 
 def _check_one_format(path: str, everything: Sequence[Parts], members: Sequence[Parts]) -> None:
-    """Refuse a table in another format beside the files `members`, unless it has the same stem as one of them."""
+    """Raise `InputError` if a folder with dataset files (`members`) also holds a table in another format.
+
+    Such a table is allowed if its name differs from that of a dataset file only in the suffix.
+    """
     stems = {(parts[:-1], split_suffix(parts[-1])[0]) for parts in members}
     folders = {folder for folder, _ in stems}
     for parts in everything:
@@ -140,13 +153,16 @@ def _check_one_format(path: str, everything: Sequence[Parts], members: Sequence[
 
 
 def _has_pair(files: Iterable[Parts]) -> bool:
-    """Return whether two files have the same name, apart from `train` and `test`."""
+    """Return whether replacing `train` by `test` in the path of one file gives the path of another file."""
     names = {"/".join(parts).lower() for parts in files}
     return any("train" in name and name.replace("train", "test") in names for name in names)
 
 
 def _split_images(members: Sequence[Parts]) -> dict[Parts, str]:
-    """Return the split of each image in the folder of a class; a class may itself be called `train`."""
+    """Return the split of each image, judging by the name of its top-level folder.
+
+    A folder called `train` may be a class rather than a split. In that case, all images belong to the training split.
+    """
     members = [parts for parts in members if len(parts) > 1]
     splits = {parts: SPLIT_WORDS.get(parts[0].lower(), "") for parts in members}
     training = [parts for parts in members if splits[parts] == "train"]
@@ -161,9 +177,10 @@ class _Mark(NamedTuple):
     Attributes:
       word: a key of `SPLIT_WORDS`; empty if the file has none.
       name: name of the folder or the file that contains the word, without suffix and shard number.
-      prefix: path of folders down to the folder in which the word occurs, without folders named `column=value`.
-      names_split: whether the whole of `name` is the name of the split, as for a folder or a shard. The name of any
-        other file may also contain the name of a device.
+      prefix: folders in the file's path, up to and including the folder with the word (all folders if the word is in
+        the file name). Folders named `column=value` are left out.
+      names_split: whether `name` as a whole is the name of the split. This holds for folders and for shards such as
+        `train-00000-of-00002`, but not for other files, whose names may also include a device name.
     """
 
     word: str = ""
@@ -173,7 +190,10 @@ class _Mark(NamedTuple):
 
 
 def _find_mark(parts: Parts, members: set[str], split_keys: set[str]) -> _Mark:
-    """Find the word in a path that indicates the split; a name that consists of only this word takes precedence."""
+    """Find the word, such as `train` or `test`, that indicates the split in the path `parts`.
+
+    If the path has several such words, one that is a whole folder name or file name takes precedence.
+    """
     folders, stem = _plain_folders(parts), split_suffix(parts[-1])[0]
     shard = _SHARD.fullmatch(stem)
     marks = [_Mark(name=value or "") for key, value in _read_constants(parts).items() if key in split_keys]
@@ -187,7 +207,7 @@ def _find_mark(parts: Parts, members: set[str], split_keys: set[str]) -> _Mark:
 
 
 def _split_by_words(path: str, members: Sequence[Parts]) -> dict[Parts, str]:
-    """Return the split of each file that is read."""
+    """Assign files to splits by words such as `train` in their paths; files that are to be skipped get no split."""
     constants = [pair for parts in members for pair in _read_constants(parts).items()]
     split_keys = {key for key, _ in constants} - {
         key for key, text in constants if str(text).lower() not in SPLIT_WORDS
@@ -223,7 +243,11 @@ def _split_by_words(path: str, members: Sequence[Parts]) -> dict[Parts, str]:
 
 
 def _name_splits(path: str, marks: Mapping[Parts, _Mark]) -> dict[Parts, str]:
-    """Name the split of each file; refuse a split in several folders, unless their names differ only in numbers."""
+    """Return the name of the split of each file.
+
+    Raise `InputError` if one split occurs in several folders, unless the folder names differ only in their numbers, as
+    `device_1` and `device_2` do.
+    """
     splits, prefixes = {}, dict[str, dict[str, str]]()
     for parts, mark in marks.items():
         name = re.sub(r"[\W_]*\d+", "", mark.name)
@@ -240,7 +264,11 @@ def _name_splits(path: str, marks: Mapping[Parts, _Mark]) -> dict[Parts, str]:
 
 
 def _name_devices(splits: Mapping[Parts, str], file_format: str) -> dict[Parts, str]:
-    """Name each file's device after the file's folder, stem or both, whichever differs among the files of its split."""
+    """Return the name of the device to which each file belongs.
+
+    The name is the file's folder, its name without the suffix, or both, depending on what distinguishes the files of
+    the same split.
+    """
     devices = {}
     for split in set(splits.values()):
         stems = {parts: _device_stem(parts) for parts in splits if splits[parts] == split}

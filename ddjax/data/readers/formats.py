@@ -1,4 +1,4 @@
-"""Format of a file or a folder, from the names and the first bytes of the files."""
+"""Detection of the format of a data file or folder from the names and the first bytes of the files."""
 
 import mimetypes
 import os
@@ -26,7 +26,7 @@ _LIBSVM_LINE = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?(\s+(qid:\d+\s+)?\d+:\S+)+\s*
 
 
 def split_suffix(name: str) -> tuple[str, str]:
-    """Split the name of a file into its stem and its suffix in lower case; a suffix such as `.gz` is dropped.
+    """Split a file name into its stem and its lower-case suffix, after dropping a compression suffix such as `.gz`.
 
     Examples:
       >>> from ddjax.data.readers.formats import split_suffix
@@ -114,7 +114,10 @@ def _is_csv(parts: tuple[str, ...]) -> bool:
 
 
 def _has_tables_and_figures(files: dict[str, list[tuple[str, ...]]]) -> bool:
-    """Return whether the images look like figures: all are in one folder, and other data files outnumber them."""
+    """Return whether a folder's images seem to be illustrations rather than the dataset itself.
+
+    This is assumed if all images are in one folder and other data files outnumber them.
+    """
     images = files.get("images", [])
     tables = sum(len(files.get(name, [])) for name in ("csv", "npz", "parquet", "arrow", "jsonl"))
     return len({parts[:-1] for parts in images}) == 1 and len(images) < tables
@@ -131,7 +134,7 @@ def is_leaf(file: Path) -> bool:
 
 
 def is_json_table(file: Path) -> bool:
-    """Return whether a file begins like JSON Lines or a list of objects, which most config files do not."""
+    """Return whether a file begins like JSON Lines or a JSON list of objects; most configuration files do not."""
     line = first_lines(file).lstrip().partition("\n")[0].strip()  # empty if the line is long
     starts = '[{"' if line[-1:] not in ("}", "") else ('{"', '[{"')
     return file.name != "config.json" and first_characters(file).startswith(starts)

@@ -18,7 +18,7 @@ def read_hub(request: ReadOptions, name: str) -> Dataset:
     """Read a dataset of the Hugging Face Hub; later calls read the files that the first call downloaded.
 
     Args:
-      request: settings.
+      request: options for reading the dataset.
       name: name of the dataset on the Hub; a configuration follows after a colon, as in `nyu-mll/glue:sst2`.
 
     Raises:

@@ -17,13 +17,15 @@ from ddjax.errors import InputError
 
 
 def read_images(request: ReadOptions, path: str) -> Dataset:
-    """Read images from one folder per class; these folders are in `train` and `test` (or `val`), or in `path` itself.
+    """Read a dataset that has one folder of images per class.
+
+    The class folders are either directly in `path`, or in its subfolders `train` and `test` (or `val`).
 
     All images must have the same size. They are read as greyscale if all of them are greyscale, and as RGB otherwise.
-    Transparent parts become white. Files in formats that Pillow does not support are skipped, and a note names them. If
-    there is neither a `test` nor a `val` folder, a fifth of the training images is drawn for testing.
+    Transparent parts become white. Files in formats that Pillow does not support are skipped, and a message to the user
+    lists them. If there is neither a `test` nor a `val` folder, a fifth of the training images is drawn for testing.
 
-    With `request.paths`, the inputs are the paths of the images `[M]`, which may then differ in size.
+    If `request.paths` is true, the inputs are the paths `[M]` of the images, and the images may differ in size.
 
     Raises:
       InputError: there are too few images, an image cannot be read, or the images differ in size.
@@ -38,7 +40,10 @@ def _open_images(options: ReadOptions, path: str) -> Splits:
 
 
 def _list_split(root: Path, options: ReadOptions, path: str, files: Sequence[DataFile]) -> Examples:
-    """List the images of a split; an image's class is the first folder in its path, not counting a split's folder."""
+    """Return the paths and the classes of the images in one split.
+
+    The class of an image is the name of the first folder in its path, not counting a split folder such as `train`.
+    """
     x, names = object_array([file.path for file in files]), [file.name or file.path.name for file in files]
     if options.unlabeled:
         return Examples(path, x, kind="image files", files=names)

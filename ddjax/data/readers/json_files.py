@@ -66,7 +66,10 @@ def read_json_file(file: Path, options: ReadOptions) -> Table:
 
 
 def _has_lines(file: Path, content: bytes) -> bool:
-    """Return whether a file is JSON Lines; a one-line `.json` file is not, because it may be an object of columns."""
+    """Return whether a file is in the JSON Lines format.
+
+    A `.json` file with a single line does not count, because that line may be one object that holds whole columns.
+    """
     lines = filter(bytes.strip, io.BytesIO(content))
     whole_objects = [line.strip()[-1:] == b"}" for line in itertools.islice(lines, 2)]
     return not {".jsonl", ".ndjson"}.isdisjoint(file.suffixes) or whole_objects == [True, True]
@@ -79,7 +82,10 @@ def _parse_lines(path: str, content: bytes) -> Iterator[dict[str, Any]]:
 
 
 def _parse_document(path: str, content: bytes) -> Iterator[dict[str, Any]]:
-    """Yield the rows of a list of objects or of an object of columns; columns that are objects are aligned by key."""
+    """Yield the rows of a JSON document that is a list of row objects, or an object that maps names to columns.
+
+    A column may itself be an object that maps row keys to values. Such columns are aligned by their row keys.
+    """
     document = _parse_json(path, "it", content) if content.strip() else []
     if isinstance(document, list):
         return (_check_row(path, f"entry {number}", row) for number, row in enumerate(document))
@@ -108,7 +114,7 @@ def _check_row(path: str, place: str, row: Any) -> dict[str, Any]:
 
 
 def _make_column(values: list[Any]) -> "pa.Array":
-    """Make a column; if numbers and texts are mixed, all become texts, as in a .csv."""
+    """Convert `values` to an Arrow array; if numbers and strings are mixed, all become strings, as in a CSV file."""
     import pyarrow as pa
 
     try:

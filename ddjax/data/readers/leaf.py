@@ -22,7 +22,9 @@ from ddjax.phrases import format_count
 
 
 def read_leaf(request: ReadOptions, path: str) -> Dataset:
-    """Read `users` and `user_data` from a file or a folder; each user is the owner of their examples `x` and `y`.
+    """Read a dataset in LEAF's JSON format, with the keys `users` and `user_data`, from a file or a folder.
+
+    Each user is recorded as the owner of their examples.
 
     The words `train` and `test` in the names of folders or files indicate the splits. If there are no test files, a
     fifth of the examples is drawn for testing.
@@ -55,7 +57,7 @@ def _read_users(file: Path, options: ReadOptions) -> Iterator[Examples]:
     """Yield the examples of each user; users without examples are skipped."""
 
     def to_arrays(content: dict[str, Any]) -> Any:
-        """Convert the examples of a user when they are read, because lists take far more memory than arrays."""
+        """Convert one user's examples to arrays as soon as they are parsed, because lists take far more memory."""
         if not isinstance(content.get("x"), list):
             return content
         x, y = np.array(content["x"]), np.array(content["y"]) if "y" in content else None

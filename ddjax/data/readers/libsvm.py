@@ -40,7 +40,10 @@ def read_libsvm(path: str, seed: int, task: str = "") -> Dataset:
 
 
 def _open_libsvm(options: ReadOptions, path: str) -> Splits:
-    """Read a file with its test file, because the columns depend on both; with `options.new`, inputs stay sparse."""
+    """Return the splits of a LIBSVM file and its test file, which together determine the number of columns.
+
+    If `options.new` is true (examples for an already trained model), no test file is read and the inputs stay sparse.
+    """
     from sklearn.datasets import load_svmlight_files
 
     test_file = None if options.new else _find_test_file(Path(path).expanduser())

@@ -37,11 +37,11 @@ _HINTS = {
 
 
 class WrappedDataset(NamedTuple):
-    """In-memory dataset, wrapped so that settings can refer to it by name.
+    """In-memory dataset, wrapped in a registry entry so that the settings of a run can refer to it by name.
 
     Attributes:
-      entry: entry that reads the data.
-      digest: digest of the data.
+      entry: entry for the registry `DATASETS`; it builds the dataset from the data.
+      digest: hash of the content of the data.
       devices: number of devices if the data are a list with one dataset per device; otherwise 0.
     """
 
@@ -56,14 +56,15 @@ def is_per_device(data: Any) -> bool:
 
 
 def wrap_dataset(data: Any, choose_name: Callable[[str], str]) -> WrappedDataset:
-    """Make an entry of `DATASETS` for data in memory.
+    """Wrap in-memory data in an entry for the dataset registry `DATASETS`.
 
     Args:
-      data: the data; `ddjax.train` lists the accepted forms.
-      choose_name: function that turns the kind of the data, such as `arrays`, into the name of the entry.
+      data: the data; `ddjax.train` lists the accepted types.
+      choose_name: function that returns the name of the entry, given the type of the data, such as `arrays` or
+        `dataframe`.
 
     Raises:
-      InputError: the data have none of the accepted forms, or mix several kinds.
+      InputError: the data have an unsupported type, or mix incompatible types, such as arrays and DataFrames.
     """
     objects = _collect(data)
     if objects.kind in ("arrays", "pytorch"):
@@ -84,12 +85,15 @@ def wrap_dataset(data: Any, choose_name: Callable[[str], str]) -> WrappedDataset
 
 
 def open_objects(data: Any, ignore_columns: str = "") -> Splits:
-    """Return the splits of data in any form that `wrap_dataset` accepts."""
+    """Return the splits (training, test, …) of in-memory data of any type that `wrap_dataset` accepts."""
     return _collect(data).splits(ignore_columns)
 
 
 def open_arrays(arrays: Any) -> Splits:
-    """Return the splits of `(x, y)` or `(x_train, y_train, x_test, y_test)`; tensors keep the order of their axes."""
+    """Return the splits of the arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`.
+
+    PyTorch tensors are converted to NumPy arrays without moving their channel axis.
+    """
     if isinstance(arrays, tuple | list) and not is_per_device(arrays):
         if len(arrays) not in (2, 4):
             raise InputError(
@@ -101,7 +105,10 @@ def open_arrays(arrays: Any) -> Splits:
 
 
 def open_inputs(data: Any) -> Splits:
-    """Return the splits of new examples, which need no targets: an array, a list of texts, or any dataset."""
+    """Wrap in-memory examples for prediction as `Splits`.
+
+    `data` is an array, a list of texts, or a dataset such as a DataFrame. It need not contain targets.
+    """
     kinds = {_kind(part) for part in (data if isinstance(data, list) else [data])}
     labeled = isinstance(data, tuple) and len({getattr(array, "shape", None) for array in data}) > 1  # (x, y)
     if labeled or isinstance(data, Mapping) or (kinds and kinds <= _KINDS - {"arrays"}):
@@ -113,7 +120,7 @@ def open_inputs(data: Any) -> Splits:
 
 
 def find_object_format(data: Any) -> str:
-    """Return the name of the entry of `DATASETS` that reads an object; raise `InputError` if there is none."""
+    """Return the name of the format in `DATASETS` that can read the object `data`; raise `InputError` if none can."""
     while (isinstance(data, Mapping) and "train" in data) or is_per_device(data):
         data = data["train" if isinstance(data, Mapping) else 0]
     if (kind := _kind(data)) in ("dataframe", "huggingface"):
@@ -127,7 +134,7 @@ class _Objects(NamedTuple):
     """In-memory data as `Examples`, or as Arrow tables.
 
     Attributes:
-      kind: one of `_KINDS`.
+      kind: type of the user's data: `arrays`, `dataframe`, `pytorch` or `huggingface`.
       train: training data; one item for each device if `per_device`.
       tests: the other splits, by name; the first of them is the test set.
       per_device: whether the user passed a list with the data of each device.
@@ -140,11 +147,11 @@ class _Objects(NamedTuple):
 
     @property
     def all(self) -> list[Any]:
-        """The data that a run reads."""
+        """The training data and the test set; any further splits are left out, because a run does not read them."""
         return [*self.train, *[*self.tests.values()][:1]]
 
     def splits(self, ignore_columns: str) -> Splits:
-        """Return the splits."""
+        """Return the training data and the other splits as `Splits`, which has a reader function for each split."""
         if self.kind in ("arrays", "pytorch"):
             readers: dict[str, Any] = {name: part._replace for name, part in self.tests.items()}
             return Splits("the arrays", {"train": self._join_arrays, **readers})
@@ -171,7 +178,10 @@ class _Objects(NamedTuple):
 
 
 def _collect(data: Any, unlabeled: bool = False) -> _Objects:
-    """Convert in-memory data; with `unlabeled`, the items of a PyTorch dataset need no targets."""
+    """Separate in-memory data into splits, and convert each split to `Examples` or to an Arrow table.
+
+    If `unlabeled` is true, the items of a PyTorch dataset need not contain targets.
+    """
     tests = {}
     if isinstance(data, Mapping):
         of_hub = all(_kind(part) == "huggingface" for part in data.values())  # may have splits such as unsupervised
@@ -232,7 +242,10 @@ def _to_numpy(value: Any, batched: bool = False) -> np.ndarray:
 
 
 def _to_examples(unlabeled: bool, columns: list[Any], data: Any) -> Examples:
-    """Convert a dataset of PyTorch, or a pair `(x, y)`; a DataFrame `x` is reordered to match `columns`."""
+    """Convert a PyTorch dataset or a pair `(x, y)` to `Examples`.
+
+    If `x` is a DataFrame, its columns are put into the order of `columns`.
+    """
     if not isinstance(data, tuple):
         return Examples("the arrays", *_read_torch_dataset(data, 1 if unlabeled else 2))
     inputs, targets = data
@@ -247,7 +260,7 @@ def _to_examples(unlabeled: bool, columns: list[Any], data: Any) -> Examples:
 
 
 def _read_torch_dataset(data: Any, columns: int) -> list[Any]:
-    """Return the first `columns` values of each item as arrays."""
+    """Stack the items of a PyTorch dataset into `[inputs]` if `columns` is 1, or `[inputs, targets]` if it is 2."""
     iterable = _is_instance(data, "torch.utils.data", "IterableDataset")
     if not hasattr(data, "__len__") or not len(data):
         raise InputError("a PyTorch dataset must have a length of at least 1, because ddjax holds it in memory")

@@ -38,10 +38,11 @@ def read_npz(
 
     Inputs are integers, Boolean values or finite floating-point numbers `[M, …]` of any shape, or texts `[M]`.
     `labels.read_targets` decides whether targets are classes or numbers. If images seem to have their channels first,
-    the channels are moved to the last axis, and a note reports this. Texts become token ids (see `tokens.tokenize`).
-    Audio clips `[M, samples]` become log-mel spectrograms (see `audio.log_mel`) if the archive or the caller gives a
-    `sample_rate`. An optional array `owner` `[M]` contains the owner of each training example, as a number or a name.
-    If the archive has an array `vocabulary_size`, integer inputs `[M, L]` are token ids below that number.
+    the channels are moved to the last axis, and a message tells the user so. Texts become token ids (see
+    `tokens.tokenize`). Audio clips `[M, samples]` become log-mel spectrograms (see `audio.log_mel`) if the archive or
+    the caller gives a `sample_rate`. An optional array `owner` `[M]` contains the owner of each training example, as a
+    number or a name. If the archive has an array `vocabulary_size`, integer inputs `[M, L]` are token ids below that
+    number.
 
     Args:
       path: path of the file, or of a folder in PFLlib's layout, with an archive of `x` and `y` for each device. It may
@@ -51,7 +52,7 @@ def read_npz(
       sample_rate: sample rate of audio, in Hz; 0 to use the array `sample_rate` of the archive, if there is one.
       owner_key: name of the array of owners; empty for `owner`.
       seed: seed of the random split of `(x, y)`.
-      streamed: whether large training inputs are read again for every access, so that they need not fit into memory.
+      streamed: whether large training inputs are read from disk on every access, so that they need not fit into memory.
 
     Raises:
       InputError: the file is missing or cannot be read, an array is missing, or a shape, dtype or value is wrong.
@@ -93,7 +94,10 @@ def _open_npz(options: ReadOptions, path: Any) -> Splits:
 
 
 def _read_devices(options: ReadOptions, path: str, files: Sequence[DataFile]) -> Examples:
-    """Read the archives of one split; devices whose names are numbers are sorted by value."""
+    """Read and concatenate the `.npz` files of one split, each of which holds the examples of one device.
+
+    If all device names are numbers, the files are read in numerical order.
+    """
     numbered, parts = all(file.device.isdecimal() for file in files), []
     numbered = numbered and len({int(file.device) for file in files}) == len(files)
     for file in sorted(files, key=lambda file: int(file.device)) if numbered else files:
@@ -114,7 +118,7 @@ def _check_names(path: str, required: Sequence[str], names: Sequence[str]) -> No
 
 
 def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
-    """Read the arrays `x` and `y` with a suffix such as `_train`, and the owners and metadata in the archive."""
+    """Read the arrays `x{suffix}` and `y{suffix}`, such as `x_train`, along with the archive's owners and metadata."""
     required, arrays = _required_array_names(options, suffix), dict[str, Any]()
     owner = "" if options.unlabeled or options.new or suffix == "_test" else options.owner_key or "owner"
     with _report_errors(path), zipfile.ZipFile(Path(path).expanduser()) as archive:
@@ -146,7 +150,7 @@ def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
 
 
 def _read_pickled_dictionary(path: str, stream: Any) -> dict[str, np.ndarray]:
-    """Read the arrays in the dictionary that PFLlib pickles, without executing anything that the file names."""
+    """Read the pickled dictionary of arrays that PFLlib stores in an `.npz` file, without running code from it."""
     shape, _, dtype = _read_header(stream)
     content = load_plain_pickle(stream, path) if dtype.hasobject and not shape else None
     content = content.item() if isinstance(content, np.ndarray) and content.size == 1 else content
@@ -205,14 +209,20 @@ def _read_header(stream: Any) -> tuple[tuple[int, ...], bool, np.dtype]:
 
 
 def _stream_array(path: str, name: str) -> Streamed | None:
-    """Stream an array from an archive, after one pass that checks that the array is readable.
+    """Return a `Streamed` that reads the array `name` from an archive block by block.
+
+    The array is read once in advance, to check that it is intact.
 
     The result is `None` if the array is stored in column-major order, has only one axis, is empty, or does not contain
     numbers.
     """
 
     def member(checked: bool = True) -> Any:
-        """Open the array; with `checked` (its checksum is already verified), an uncompressed array bypasses zipfile."""
+        """Open the array's file in the archive as a binary stream.
+
+        `checked` means that the checksum has already been verified. An uncompressed array is then read directly from
+        disk, without `zipfile`.
+        """
         archive = zipfile.ZipFile(Path(path).expanduser())
         place = archive.getinfo(f"{name}.npy")
         if not checked or place.compress_type != zipfile.ZIP_STORED:

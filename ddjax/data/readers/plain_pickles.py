@@ -1,4 +1,4 @@
-"""Pickles of NumPy arrays and plain containers, which are read without importing anything that the file names."""
+"""Safe loading of pickles that hold NumPy arrays and plain containers; a pickle cannot trigger any import."""
 
 import collections
 import pickle

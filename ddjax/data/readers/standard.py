@@ -35,12 +35,12 @@ class _ImageSource(NamedTuple):
     """Locations and file layouts of an image dataset, in torchvision's folders and on the Hugging Face Hub.
 
     Attributes:
-      folder: folder of the files below torchvision's `root`.
+      folder: folder of the files, relative to the `root` argument of torchvision's dataset class.
       read_folder: function that reads this folder; it returns `None` if a file is missing.
       repository: name of the dataset on the Hub.
       configuration: folder of the Parquet files in the repository.
       columns: columns of the images and of the labels in these files.
-      classes: names of the classes; empty if the files name them.
+      classes: names of the classes; empty if the names are read from the files.
     """
 
     folder: str
@@ -52,7 +52,7 @@ class _ImageSource(NamedTuple):
 
 
 def read_standard_images(name: str, request: ReadOptions) -> Dataset:
-    """Read MNIST, Fashion-MNIST, CIFAR-10 or CIFAR-100, with uint8 pixels and in the order of torchvision.
+    """Read MNIST, Fashion-MNIST, CIFAR-10 or CIFAR-100 as uint8 images, in the same order as in torchvision.
 
     Three sources are tried in order. The first is `NAME.npz` in `data_dir` (by default the current folder). The second
     is torchvision's files in `data_dir` (by default a few common folders, such as `~/data`). The third is the Hugging
@@ -135,12 +135,14 @@ def _order_cifar10_batches(labels: np.ndarray, file: Path) -> np.ndarray:
 
 
 def read_femnist(request: ReadOptions, writers: int = 0) -> Dataset:
-    """Read FEMNIST of LEAF (Caldas et al., 2018): handwritten characters `[M, 28, 28]` uint8, owned by their writers.
+    """Read LEAF's FEMNIST (Caldas et al., 2018): uint8 images `[M, 28, 28]` of handwritten characters.
+
+    The writer of each image is recorded as its owner.
 
     A fifth of each writer's images is drawn for testing.
 
     Args:
-      request: settings.
+      request: options for reading the dataset.
       writers: number of writers to draw at random with `request.seed`; 0 for all.
 
     Raises:
@@ -161,7 +163,9 @@ def read_femnist(request: ReadOptions, writers: int = 0) -> Dataset:
 
 
 def read_shakespeare(request: ReadOptions, roles: int = 0) -> Dataset:
-    """Read Shakespeare of LEAF (Caldas et al., 2018): predict the next character from 80 characters of a role's text.
+    """Read LEAF's Shakespeare dataset (Caldas et al., 2018), whose texts are grouped by speaking role.
+
+    The task is to predict the next character from the previous 80 characters.
 
     Inputs are token ids `[M, 80]`: the id of a character is its class label plus 1, because models use the id 0 for
     padding. Consecutive examples overlap in 79 characters, so a random split would test on the training text. As in
@@ -169,7 +173,7 @@ def read_shakespeare(request: ReadOptions, roles: int = 0) -> Dataset:
     the training text. A role that has no test example is left out.
 
     Args:
-      request: settings.
+      request: options for reading the dataset.
       roles: number of speaking roles to draw at random with `request.seed`; 0 for all.
 
     Raises:
@@ -218,7 +222,7 @@ def _check_owner_key(request: ReadOptions, name: str, column: str) -> None:
 
 
 def _group_rows(column: Any) -> dict[str, np.ndarray]:
-    """Return owner → ascending rows, for an Arrow column of owners; the owners are sorted."""
+    """Map each owner in an Arrow column to its row numbers; both the owners and the row numbers are sorted."""
     encoded = column.combine_chunks().dictionary_encode()
     codes = encoded.indices.to_numpy()
     groups = np.split(np.argsort(codes, kind="stable"), np.cumsum(np.bincount(codes))[:-1])
@@ -228,7 +232,7 @@ def _group_rows(column: Any) -> dict[str, np.ndarray]:
 def _draw_owners(
     groups: dict[str, np.ndarray], count: int, kind: str, rng: np.random.Generator
 ) -> dict[str, np.ndarray]:
-    """Keep `count` random owners in their order, or all owners if `count` is 0."""
+    """Return `count` randomly chosen items of `groups` (owner → rows) in their original order; all if `count` is 0."""
     if count > len(groups):
         raise InputError(f"--dataset asks for {count:,} {kind}, but there are only {len(groups):,}")
     names = list(groups)
@@ -243,7 +247,10 @@ def _make_owned_dataset(
     classes: tuple[str, ...],
     note: str,
 ) -> Dataset:
-    """Make a dataset of the training rows and the test rows of each owner."""
+    """Make a `Dataset` from the examples `x` and `y` that records the owner of each training example.
+
+    `train` maps each owner to the row numbers of its training examples, and `test` lists the test rows of each owner.
+    """
     rows, test_rows = np.concatenate([*train.values()]), np.concatenate(test)
     owner = np.repeat(np.arange(len(train)), [len(part) for part in train.values()])
     notes = (f"{note}; --partition=natural gives them devices of their own",)
@@ -276,7 +283,7 @@ def _download(name: str, repository: str, file: str, request: ReadOptions, remed
 
 @contextlib.contextmanager
 def _reading(path: Path) -> Iterator[None]:
-    """Turn the errors that a damaged file causes in a block into an `InputError`."""
+    """Return a context manager that turns the errors from reading the damaged file `path` into an `InputError`."""
     try:
         yield
     except InputError:
@@ -294,12 +301,12 @@ def _read_parquet(file: Path, columns: list[str]) -> Any:
 
 
 def _read_class_names(table: Any, column: str) -> tuple[str, ...]:
-    """Return the names that the Hub stores with a column of labels."""
+    """Return the class names of a label column, from the metadata that Hugging Face stores in the Arrow table."""
     return tuple(json.loads(table.schema.metadata[b"huggingface"])["info"]["features"][column]["names"])
 
 
 def _decode_images(file: Path, column: str) -> np.ndarray:
-    """Decode the images of a Parquet file, and cache the pixels beside the file, for the other runs of a sweep."""
+    """Decode the images in a Parquet file; the pixels are cached beside the file, so that other runs can reuse them."""
     from PIL import Image
 
     decoded = file.with_suffix(".pixels.npy")

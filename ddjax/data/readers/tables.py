@@ -1,4 +1,4 @@
-"""Tables in files of any format: CSV, Parquet, Arrow and JSON; and `.txt` files as a table of documents."""
+"""Readers of tables in CSV, Parquet, Arrow and JSON files. Plain `.txt` files are read as a table of documents."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -33,7 +33,7 @@ def read_csv(
     encoding: str = "",
     comment: str = "",
 ) -> Dataset:
-    r"""Read a table with a header; draw a fifth of its rows for testing if there is no table for testing.
+    r"""Read a table with a header as a dataset; without a separate test table, a fifth of the rows is held out.
 
     `csv_files.read_table` finds the separator and the header. `columns.parse_columns` decides what a column holds,
     and `labels.read_targets` decides whether the targets are classes or numbers. All other columns are inputs. A column

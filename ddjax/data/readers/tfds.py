@@ -40,16 +40,17 @@ class _Examples(NamedTuple):
 def read_tfds(request: ReadOptions, name: str) -> Dataset:
     """Read a dataset that TensorFlow Datasets has prepared in a format with random access (ArrayRecord).
 
-    The input and the target are the supervised keys of the dataset, or the features that `input_key` and `target_key`
-    name. If `input_key` joins several numeric features by `+`, they become the columns of a table. The test set is the
-    first of the splits `test`, `validation`, `val` and `dev` whose labels are not hidden (−1). If there is no such
-    split, a fifth of `train` is drawn for testing.
+    `request.input_key` and `request.target_key` name the input and target features; by default, the dataset's
+    `supervised_keys` are used. If `input_key` joins several numeric features by `+`, they become the columns of a
+    table. The test set is the first of the splits `test`, `validation`, `val` and `dev` whose labels are not hidden
+    (−1). If there is no such split, a fifth of `train` is drawn for testing.
 
     All images must have the same size. Texts become token ids (see `tokens.tokenize`). Audio clips are cut or padded to
     the length that 95 % of the training clips do not exceed, and become log-mel spectrograms (see `audio.log_mel`).
 
     Args:
-      request: settings; `data_dir` is the folder of prepared datasets, by default `~/tensorflow_datasets`.
+      request: options for reading the dataset; `data_dir` is the folder of prepared datasets, by default
+        `~/tensorflow_datasets`.
       name: name of the dataset, `NAME[/CONFIG][:VERSION]`.
 
     Raises:
@@ -125,7 +126,7 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
 
 
 def _load_builder(request: ReadOptions, name: str) -> Any:
-    """Return the builder of a prepared dataset."""
+    """Return the `DatasetBuilder` of a dataset that TensorFlow Datasets has already prepared on disk."""
     with _silence_tfds():
         import tensorflow_datasets as tfds
 
@@ -162,7 +163,7 @@ def _load_builder(request: ReadOptions, name: str) -> Any:
 
 
 def _check_feature_classes(folder: Path) -> None:
-    """Refuse a prepared dataset that names a Python module, because TensorFlow Datasets would import that module."""
+    """Raise `InputError` if a dataset's metadata name a Python module, which TensorFlow Datasets would import."""
 
     def check(feature: dict[str, Any]) -> dict[str, Any]:
         for key in ("pythonClassName", "python_class_name", "type"):
@@ -252,7 +253,7 @@ def _decode_bytes(value: Any) -> Any:
 
 
 def _make_input_dataset(request: ReadOptions, name: str, features: Any, train: dict, test: dict) -> Dataset:
-    """Make a dataset with the inputs and empty targets."""
+    """Convert the input features `train` and `test` to a `Dataset` whose targets are still empty."""
     no_targets = np.empty(0)
 
     def make(x_train: np.ndarray, x_test: np.ndarray, **attributes: Any) -> Dataset:

@@ -1,1 +1,1 @@
-"""The typed table behind CSV, Parquet, Arrow, JSON and DataFrames, and the encoding of its columns as inputs."""
+"""Tabular data: one table class for CSV, Parquet, Arrow, JSON and DataFrames, and the encoding of columns as inputs."""

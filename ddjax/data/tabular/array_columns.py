@@ -86,7 +86,7 @@ def read_array(table: Table, name: str, rows: int, compact: bool = False) -> np.
 
 
 def _to_array(table: Table, name: str, chunk: Any, start: int) -> np.ndarray:
-    """Convert a part of a column, which begins with row `start`."""
+    """Convert one Arrow chunk of the column `name` to a NumPy array; `start` is the table row at which it begins."""
     import pyarrow as pa
 
     shape = tuple(chunk.type.shape) if isinstance(chunk.type, pa.FixedShapeTensorType) else ()
@@ -123,7 +123,7 @@ def _unequal_lengths_error(table: Table, name: str, shape: Any, second: Any, row
 
 
 def _list_files(table: Table, name: str) -> np.ndarray:
-    """Return the content of each file in a column, or its path."""
+    """Return one file for each row of the column `name`: a stream if the table embeds the file, or else its path."""
     files: list[Any] = []
     for chunk in table.data[name].chunks:
         for value in getattr(chunk, "storage", chunk).to_pylist():

@@ -39,8 +39,8 @@ class ParsedColumn(NamedTuple):
       numbers: the numbers; dates are days since 1970-01-01.
       missing: whether each value is missing, `[M]` bool.
       note: message to the user about how the column was parsed; empty if there is nothing unusual.
-      unsure: row of a date whose day and month could be swapped, and a text with both readings; `None` if no date is
-        ambiguous.
+      unsure: `(row number, description of both readings)` for a date whose day and month could be swapped; `None` if no
+        date is ambiguous.
       form: format of the values, if they are not plain numbers. For dates, it is a `strptime` format or `ISO8601`. For
         times and numbers with a unit, it is a sample value with every digit replaced by 0, such as `00 kg`.
     """
@@ -64,7 +64,8 @@ def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[
     Args:
       table: the table.
       names: names of the columns.
-      target: name of the target column; its labels stay numbers even if the table has class names for them.
+      target: name of the target column; its integer labels are not replaced by class names, even if the table stores
+        such names.
     """
     parsed, columns = {}, {}
     for name in names:
@@ -106,7 +107,7 @@ def parse_as_trained(table: Table, columns: Sequence[Column]) -> dict[str, Parse
 
 
 def _read_typed(table: Table, name: str) -> ParsedColumn | None:
-    """Read a column with a numeric or date type; return `None` for other columns."""
+    """Read the column `name` if the file stores it with a numeric or date type; otherwise, return `None`."""
     import pyarrow as pa
 
     column = table.data[name]
@@ -127,7 +128,11 @@ def _read_typed(table: Table, name: str) -> ParsedColumn | None:
 
 
 def _are_codes(table: Table, name: str, texts: Sequence[str]) -> bool:
-    """Return whether a typed column has few distinct values and is categorical or holds strings of digits."""
+    """Return whether the values of a column are category codes, such as postcodes, rather than quantities.
+
+    The column must come from a format that stores types and have few distinct values. It must also have a categorical
+    type or hold only strings of digits.
+    """
     import pyarrow as pa
 
     stored = table.data.field(name).type
@@ -163,7 +168,7 @@ def _read_column(name: str, texts: Sequence[str], numbers: Numbers, signs: set[s
 
 
 def _read_dates(name: str, texts: Sequence[str], numbers: Numbers) -> ParsedColumn | None:
-    """Read a column of dates; return `None` if at most half of the texts are dates of the same form."""
+    """Parse a column as dates; return `None` unless more than half of its texts are dates in one common format."""
     present = [text for text, missing in zip(texts, numbers.missing, strict=True) if not missing]
     if ":" in present[0][:4]:  # a time of day, such as 10:11:12
         return None
@@ -209,12 +214,15 @@ def _is_date_form(form: str) -> bool:
 
 
 def _count_days(times: np.ndarray) -> np.ndarray:
-    """Convert an array of `datetime64` to days since 1970-01-01; nanoseconds would end in the year 2262."""
+    """Convert an array of `datetime64` to days since 1970-01-01.
+
+    The conversion uses microseconds, because nanosecond timestamps overflow in the year 2262.
+    """
     return (times.astype("datetime64[us]") - np.datetime64(0, "us")) / np.timedelta64(1, "D")
 
 
 def _days_since_epoch(dates: Any, form: str) -> np.ndarray:
-    """Convert a pandas column of dates to days since 1970-01-01, `[M]`; NaN for texts of another form."""
+    """Convert a pandas column of dates in the format `form` to days since 1970-01-01, `[M]`; other texts give NaN."""
     import pandas as pd
 
     read = pd.to_datetime(dates, format=form, errors="coerce", utc=True).dt.tz_localize(None)
@@ -263,8 +271,8 @@ def read_as_trained(texts: Sequence[str], form: str, sign: str) -> Numbers:
     written like 31/01/2024, the new date 2024-01-31 is accepted, and the ambiguous 01/02/2024 is read as 1 February.
 
     Args:
-      texts: tidied texts `[M]`.
-      form: form of the training texts, as in `ParsedColumn`.
+      texts: texts `[M]` that `clean_text` has normalized.
+      form: format that the column had in training (see `ParsedColumn.form`).
       sign: decimal separator to assume if the texts are ambiguous; empty if it is unknown.
     """
     numbers = read_numbers(texts)
@@ -297,7 +305,10 @@ def _read_dates_as_trained(texts: Sequence[str], form: str, numbers: Numbers) ->
 
 
 def _parse_quantity(text: str) -> tuple[str, tuple] | None:
-    """Split a text into a number and its unit; a time `h:mm` becomes hours, and `m:ss` thus becomes minutes."""
+    """Split a text such as `5 kg` into its number and its unit; return `None` if the text has no such form.
+
+    A time such as `1:30` becomes the number 1.5, whether it means hours and minutes or minutes and seconds.
+    """
     if time := _TIME.fullmatch(text):
         day, hour, minute, second, half = time.groups("0")
         hours = 24 * int(day) + (int(hour) if half == "0" else int(hour) % 12 + 12 * (half in "pP"))

@@ -1,4 +1,4 @@
-"""Inputs, targets and owners from the columns of a table."""
+"""Conversion of the columns of a table to model inputs, targets, and the owners of the rows (such as users)."""
 
 import collections
 import re
@@ -24,9 +24,12 @@ _IDENTIFIER = re.compile(r"(.*[\W_])?(?i:id)|.*[a-z](Id|ID)")  # names such as p
 def fit_columns(
     table: Table, parsed: Mapping[str, ParsedColumn], roles: Roles, train: np.ndarray
 ) -> tuple[tuple[Column, ...], list[str]]:
-    """Decide from the training rows `train` how each column except the target is encoded; also return notes.
+    """Decide from the training rows `train` how each column except the target is encoded.
 
-    `Column.filled` is NaN in a column of numbers until `impute_median` computes the median.
+    Return the encoding of each column, and messages for the user.
+
+    For a numeric column, `Column.filled` (the replacement for missing values) is left as NaN; `impute_median` later
+    sets it to the median.
 
     Raises:
       InputError: a column has no value, a malformed value, or too many different texts.
@@ -74,13 +77,13 @@ def fit_columns(
 def encode_columns(
     table: Table, parsed: Mapping[str, ParsedColumn], columns: Sequence[Column], rows: str = "rows"
 ) -> tuple[np.ndarray, list[str]]:
-    """Return the inputs `[M, P]` of all rows, with NaN for missing numbers, and notes.
+    """Encode all rows of a table as inputs `[M, P]`, with NaN for missing numbers; also return messages for the user.
 
     Args:
       table: training rows, test rows or new rows.
       parsed: each input column, parsed as numbers, dates or texts.
       columns: encoding of the columns, from `fit_columns`.
-      rows: name for the rows in the notes on unknown categories, such as `test rows`.
+      rows: how warnings about unknown categories refer to the rows, such as `test rows`.
 
     Raises:
       InputError: a numeric column holds a text that is not a number.
@@ -113,7 +116,7 @@ def encode_columns(
 
 
 def list_input_names(columns: Sequence[Column]) -> list[str]:
-    """Return the name of the column behind each of the `P` inputs."""
+    """Return, for each of the `P` input features, the name of the table column from which it is derived."""
     return [column.name for column in columns for _ in column.categories or [""] * (column.kind == "number")]
 
 
@@ -122,7 +125,11 @@ def _quote_cell(table: Table, name: str, row: int) -> str:
 
 
 def _check_values(table: Table, name: str, column: ParsedColumn) -> None:
-    """Refuse a column without values, texts among numbers, dates with two meanings, and enormous numbers."""
+    """Raise `InputError` if a column cannot be used as an input or as the target.
+
+    This is the case if the column is empty, mixes texts with numbers or dates, has dates whose day and month are
+    ambiguous, or has an extremely large number.
+    """
     strange, place = column.numbers.strange, f"{table.path}: column {name!r}"
     if column.missing.all():
         raise InputError(f"{place} has no value; use --ignore_columns={name}")
@@ -148,7 +155,7 @@ def _check_values(table: Table, name: str, column: ParsedColumn) -> None:
 
 
 def _number_notes(name: str, column: ParsedColumn) -> Iterator[str]:
-    """Write notes on numbers that seem to mean "missing", and on a column that seems to identify the rows."""
+    """Yield warnings if a column seems to hold placeholders for missing values (such as −999) or row identifiers."""
     values = column.numbers.values
     yield from sentinel_notes(f"column {name!r}", values[~column.missing, None], "leave it empty")
     if column.kind != "numbers" or (values != np.round(values)).any():  # consecutive dates are usual
@@ -195,7 +202,10 @@ def read_target(table: Table, name: str, column: ParsedColumn) -> np.ndarray:
 
 
 def read_owners(table: Table, name: str) -> tuple[np.ndarray | None, tuple[str, ...]]:
-    """Return the owner of each row as an index `[M]`, and the owners' names, sorted by value if all are numbers.
+    """Read from the column `name` who owns each row, such as a user or a hospital.
+
+    Return the index of each row's owner, `[M]`, and the names of the owners. If all names are numbers, they are sorted
+    numerically.
 
     If `name` is empty and the table has a file per device, these devices are the owners. Without owners, the result is
     `(None, ())`.
@@ -221,7 +231,7 @@ def read_owners(table: Table, name: str) -> tuple[np.ndarray | None, tuple[str, 
 def target_leak_notes(
     table: Table, parsed: Mapping[str, ParsedColumn], roles: Roles, target: np.ndarray
 ) -> Iterator[str]:
-    """Write a note on each input column that is a copy of the target `[M]`, or maps one-to-one to its classes."""
+    """Yield a warning for each input column that copies the target `[M]` or maps one-to-one to its classes."""
     classes, labels = np.unique(target, return_inverse=True)
     for name in roles.remaining:
         values = np.array(table.texts(name)) if parsed[name].kind == "texts" else parsed[name].numbers.values

@@ -17,7 +17,8 @@ class Roles(NamedTuple):
       target: column to predict.
       owner: column with the owner of each row.
       remaining: columns that have no other role, and that the user did not leave out.
-      ignored: name of each column that is neither an input nor the target → the reason, as in `Column.why`.
+      ignored: maps each column that is neither an input nor the target to the reason why it is ignored (see
+        `Column.why`).
     """
 
     input: str
@@ -84,7 +85,10 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
 
 
 def _find_input(table: Table, names: list[str], task: str) -> str:
-    """Return the column that holds arrays or files (sentences, for next-token prediction); empty if there is none."""
+    """Return the name of the column that is the only input; empty if there is no such column.
+
+    For next-token prediction, this is the column of sentences. Otherwise, it is the column of arrays, images or audio.
+    """
     if task == NEXT_TOKEN:
         texts = [name for name in names if table.kind(name) == "values" and _has_sentences(table.texts(name))]
         if len(texts) != 1:

@@ -28,7 +28,7 @@ class Part(NamedTuple):
       unit: unit of `lines`: `line` (counted from 1) or `row` (counted from 0).
       columns: names of the columns that the file has; `None` if any row may leave out any column, as in JSON.
       device: name of the device that holds the rows; empty if the file does not belong to one device.
-      file: name of the file below its folder; empty if the table was not read from a folder.
+      file: path of the file relative to the dataset's folder; empty if the table was not read from a folder.
     """
 
     path: str
@@ -45,12 +45,12 @@ class Table(NamedTuple):
     Attributes:
       path: path of the file or folder, for messages.
       data: the columns.
-      parts: origin of the rows, in their order.
+      parts: one `Part` for each source file, in row order; it records where the rows came from.
       untyped: names of the columns that come from a text format, such as CSV; their types are inferred from their
         values.
       unnamed: names that ddjax or pandas gave to columns without a name.
-      classes: name of each column of the type `ClassLabel` → names of its labels 0, 1, ….
-      notes: notes on how the files were read.
+      classes: maps each column of the Hugging Face type `ClassLabel` to the class names of its labels 0, 1, ….
+      notes: messages to the user about how the files were read.
     """
 
     path: str
@@ -72,7 +72,7 @@ class Table(NamedTuple):
         return sum(len(part.lines) for part in self.parts)
 
     def at(self, row: int) -> str:
-        """Say where a row is, such as `line 3 of test.csv`."""
+        """Describe for a message where a row came from, such as `line 3 of test.csv`."""
         for part in self.parts:
             if row < len(part.lines):
                 break
@@ -80,7 +80,10 @@ class Table(NamedTuple):
         return f"{part.unit} {part.lines[row]}" + (f" of {part.path}" if part.path != self.path else "")
 
     def by_row(self, field: str) -> list[str]:
-        """Return `Part.device` or `Part.file` for each row; parts in which this `field` is empty are skipped."""
+        """Return for each row the name of its device (if `field` is `device`) or of its file (if `field` is `file`).
+
+        Rows that have no such name are left out of the list.
+        """
         return [name for part in self.parts if (name := getattr(part, field)) for _ in range(len(part.lines))]
 
     def kind(self, name: str) -> str:
@@ -105,12 +108,14 @@ class Table(NamedTuple):
         return "values" if not depth or (depth == 1 and is_string(inner)) else "other"
 
     def texts(self, name: str, class_names: bool = True) -> list[str]:
-        """Return a column as tidied texts; missing values are empty, and the words of a list are joined.
+        """Return a column as strings that `clean_text` has normalized.
+
+        A missing value becomes an empty string, and a list of words is joined into one string.
 
         Labels of the type `ClassLabel` become the names of their classes, unless `class_names` is false.
 
         Raises:
-          InputError: the `kind` of the column is not `values`.
+          InputError: the column holds something other than single numbers, texts, dates or lists of words.
         """
         if self.kind(name) != "values":
             raise InputError(
@@ -131,7 +136,7 @@ class Table(NamedTuple):
         return texts
 
     def without_empty_rows(self) -> "Table":
-        """Drop the entirely empty rows, which spreadsheets often write, and add a note about them."""
+        """Drop the entirely empty rows, which spreadsheets often write; report their number to the user in `notes`."""
         empty = np.ones(self.rows, bool)
         for column in self.data.columns:
             if not column.null_count:
@@ -146,7 +151,7 @@ class Table(NamedTuple):
         return self._replace(data=self.data.filter(~empty), parts=parts, notes=(*self.notes, note))
 
     def check_columns(self, names: Iterable[str]) -> None:
-        """Raise `InputError` if one of the files lacks one of these columns."""
+        """Raise `InputError` if any file from which the table was read lacks one of the columns `names`."""
         for name in names:
             lacking = [part for part in self.parts if part.columns is not None and name not in part.columns]
             if lacking:
@@ -162,8 +167,8 @@ def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
 
     Args:
       path: source of the rows, for messages.
-      data: the columns, with the metadata in which the package `datasets` names classes.
-      ignore_columns: names of unused columns, joined by `+`; only these names may occur twice.
+      data: the columns, with the metadata in which Hugging Face `datasets` stores class names.
+      ignore_columns: names of unused columns, joined by `+`; all other column names must be unique.
 
     Raises:
       InputError: two columns have the same name.
@@ -188,7 +193,10 @@ def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
 
 
 def concatenate_tables(path: str, tables: Sequence[Table]) -> Table:
-    """Concatenate the rows of tables; the result has the union of their columns and class names, with common types.
+    """Concatenate the rows of several tables.
+
+    The result has all columns and all class names that occur in any table. A column whose type differs between tables
+    is converted to a common type.
 
     A column is empty in the rows of a table that lacks it; `Table.check_columns` tells whether this happened.
     """
@@ -221,7 +229,11 @@ def concatenate_tables(path: str, tables: Sequence[Table]) -> Table:
 
 
 def _unite_classes(name: str, tables: Sequence[Table], parts: list[Any]) -> tuple[list[Any], tuple[str, ...]]:
-    """Renumber the labels of all tables for one list of class names; if any table stores names, use names in all."""
+    """Make the class labels in the column `name` consistent across tables; `parts` holds this column of each table.
+
+    Return the columns with renumbered labels, and the combined class names to which the labels refer. If any table
+    stores its labels as strings, all labels are converted to strings instead.
+    """
     import pyarrow as pa
 
     if any(is_string(part.type) or pa.types.is_dictionary(part.type) for part in parts):
@@ -236,7 +248,9 @@ def _unite_classes(name: str, tables: Sequence[Table], parts: list[Any]) -> tupl
 
 
 def unite_columns(path: str, name: str, parts: Sequence[Any]) -> "pa.ChunkedArray":
-    """Join the parts of a column; scalars without a common type, such as numbers mixed with texts, become texts.
+    """Concatenate the Arrow arrays `parts` into one column.
+
+    Scalars without a common type, such as numbers mixed with texts, are all converted to texts.
 
     Raises:
       InputError: lists or objects have no common type with the other values.
@@ -264,7 +278,7 @@ def parse_column_names(names: str, columns: Collection[str]) -> list[str]:
 
 
 def match_ignoring_case(name: str, columns: Collection[str]) -> str:
-    """Return the only column whose name differs from `name` at most in letter case; `name` if there is none."""
+    """Return the column name that equals `name` if letter case is ignored; `name` itself if none or several do."""
     folded = clean_text(name).casefold()
     names = {column for column in columns if column.casefold() == folded}
     return names.pop() if len(names) == 1 else name
@@ -274,7 +288,7 @@ def find_column(kind: str, name: str, columns: Collection[str]) -> str:
     """Find a column by its name; letter case counts only if it tells two columns apart.
 
     Raises:
-      InputError: there is no such column; the message describes the column's role as `kind`.
+      InputError: there is no such column; the message refers to the column as `kind`.
     """
     if (column := match_ignoring_case(name, columns)) not in columns:
         raise unknown_name_error(kind, name, columns)
@@ -294,7 +308,7 @@ def is_string(stored: "pa.DataType") -> bool:
 
 
 def storage_type(stored: "pa.DataType") -> "pa.DataType":
-    """Return the type in which values of an extension type are stored, such as the `Array2D` of `datasets`."""
+    """Return the underlying type of an Arrow extension type, such as `Array2D` of Hugging Face `datasets`."""
     return getattr(stored, "storage_type", stored)
 
 
@@ -318,7 +332,7 @@ def _is_text(column: "pa.ChunkedArray") -> bool:
 
 
 def _to_texts(chunk: "pa.Array") -> list[str]:
-    """Convert a chunk of a column to tidied texts; each distinct value is converted only once."""
+    """Convert an Arrow array to strings that `clean_text` has normalized; each distinct value is converted once."""
     import pyarrow as pa
 
     chunk = getattr(chunk, "storage", chunk)

@@ -1,1 +1,1 @@
-"""Evaluations after the last round: privacy audit, personalization, new devices and additional metrics."""
+"""Evaluations after the last round: privacy audit, personalization, devices that did not train, and extra metrics."""

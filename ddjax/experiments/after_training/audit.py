@@ -37,18 +37,20 @@ def run_membership_audit(
     The attacker knows each device's soft decisions on the reference set, and distills them into a student, a freshly
     initialized model of the same architecture. The student thereby also learns about the device's training examples
     (Jagielski et al., NeurIPS 2023, "Students parrot their teachers"). If devices send parameters, the attacker also
-    sees two models per device: the mixed model in `state`, and the model that the device sends after one more phase of
-    local training.
+    sees two models per device: the model in `state`, after parameter averaging, and the model that the device sends
+    after the local training steps of one more round.
 
-    The attack scores an example by the log-odds of its label (in regression, by a function of the squared error). It
-    uses the model of the device that holds the example or, if no parameters are sent, that device's student. As in the
-    likelihood-ratio attack (Carlini et al., S&P 2022), the score is standardized by the mean and standard deviation of
-    the log-odds under shadow models, which never saw the example. The shadow models are the students of all devices, as
-    in Ye et al. (CCS 2022). The models of other devices are unsuitable, because parameter averaging teaches them the
-    example too. If the attacker sees two models per device, it adds a second score with equal weight: the increase of
-    the log-odds from the first model to the second, relative to other examples with the same device and label.
+    The attack scores an example by the log-odds of its label (in regression, by a function of the squared error). The
+    log-odds are computed with the model of the device that holds the example or, if no parameters are sent, with that
+    device's student. As in the likelihood-ratio attack (Carlini et al., S&P 2022), the score is standardized by the
+    mean and standard deviation of the log-odds under shadow models, which never saw the example. The shadow models are
+    the students of all devices, as in Ye et al. (CCS 2022). The other devices' own models cannot serve as shadow
+    models, because they also learn the example through parameter averaging. If the attacker sees two models per device,
+    it adds a second score with equal weight: the increase of the log-odds from the first model to the second, relative
+    to other examples with the same device and label.
 
-    For classification with DP-SGD, the lower bound on `ε` comes from `canary_epsilon_bound`.
+    For classification with DP-SGD, the result also has an empirical lower bound on the privacy parameter `ε`, which
+    `canary_epsilon_bound` computes.
 
     Args:
       resolved: settings of the run.
@@ -57,7 +59,7 @@ def run_membership_audit(
       state: state after the last round; it does not change.
 
     Raises:
-      DivergedError: a device diverges in the rounds that the audit adds.
+      DivergedError: a device diverges in the additional training rounds that the audit runs.
     """
     entry, settings, _ = resolved
     problem, every, rounds = simulation.problem, settings.parameters_every, int(state.round)
@@ -122,7 +124,10 @@ def run_membership_audit(
 
 
 def _devices_at_round_start(population: Population, state: PyTree) -> tuple[Device, ...]:
-    """Return the state of the devices at the start of a round; with a global model, each device gets a copy."""
+    """Return the state in which the devices begin the next round.
+
+    If the algorithm has a global model, each device begins with a copy of it.
+    """
     if hasattr(state, "devices"):
         return state.devices
     restart = population.groups[0].learner.restart  # the server holds the model
@@ -140,7 +145,7 @@ def _scale_to_unit_variance(values: np.ndarray) -> np.ndarray:
 
 
 def _log_odds(task: Task, outputs: jax.Array, y: jax.Array) -> jax.Array:
-    """Compute `log(p / (1 − p))` for the loss `−log(p)`."""
+    """Compute `log(p / (1 − p))` for each example, where `p = exp(−loss)` is the likelihood of its target."""
     loss = jnp.maximum(task.loss(outputs, y), 1e-7)  # smaller losses are rounding errors
     return -loss - jnp.log(-jnp.expm1(-loss))
 
@@ -148,7 +153,9 @@ def _log_odds(task: Task, outputs: jax.Array, y: jax.Array) -> jax.Array:
 def _draw_audit_examples(
     problem: Problem, share: float, rng: np.random.Generator
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Subsample the examples so that each one that remains is held out with probability ½, independently.
+    """Subsample the training and held-out examples so that members and non-members are equally likely.
+
+    Each example in the sample is a held-out example with probability ½, independently of the others.
 
     Args:
       problem: problem in which each example was held out independently with probability `share`.
@@ -175,7 +182,10 @@ def _with_adam(learner: Learner) -> Learner:
 
 
 def _describe_audit_power(run: Experiment) -> Iterator[str]:
-    """Describe how the audit tests the differential privacy guarantee, and whether it has the power to refute it."""
+    """Yield a message that says whether the audit is strong enough to refute the run's differential privacy guarantee.
+
+    The message gives the largest lower bound on `ε` that the audit can reach. Without a guarantee, nothing is yielded.
+    """
     settings, problem = run.settings, run.problem
     if not settings.epsilon:
         return

@@ -22,10 +22,10 @@ def canary_epsilon_bound(settings: Settings, simulation: Simulation, population:
     All devices are retrained from initialization without communication, with the run's number of rounds, noise and
     clipping. They hold only canaries: private examples with random labels, as in the audit of Steinke, Nasr, Jagielski
     (NeurIPS 2023). An independent fair coin decides whether a canary is replaced by a null example, whose gradient is
-    0; this is exactly the change that the guarantee covers. The attacker knows the initial and final models and all
-    canaries. The attacker fits the parameter change as a linear combination of the canaries' initial gradients (ridge
-    regression), and guesses that the canaries with the largest coefficients are members. A device that diverges
-    contributes no evidence.
+    0; this replacement is exactly how neighbouring datasets differ in the differential privacy guarantee. The attacker
+    knows the initial and final models and all canaries. The attacker fits the parameter change as a linear combination
+    of the canaries' initial gradients (ridge regression), and guesses that the canaries with the largest coefficients
+    are members. A device that diverges contributes no evidence.
 
     Args:
       settings: settings of a run with DP-SGD.
@@ -61,7 +61,9 @@ def canary_epsilon_bound(settings: Settings, simulation: Simulation, population:
 
 
 def count_canaries(counts: np.ndarray, population: Population) -> np.ndarray:
-    """Return how many canaries each device gets; they are detectable only if far fewer than its parameters.
+    """Return the number of canaries (examples with random labels for the privacy audit) for each device, `[N]`.
+
+    The number is capped, because canaries are detectable only if a model has far more parameters than canaries.
 
     Args:
       counts: `[N]` numbers of private examples.
