@@ -45,7 +45,7 @@ class FolderWriter(Callback):
             self._folder.add_links(accounting.traffic_by_link(run.snapshot.messages, sizes, experiment.problem.network))
 
     def on_end(self, run: RunState) -> None:
-        """Add the measurements that were taken after the last round."""
+        """Add the measurements that were taken after the last round to the run's tables and summary."""
         if run.evaluation.measured and jax.process_index() == 0:
             self._folder.replace_last(run.rows[-1], records.device_rows(run.experiment, run.evaluation))
             for name, text in records.measurement_tables(run.experiment, run.evaluation).items():
@@ -66,7 +66,10 @@ class Checkpointer(Callback):
             self._checkpoints.save(run.snapshot, run.evaluation)
 
     def on_interrupt(self, run: RunState) -> None:
-        """Save a checkpoint, except after training in a multi-process run, where only some processes may get here."""
+        """Save a checkpoint when the run is interrupted.
+
+        A multi-process run saves none once training has ended, because some processes may then never call this.
+        """
         if not run.summary or jax.process_count() == 1:
             self._checkpoints.save(run.snapshot, run.evaluation)
 
@@ -78,23 +81,23 @@ class TensorBoardWriter(Callback):
         self._scalars = scalars
 
     def on_evaluation(self, run: RunState) -> None:
-        """Add the columns of `metrics.csv`, and a histogram of the devices' scores."""
+        """Log the evaluation's values from `metrics.csv` as scalars, and the devices' scores as a histogram."""
         self._scalars.add(run.rows[-1], drop_nan(run.evaluation.score))
 
     def on_end(self, run: RunState) -> None:
-        """Add the measurements that were taken after the last round."""
+        """Log the measurements that were taken after the last round."""
         columns = records.measurement_columns(run.experiment.settings, run.evaluation, "columns")
         self._scalars.add({"round": run.evaluation.round, **columns})
 
 
 class PhaseTimer(Callback):
-    """Divide the wall time of a run into the phases `compiling`, `training` and `evaluating` of a clock."""
+    """Record in `clock` how much of a run's wall time was spent compiling, training and evaluating."""
 
     def __init__(self, clock: Clock):
         self._clock, self._before, self._compiling, self._training = clock, 0.0, 0.0, 0.0
 
     def on_start(self, run: RunState) -> None:
-        """Remember the seconds of training before a resume."""
+        """If the run is resumed, remember its earlier training time, so that this time is not counted again."""
         self._before = run.progress.seconds_train
 
     def on_progress(self, run: RunState) -> None:
@@ -102,11 +105,11 @@ class PhaseTimer(Callback):
         self._compiling, self._training = run.progress.seconds_compile, run.progress.seconds_train - self._before
 
     def on_evaluation(self, run: RunState) -> None:
-        """Count all time as evaluation until `close` separates the phases."""
+        """Count the wall time from now on as evaluation; `close` later subtracts compilation and training."""
         self._clock.enter("evaluating")
 
     def close(self) -> None:
-        """Move the seconds of compilation and training to their own phases, and begin the phase `drawing`."""
+        """Move the seconds spent compiling and training out of the evaluation time, and start timing `drawing`."""
         self._clock.enter("drawing")
         self._clock.move(self._compiling, "evaluating", "compiling")
         self._clock.move(self._training, "evaluating", "training")

@@ -1,4 +1,4 @@
-"""Python objects as values of settings: each becomes a named entry of a registry, so settings remain plain text."""
+"""Python objects as values of settings: each is registered under a name, so that settings remain plain text."""
 
 import functools
 import hashlib
@@ -27,7 +27,7 @@ from ddjax.registry import Entry, Registry
 
 
 class ObjectNames:
-    """Names for the Python objects among the settings of one call.
+    """Assigns names to the Python objects, such as models or datasets, that one library call passes as settings.
 
     Attributes:
       objects: the objects that have been named, for `extensions.registered_objects`.
@@ -210,7 +210,7 @@ def _global_names(code: types.CodeType) -> Iterator[str]:
 
 
 def _belongs_to(value: Any, module: str) -> bool:
-    """Return whether a value is a constant or is defined in `module`, as opposed to being library code."""
+    """Return whether a value is plain data, or a class or function that is defined in `module` and not in a library."""
     if isinstance(value, type | types.FunctionType):
         return value.__module__ == module
     return isinstance(value, (*_PLAIN, tuple, list, dict))

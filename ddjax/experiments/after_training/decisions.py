@@ -24,10 +24,11 @@ _BESIDE = {"data", "messages", "models", "steps"}
 
 
 def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> tuple[tuple[jax.Array, jax.Array], Any]:
-    """Return the classes that the devices predict, and their soft decisions for the last class.
+    """Return the class that each device predicts for each test example, and its probability for the last class.
 
-    The result has two such pairs. The first holds `[N, T]` arrays for `N` devices and `T` test examples. The second
-    holds `[P]` arrays for the `P` examples of all local test sets, and is `None` if there are no local test sets.
+    The result is two pairs `(predicted classes, probabilities)`. The first pair is for the shared test set: `[N, T]`
+    arrays for `N` devices and `T` examples. The second pair holds `[P]` arrays for the `P` examples of all local test
+    sets, each predicted by the device that holds it. It is `None` if there are no local test sets.
     """
     devices, predict = problem.private_counts.shape[0], partial(algorithm.predict, state)
 

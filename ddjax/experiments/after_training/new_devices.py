@@ -35,14 +35,15 @@ def score_new_devices(
 
     Each new device is attached to a random existing device, its host. Its neighbours are the host and the devices that
     had a link to the host in the last round. If messages go through a server, all devices are its neighbours. The new
-    device uses none of its private examples. `AlgorithmEntry.offers` determines which model it gets:
+    device uses none of its private examples. Its model depends on what the algorithm's devices can share with it
+    (`AlgorithmEntry.offers`):
 
     - `parameters`: the mean of its neighbours' parameters, or the global model if there is one. In Ditto, the mean is
       taken over the shared models, not the personalized ones.
     - `soft_decisions`: a new model with the host's architecture. It learns the mean soft decisions of its neighbours on
       the reference set, as if they were labels, with the optimizer and the learning rates of the run. It takes as many
-      steps as a device of the run took on average. Each step uses as many reference examples as a round.
-    - `nothing`: its initial parameters.
+      steps as a device of the run took on average. Each step uses `reference_batch_size` reference examples.
+    - `nothing`: an untrained model with its initial parameters.
 
     Args:
       resolved: settings of the run.
@@ -105,7 +106,11 @@ def _build_new_devices(
 def _neighbour_averager(
     simulation: Simulation, problem: Problem, round: jax.Array, run: jax.Array, hosts: jax.Array
 ) -> Mean:
-    """Make the function that averages over the neighbours that the new devices have after `round` rounds."""
+    """Return a function that averages per-device values `[N, …]` over the neighbours of each new device.
+
+    `hosts` holds the existing device to which each new device is attached. The neighbours are taken from the graph of
+    the last of the `round` completed rounds.
+    """
     if not simulation.message_bytes.peer:
         return lambda x: jnp.broadcast_to(x.mean(0), (len(hosts), *x.shape[1:]))
     last = jnp.maximum(round - 1, 0)
@@ -124,7 +129,10 @@ def _distill_new_devices(
     steps: jax.Array,
     key: jax.Array,
 ) -> tuple[Device, ...]:
-    """Train the new devices by distillation; `decisions` maps `B` reference inputs to `[M, B, K]` targets."""
+    """Train the `M` new devices by distillation on the reference set.
+
+    `decisions` maps `B` reference inputs to the soft labels `[M, B, K]` that the new devices learn.
+    """
     size, task = len(problem.reference), infer_task(problem.y)
     compare = soft_cross_entropy if task is CLASSIFICATION else task.loss
     targets = map_in_blocks(lambda x: decisions(x).swapaxes(1, 2), len(problem.private_counts), problem.reference)

@@ -1,4 +1,4 @@
-"""Comparison of the predicted costs of a benchmark's rows with a baseline that was saved earlier."""
+"""Comparison of the costs that a benchmark predicts with those of an earlier, saved benchmark (the baseline)."""
 
 import json
 from collections.abc import Sequence
@@ -13,14 +13,14 @@ FIGURES = ("temporary_bytes", "estimate_ms", "traffic_bytes", "collectives", "co
 
 
 def load_baseline(path: str, planned: Sequence[tuple[Target, Case]]) -> list[dict]:
-    """Load the rows of a baseline.
+    """Load the saved results of an earlier benchmark, one dictionary per row of its table.
 
     Args:
       path: file that `--save` or `--output` wrote.
-      planned: targets and cases to compare with the baseline.
+      planned: pairs of target accelerators and workload that will be compared with the saved results.
 
     Raises:
-      InputError: the file does not exist, holds something else, or holds none of the planned rows.
+      InputError: the file does not exist, is not a saved benchmark, or has no row for any of the `planned` pairs.
     """
     try:
         rows = json.loads(Path(path).expanduser().read_text())
@@ -39,12 +39,14 @@ def load_baseline(path: str, planned: Sequence[tuple[Target, Case]]) -> list[dic
 
 
 def describe_regression(row: dict, baseline: Sequence[dict], tolerance: float) -> str:
-    """Describe the quantities of a row that grew by more than `tolerance`, in one line that is empty if none did.
+    """Return one line that lists the predicted costs that exceed their baseline by more than `tolerance`.
+
+    The line also says if the workload no longer fits into memory. It is empty if nothing got worse.
 
     Args:
-      row: row from `planning.plan_row`.
-      baseline: earlier rows; if none of them matches `row`, nothing is compared.
-      tolerance: largest fraction by which a quantity may grow.
+      row: predicted costs of one workload, from `planning.plan_row`.
+      baseline: rows of an earlier benchmark. If none has the accelerators and workload of `row`, nothing is compared.
+      tolerance: largest fraction by which a cost may grow.
     """
     previous = next((stored for stored in baseline if _row_key(stored) == _row_key(row)), row)
     changes = ["no longer fits"] if previous["fits"] and not row["fits"] else []
@@ -59,5 +61,5 @@ def describe_regression(row: dict, baseline: Sequence[dict], tolerance: float) -
 
 
 def _row_key(row: dict) -> tuple:
-    """Return the key that identifies a row: its target accelerators and its workload."""
+    """Return the key that identifies a row of benchmark results: its target accelerators and its workload."""
     return tuple(row.get(name) for name in ("target", *Case._fields))

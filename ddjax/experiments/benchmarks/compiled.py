@@ -1,6 +1,6 @@
-"""Analysis of XLA's optimized programs: the operations of a round, how often each runs, its bytes and its cycles.
+"""Analysis of the programs that XLA compiles: the operations of a round, their counts, bytes and clock cycles.
 
-XLA's own cost analysis counts the body of a loop only once, so the text of the program is read instead.
+XLA's own cost analysis counts the body of a loop only once, so this module parses the program's HLO text instead.
 """
 
 import math
@@ -23,15 +23,16 @@ _NO_ESTIMATE = 2**60  # the compiler writes a number this large if it has no est
 
 
 class Operation(NamedTuple):
-    """One operation of an optimized program.
+    """One operation of a program that XLA has compiled.
 
     Attributes:
-      kind: opcode, such as `fusion`; an asynchronous operation is listed where it ends, without `-done`.
+      kind: opcode, such as `fusion`. XLA splits an asynchronous operation into `NAME-start` and `NAME-done`; only the
+        latter is listed, as `NAME`.
       result: type of the result.
       operands: names of the operands.
       times: number of times that the operation runs.
-      cycles: cycles of one run, as the compiler estimates; `None` if there is no estimate.
-      inner: kinds of the operations inside a fusion, with their counts.
+      cycles: the compiler's estimate of the clock cycles of one execution; `None` if there is no estimate.
+      inner: opcodes of the operations inside a fusion, with their counts.
     """
 
     kind: str
@@ -42,12 +43,12 @@ class Operation(NamedTuple):
     inner: Counter[str]
 
     def has(self, kind: str) -> bool:
-        """Return whether the operation has this kind, or is a fusion that contains an operation of this kind."""
+        """Return whether the operation has the opcode `kind`, or is a fusion that contains an operation with it."""
         return self.kind == kind or kind in self.inner
 
 
 def array_bytes(types: str) -> int:
-    """Count the bytes that the arrays of a type take in memory, including the padding of a TPU's tiles."""
+    """Count the bytes of all arrays in an HLO type string such as `f32[8,128]`, including padding to a TPU's tiles."""
     total = 0
     for dtype, dimensions, layout, tiling in _ARRAY.findall(types):
         shape = [int(size) for size in dimensions.split(",") if size]
@@ -60,15 +61,16 @@ def array_bytes(types: str) -> int:
 
 
 class Program:
-    """Optimized program.
+    """Operations of a program that XLA has compiled, parsed from its HLO text.
 
     Args:
       text: text of the program, as XLA writes it.
-      whole_program: whether to read the whole program. If false, only one iteration of the entry computation's last
-        loop is read; in `Simulation.advance`, that iteration is one round.
+      whole_program: whether to read the whole program. If false, only one iteration of the last loop in the program's
+        entry computation is read. In the program of `Simulation.advance`, that iteration is one training round.
 
     Attributes:
-      operations: operations that do work; their `times` include the iterations of enclosing loops.
+      operations: the operations that compute or move data. Each `Operation.times` counts all iterations of the loops
+        around the operation.
     """
 
     def __init__(self, text: str, whole_program: bool = False):
@@ -109,7 +111,7 @@ class Program:
     def _trips(self, loop: re.Match) -> int:
         """Return a loop's number of iterations: the compiler's count if known, otherwise the bound in its condition.
 
-        Loops count from 0.
+        The bound equals the number of iterations because loop counters start at 0.
         """
         if count := re.search(r'"known_trip_count":\{"n":"(\d+)"', loop[4]):
             return int(count[1])
@@ -120,11 +122,11 @@ class Program:
         return max(bounds, default=1)
 
     def cycles(self) -> int:
-        """Return the estimated cycles of a round."""
+        """Return the compiler's estimate of the clock cycles that one round takes."""
         return sum(operation.times * (operation.cycles or 0) for operation in self.operations)
 
     def unestimated_bytes(self) -> dict[str, int]:
-        """Count the bytes that gathers, scatters and sorts without a cycle estimate write in a round."""
+        """Return opcode → bytes written per round, for the gathers, scatters and sorts that lack a cycle estimate."""
         sizes: Counter[str] = Counter()
         for operation in self.operations:
             for kind in UNESTIMATED:
@@ -133,7 +135,7 @@ class Program:
         return dict(sizes)
 
     def collectives(self) -> dict[str, int]:
-        """Count the collectives of each kind in a round."""
+        """Return opcode → number of executions per round, for collective operations such as all-reduce."""
         counts: Counter[str] = Counter()
         for operation in self.operations:
             if operation.kind in COLLECTIVES:
@@ -186,7 +188,7 @@ def _parse_computations(text: str) -> tuple[dict[str, list[re.Match]], str]:
 
 
 def _called_computation(line: re.Match, role: str) -> str:
-    """Return the name of the computation that an operation calls in a role such as `body`."""
+    """Return the name of the HLO computation that an operation refers to in the attribute `role`, such as `body`."""
     name = re.search(rf"\b{role}=%([\w.\-]+)", line[4])
     assert name, line[0]
     return name[1]

@@ -1,4 +1,4 @@
-"""Jobs of a benchmark: each job measures or plans one row, in a fresh process."""
+"""Jobs of a benchmark: each job measures or predicts the costs of one workload, in a fresh process."""
 
 import dataclasses
 import multiprocessing
@@ -19,7 +19,7 @@ Job = tuple[Case, Callable[[], dict]]  # a workload, and the function that compu
 
 
 def measurement_jobs(settings: BenchmarkSettings, execution: Settings, cases: Iterable[Case]) -> list[Job]:
-    """Return a job per workload that measures it on this machine, with the processes and devices of `execution`."""
+    """Return one job per workload; the job measures the workload on this machine with the settings `execution`."""
     return [
         (case, partial(measure_row, settings, dataclasses.replace(execution, precision=case.precision), case))
         for case in cases
@@ -27,14 +27,15 @@ def measurement_jobs(settings: BenchmarkSettings, execution: Settings, cases: It
 
 
 def planning_jobs(planned: Iterable[tuple[Target, Case]]) -> list[Job]:
-    """Return a job for each pair of a target and a workload; the job compiles the workload without running it."""
+    """Return one job per pair of target accelerators and workload; the job compiles the workload without running it."""
     return [(case, partial(plan_row, target, case)) for target, case in planned]
 
 
 def run_in_fresh_process(compute_row: Callable[[], dict], include: Iterable[str] = ()) -> dict:
-    """Compute a row in a new process, so that it shares no configuration, cache or peak memory with other rows.
+    """Call `compute_row` in a new process, and return its result, one row of a benchmark's table.
 
-    The process first imports the Python files that `include` lists.
+    In this way, rows share no configuration, cache or peak memory. The process first imports the Python files that
+    `include` lists.
 
     Raises:
       MemoryError: the process was killed.

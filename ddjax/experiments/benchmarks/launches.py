@@ -1,4 +1,4 @@
-"""Launches of a program on a GPU: which kernels lie in CUDA graphs, and which steps the host performs itself."""
+"""Kernel launches of a compiled GPU program: which kernels are in CUDA graphs, and which loops the host drives."""
 
 import re
 from typing import NamedTuple
@@ -8,12 +8,12 @@ _NO_KERNELS = ("kAsyncDone", "kPartitionId")
 
 
 class Launches(NamedTuple):
-    """Launches of one round.
+    """Counts of the GPU kernel launches in one training round.
 
     Attributes:
-      different: number of kernels and copies; each counts once, even in a loop.
-      in_graphs: number of kernels and copies that lie in CUDA graphs; the host starts all kernels of a graph with one
-        call.
+      different: number of kernels and memory copies; each counts once, even in a loop.
+      in_graphs: how many of these kernels and copies are inside CUDA graphs. The host starts all kernels of a graph
+        with one call.
       graphs: number of CUDA graphs.
       host_in_loop: whether the host steps through a loop and launches its body in each iteration.
     """
@@ -25,12 +25,12 @@ class Launches(NamedTuple):
 
 
 def parse_launches(text: str, whole_program: bool = False) -> Launches:
-    """Read the launches of a program from its thunks, which are XLA's units of execution.
+    """Count the kernel launches of a GPU program from its thunks, which are XLA's units of execution.
 
     Args:
       text: the thunks as XLA dumps them, one per line, each indented according to its nesting.
-      whole_program: whether to read the whole program. If false, only the bodies of loops are read; in
-        `Simulation.advance`, they make up one round.
+      whole_program: whether to read the whole program. If false, only the bodies of loops are read. In the program of
+        `Simulation.advance`, these bodies make up one training round.
     """
     thunks = [(len(match[1]), match[2]) for line in text.splitlines() if (match := _THUNK.match(line))]
     different = in_graphs = 0

@@ -1,4 +1,4 @@
-"""Measurement of one row of a benchmark."""
+"""Measurement of the time and memory of one benchmark workload on this machine."""
 
 import re
 import resource
@@ -27,12 +27,12 @@ PARTS = ("local_sgd", "reference_pass")  # the parts of a distillation round
 
 
 class TimedSimulation:
-    """Compiled simulation that can run any number of rounds.
+    """Compiled simulation whose function `run(n)` runs `n` rounds and returns the seconds that they take.
 
     Args:
       algorithm: algorithm to simulate.
       problem: problem on which the algorithm is simulated.
-      evaluates: whether to repeat evaluations instead of rounds.
+      evaluates: whether `run(n)` times `n` evaluations instead of `n` training rounds.
     """
 
     def __init__(self, algorithm: Algorithm, problem: Problem, evaluates: bool = False):
@@ -60,7 +60,10 @@ class TimedSimulation:
 
 
 def build_baseline(name: str, case: Case, problem: Problem) -> Callable[[int], float]:
-    """Build a baseline that does the same work on the same hardware, as a function that times a number of rounds."""
+    """Build the baseline simulator `name`, which runs the workload `case` on the same hardware as ddjax.
+
+    The returned function runs a given number of rounds, and returns the seconds that they take.
+    """
     if name == "naive_jax":
         from ddjax.experiments.benchmarks import naive_jax
 
@@ -151,7 +154,7 @@ def measure_peak_rates() -> tuple[float, float]:
 
 
 def peak_memory() -> int:
-    """Return the peak memory so far in bytes: of the arrays on accelerators, or of this process on a CPU."""
+    """Return the peak memory so far in bytes: of the accelerators' arrays or, on a CPU backend, of this process."""
     on_accelerators = [device.memory_stats() for device in jax.local_devices()]
     if all(on_accelerators):
         return sum(stats["peak_bytes_in_use"] for stats in on_accelerators)
@@ -165,8 +168,8 @@ def measure_row(settings: BenchmarkSettings, execution_settings: Settings, case:
 
     Args:
       settings: settings of the benchmark.
-      execution_settings: settings of execution in the process.
-      case: workload of the row.
+      execution_settings: settings that configure JAX in this process, such as the precision.
+      case: workload to measure.
     """
     execution.configure_jax(execution_settings)
     data = workloads.random_problem(case)

@@ -21,10 +21,10 @@ def logits(params: list, x: jax.Array) -> jax.Array:
 
 
 class Network:
-    """All devices, and the round that they run.
+    """Plain JAX simulator of all devices and their training rounds, as a baseline for benchmarks.
 
     Args:
-      case: workload of the row; all devices have the model `linear` or `mlp`.
+      case: workload to simulate; all devices have the model `linear` or `mlp`.
       problem: images `[M, …]` and labels; all devices hold the same number of examples.
     """
 
@@ -43,7 +43,10 @@ class Network:
         self.key, self.round = jax.random.key(1), jax.jit(self._round)
 
     def private_rows(self, key: jax.Array) -> jax.Array:
-        """Draw the minibatches of all devices, `[N, B]`; for `fedavg`, shuffle all their examples, `[N, n]`."""
+        """Draw the indices `[N, B]` of each device's minibatch.
+
+        For `fedavg`, return a random permutation `[N, n]` of each device's `n` example indices instead.
+        """
         rows = self.data[2]
         if self.case.work == "fedavg":
             return jax.random.permutation(key, rows, axis=1, independent=True)
@@ -51,7 +54,7 @@ class Network:
         return jnp.take_along_axis(rows, columns, 1)
 
     def reference_rows(self, key: jax.Array) -> jax.Array:
-        """Draw the reference minibatch that all devices share."""
+        """Draw the indices of the reference minibatch that all devices share."""
         return jax.random.choice(key, len(self.reference), (self.case.reference_batch_size or 0,), replace=False)
 
     def _round(self, key: jax.Array, state: Any, data: Any, shared: jax.Array) -> Any:

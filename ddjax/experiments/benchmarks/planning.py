@@ -1,4 +1,4 @@
-"""Predicts the costs of a benchmark row by compiling its program from shapes; the accelerators need not be present."""
+"""Prediction of a workload's costs by compiling it from array shapes, for accelerators that need not be present."""
 
 import dataclasses
 import os
@@ -32,7 +32,7 @@ _READ = (
 
 
 def problem_shapes(case: Case, network: Network) -> Problem:
-    """Return the shapes of `workloads.random_problem`, with the given graph."""
+    """Return a problem like that of `workloads.random_problem`, with shapes instead of data and the graph `network`."""
 
     def shape(*dimensions: int, dtype: Any = jnp.float32) -> Any:
         return jax.ShapeDtypeStruct(dimensions, dtype)
@@ -51,7 +51,7 @@ def problem_shapes(case: Case, network: Network) -> Problem:
 
 
 def build_simulation(case: Case, mesh: jax.sharding.Mesh) -> Simulation:
-    """Build the simulation of a row on a mesh of accelerators that need not be present.
+    """Build the simulation of a benchmark workload on a mesh of accelerators that need not be present.
 
     Raises:
       InputError: the algorithm does not support the graph.
@@ -69,11 +69,13 @@ def build_simulation(case: Case, mesh: jax.sharding.Mesh) -> Simulation:
 
 
 def plan_row(target: Target, case: Case) -> dict:
-    """Compile the program of one row, and return the row for the JSON; this function runs in a fresh process.
+    """Compile a workload without running it, and return its predicted costs as one row of the JSON output.
+
+    This function runs in a fresh process.
 
     Args:
       target: accelerators for which to compile.
-      case: workload of the row.
+      case: workload to compile.
 
     Raises:
       InputError: the algorithm does not support the graph.
@@ -107,7 +109,7 @@ def plan_row(target: Target, case: Case) -> dict:
 
 
 def _configure_compiler(target: Target, case: Case, folder: str) -> None:
-    """Let JAX run on a machine without accelerators, and silence the compiler."""
+    """Configure JAX to compile for `target` on a machine without such accelerators, and silence the compiler."""
     os.environ.update(compiler_environment(target, folder))
     jax.config.update("jax_platforms", "cpu")
     jax.config.update("jax_enable_compilation_cache", False)
@@ -120,9 +122,9 @@ def read_costs(target: Target, case: Case, compiled: jax.stages.Compiled, folder
 
     Args:
       target: accelerators for which the program was compiled.
-      case: work that the program does.
+      case: workload that was compiled.
       compiled: compiled program.
-      folder: folder into which a GPU's compiler wrote the launches.
+      folder: folder into which the GPU compiler dumped the program's sequence of kernel launches.
     """
     sizes: Any = compiled.memory_analysis()
     evaluation = case.work == "evaluation"

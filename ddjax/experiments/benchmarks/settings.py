@@ -1,4 +1,4 @@
-"""Settings of a benchmark, and the rows that they describe."""
+"""Settings of a benchmark, and their expansion into the workloads to measure."""
 
 import dataclasses
 import importlib.util
@@ -30,7 +30,7 @@ _LISTS = ("convolution", "precision")  # single values in other commands
 
 @dataclasses.dataclass(frozen=True)
 class BenchmarkSettings:
-    """Settings of a benchmark; the execution settings are in `Settings`."""
+    """Settings of a benchmark. Those that it shares with training, such as the number of cores, are in `Settings`."""
 
     work: str = _lists("local_sgd,distillation,dsgd", f"Workloads to measure or plan: {', '.join(WORK)}.")
     models: str = _lists("linear,mlp", "Models, or groups with counts, as in linear:8+mlp:8.", registry=MODELS)
@@ -74,14 +74,14 @@ class BenchmarkSettings:
 
 
 def benchmark_fields() -> dict[str, Field]:
-    """Return the flags of a benchmark: its own, and the execution flags."""
+    """Return name → field for the flags of a benchmark: those of `BenchmarkSettings` and those that configure JAX."""
     flags = setting_fields(BenchmarkSettings)
     execution_flags = {n: f for n, f in setting_fields(Settings).items() if f.section == "Execution" and n not in flags}
     return flags | execution_flags
 
 
 def expand_cases(settings: BenchmarkSettings) -> list[Case]:
-    """Return the rows that the settings describe.
+    """Return one workload for each combination of the comma-separated values in the settings.
 
     Raises:
       InputError: a flag is wrong, or flags conflict.

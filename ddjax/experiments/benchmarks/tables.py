@@ -12,7 +12,7 @@ def pad_columns(texts: Iterable[str], columns: Columns) -> str:
 
 
 def format_row(row: dict, columns: Columns) -> str:
-    """Format a row as a line of the table."""
+    """Format the results of one workload as a line of the benchmark's table."""
     return pad_columns((text(row) for _, text in columns.values()), columns)
 
 
@@ -105,7 +105,10 @@ PLANNED_LEGEND = (
 
 
 def describe_row(row: dict) -> list[str]:
-    """Describe a row: its execution strategies, the baselines, and any refusal by the compiler."""
+    """Return the lines that explain one workload's results.
+
+    They give its execution strategies, its speed relative to the baselines, and the error if compilation failed.
+    """
     workload = f"{row['work']} {row['models']} {row['devices']}×{row['batch_size']}"
     lines = textwrap.wrap(f"{workload}, execution {row['forms_picked']}", 118, subsequent_indent="  ")
     for name in row.get("baselines", []):

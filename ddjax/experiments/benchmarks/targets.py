@@ -22,7 +22,7 @@ _H100 = Path(__file__).with_name("h100.txtpb")
 
 
 class Target(NamedTuple):
-    """Accelerators of one kind.
+    """A set of identical accelerators for which a benchmark compiles, such as four TPU v5e chips.
 
     Attributes:
       name: name as in `--target`, such as `v5e:4`.
@@ -32,7 +32,7 @@ class Target(NamedTuple):
       bytes_per_second: largest memory bandwidth per chip.
       clock: cycles per second; `None` if the compiler does not estimate cycles.
       package: Python package that compiles for these accelerators.
-      extra: extra of ddjax that installs the package.
+      extra: name of the optional dependency, as in `pip install ddjax[EXTRA]`, that installs the package.
     """
 
     name: str
@@ -81,7 +81,7 @@ TARGETS.add(Entry("h100", _h100, (Argument("CHIPS", _one_of(_GPUS)),)))
 
 
 def parse_target(spec: str) -> Target:
-    """Return the target of a specification such as `v5e:4`.
+    """Return the accelerators that a value of `--target`, such as `v5e:4`, describes.
 
     Raises:
       InputError: the target is unknown, its compiler is not installed, or the compiler is not of the version that JAX
@@ -102,7 +102,7 @@ def parse_target(spec: str) -> Target:
 
 
 def _required_version(package: str, extra: str) -> str:
-    """Return the prefix that the version of a package must have, according to the extras of JAX."""
+    """Return the version of `package` that `pip install jax[EXTRA]` requires, as a prefix; empty if none is stated."""
     for line in requires("jax") or ():
         requirement = re.match(rf"{package}(?:\[[^]]*\])?[^;]*?==?([\d.]+)[^;]*; extra == \"{extra}\"", line)
         if requirement:
@@ -111,11 +111,11 @@ def _required_version(package: str, extra: str) -> str:
 
 
 def compiler_environment(target: Target, folder: str) -> dict[str, str]:
-    """Return the environment variables that JAX needs at its start in a process that compiles for a target.
+    """Return the environment variables that must be set before JAX starts, so that it can compile for `target`.
 
     Args:
       target: accelerators for which to compile.
-      folder: folder into which a GPU's compiler writes the launches of its programs.
+      folder: folder into which the GPU compiler dumps each program's sequence of kernel launches.
     """
     if target.platform == "tpu":
         return {

@@ -112,7 +112,10 @@ MODELS: dict[str, Any] = {"linear": Linear, "mlp": MLP, "cnn": CNN, "resnet14": 
 
 
 def _construct_model(name: str, input_shape: tuple[int, ...], torch_shape: Sequence[int], classes: int) -> nn.Module:
-    """Construct the PyTorch counterpart of a built-in model, or a user's module, made to return only its logits."""
+    """Construct the PyTorch counterpart of a built-in model, or the user's own PyTorch module.
+
+    A user's module gets a hook that drops all its outputs except the logits.
+    """
     if not is_included(name):
         return MODELS[name](torch_shape, classes)
     model = cast(NetworkEntry, registry.MODELS[name]).source.construct(input_shape, classes)
@@ -134,10 +137,10 @@ class Device(NamedTuple):
 
 
 class Network:
-    """Devices that run rounds of `work`.
+    """Plain PyTorch simulator that trains the devices one after another, as a baseline for benchmarks.
 
     Args:
-      work: `local_sgd`, `distillation` (with the consensus rule `gradient`), `dsgd` or `fedavg`.
+      work: algorithm to run: `local_sgd`, `distillation` (as with `--consensus=gradient`), `dsgd` or `fedavg`.
       models: architecture of each device.
       problem: problem with the same number of private examples on every device, and images as `[H, W]` or `[H, W, C]`.
       mixing_matrix: `W`, an array or a matrix of `scipy.sparse`.
@@ -145,8 +148,8 @@ class Network:
       batch_size: private examples per step, drawn with replacement.
       reference_batch_size: reference examples per round, drawn without replacement.
       learning_rate: learning rate of SGD.
-      distillation_weight: `ρ`.
-      consensus_step_size: `ζ`.
+      distillation_weight: weight `ρ` of the distillation loss.
+      consensus_step_size: step size `ζ` of the consensus on soft decisions.
       device: `cpu` or `cuda`.
     """
 
@@ -191,14 +194,14 @@ class Network:
         self.estimate = torch.full((len(self.devices), len(self.reference), classes), 1 / classes, device=device)
 
     def private_rows(self, n: int) -> torch.Tensor:
-        """Draw the minibatch of device `n`; for `fedavg`, shuffle all its examples."""
+        """Draw the indices of a minibatch of device `n`; for `fedavg`, return all its indices in random order."""
         y = self.devices[n].y
         if self.work == "fedavg":
             return torch.randperm(len(y), device=y.device)
         return torch.randint(len(y), (self.batch_size,), device=y.device)
 
     def reference_rows(self) -> torch.Tensor:
-        """Draw the reference minibatch that all devices share."""
+        """Draw the indices of the reference minibatch that all devices share."""
         return torch.randperm(len(self.reference), device=self.reference.device)[: self.reference_batch_size]
 
     def round(self) -> None:

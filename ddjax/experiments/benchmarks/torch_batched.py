@@ -1,4 +1,4 @@
-"""Baselines `torch_batched` and `torch_compile`: dense models of all devices, stacked and differentiated by hand.
+"""Baselines `torch_batched` and `torch_compile`: the devices' dense models, stacked, with hand-written gradients.
 
 One batched matrix multiplication serves all devices, and each parameter update is fused with the computation of its
 gradient. For `torch_compile`, PyTorch compiles the round.
@@ -20,10 +20,10 @@ Passes = list[tuple[torch.Tensor, torch.Tensor]]  # inputs and outputs of each l
 
 
 class Network:
-    """All devices, and the round that they run.
+    """Batched PyTorch simulator of all devices and their training rounds, as a baseline for benchmarks.
 
     Args:
-      case: workload of the row; all devices have the model `linear` or `mlp`.
+      case: workload to simulate; all devices have the model `linear` or `mlp`.
       problem: images `[M, …]` and labels; all devices hold the same number of examples.
       compiled: whether `torch.compile` compiles the step.
     """
@@ -42,13 +42,16 @@ class Network:
         self.step = torch.compile(self._step) if compiled else self._step
 
     def private_rows(self) -> torch.Tensor:
-        """Draw the minibatches of all devices, `[N, B]`; for `fedavg`, shuffle all their examples, `[N, n]`."""
+        """Draw the indices `[N, B]` of each device's minibatch.
+
+        For `fedavg`, return a random permutation `[N, n]` of each device's `n` example indices instead.
+        """
         if self.case.work == "fedavg":
             return self.rows.gather(1, torch.rand(self.rows.shape).argsort(1))
         return self.rows.gather(1, torch.randint(self.rows.shape[1], (self.case.devices, self.case.batch_size)))
 
     def reference_rows(self) -> torch.Tensor:
-        """Draw the reference minibatch that all devices share."""
+        """Draw the indices of the reference minibatch that all devices share."""
         return torch.randperm(len(self.reference))[: self.case.reference_batch_size]
 
     def _forward(self, x: torch.Tensor) -> Passes:
@@ -64,14 +67,14 @@ class Network:
         return passes
 
     def _errors(self, passes: Passes, error: torch.Tensor) -> list[torch.Tensor]:
-        """Propagate the gradient of the logits back to the outputs of each layer, last layer first."""
+        """Backpropagate `error`, the gradient at the logits; return the gradient at each layer's output, last first."""
         errors = [error]
         for (weights, _), (_, out) in zip(self.layers[:0:-1], passes[-2::-1], strict=True):
             errors.append(torch.ops.aten.gelu_backward(errors[-1] @ weights, out, approximate="tanh"))
         return errors
 
     def _step(self, x, y, reference, targets):
-        """Take a step of all devices, and return their soft decisions on the reference minibatch."""
+        """Take one SGD step on every device, and return the devices' soft decisions on the reference minibatch."""
         passes = self._forward(x)
         private = (passes[-1][1].softmax(2) - F.one_hot(y, workloads.CLASSES)) / y.shape[1]
         work, s = [(passes, self._errors(passes, private))], None

@@ -1,4 +1,4 @@
-"""Workloads of `ddjax benchmark`: algorithms on random data, and the useful FLOPs and memory traffic of a round."""
+"""Workloads of `ddjax benchmark`: algorithms on random data, and the FLOPs and memory traffic that a round needs."""
 
 import math
 from typing import Any, NamedTuple
@@ -28,14 +28,15 @@ LEARNING_RATE, DISTILLATION_WEIGHT, CONSENSUS_STEP_SIZE = 0.01, 1.0, 0.05
 
 
 def is_included(model: str) -> bool:
-    """Return whether a model is the user's own."""
+    """Return whether a model was registered by the user, for example through `--include`, and is not built in."""
     return any(entry.name == model for entry in MODELS.additions())
 
 
 class Case(NamedTuple):
-    """Workload of one row.
+    """One workload of a benchmark, which becomes one row of its table.
 
-    Fields that the workload does not use are `None`. An execution strategy of 0 or an empty string lets ddjax choose.
+    Fields that the workload does not use are `None`. If a field that selects an execution strategy, such as
+    `micro_batch`, is 0 or empty, ddjax chooses the strategy.
     """
 
     work: str
@@ -54,12 +55,12 @@ class Case(NamedTuple):
 
     @property
     def groups(self) -> list[tuple[str, int]]:
-        """Models, each with its number of devices."""
+        """Pairs of a model's name and the number of devices that have this model."""
         return parse_models(self.models, self.devices)
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """Shape of one example: CIFAR-10's shape with a `resnet14` or a user's model, otherwise MNIST's shape."""
+        """Shape of one example: as in CIFAR-10 if a device has `resnet14` or a user's model, otherwise as in MNIST."""
         names = [part.partition(":")[0] for part in self.models.split("+")]
         return (32, 32, 3) if "resnet14" in names or any(map(is_included, names)) else (28, 28)
 
@@ -81,7 +82,7 @@ class Case(NamedTuple):
 
 
 def random_problem(case: Case) -> Problem:
-    """Make a problem with random data, which take as much computation as real data."""
+    """Make a problem with random examples; training on them costs as much as training on real data."""
     rng, total = np.random.default_rng(0), case.devices * case.examples_per_device
 
     def inputs(count: int) -> jax.Array:
@@ -103,7 +104,7 @@ def random_problem(case: Case) -> Problem:
 
 
 def build_learner(name: str, input_shape: tuple[int, ...], convolution: str = "", micro_batch: int = 0) -> Learner:
-    """Build the learner of a device."""
+    """Build the learner of a device: the model `name`, trained with plain SGD."""
     return supervised_learner(
         build_model(name, input_shape, CLASSES, convolution=convolution),
         optax.sgd(LEARNING_RATE),
@@ -134,7 +135,10 @@ def reference_pass(inner: Learner, micro_batch: int) -> Learner:
 
 
 def reference_passes(population: Population, reference_batch_size: int) -> Algorithm:
-    """Build an algorithm in which, in each round, every device only takes the step of a `reference_pass`."""
+    """Build an algorithm for timing only: each round is one forward and backward pass over a reference minibatch.
+
+    The learners of `population` must come from `reference_pass`. Devices exchange no messages.
+    """
 
     def init(key: jax.Array, problem: Problem) -> DevicesState:
         return DevicesState(jnp.zeros((), jnp.int32), population.init(key))
@@ -152,10 +156,11 @@ def reference_passes(population: Population, reference_batch_size: int) -> Algor
 
 
 def build_algorithm(work: str, case: Case) -> Algorithm:
-    """Build the algorithm for `work`, which is in `WORK` or is `reference_pass` (one part of a distillation round).
+    """Build the algorithm that a benchmark times.
 
-    `evaluation` uses the devices of `local`, because prediction is the same in all algorithms. Execution strategies are
-    chosen for the ambient mesh.
+    `work` is a name in `WORK`, or `reference_pass` for only the forward and backward pass over the reference minibatch.
+    For `evaluation`, the algorithm is local training, because prediction is the same in all algorithms. Execution
+    strategies are chosen for the mesh that is currently set in JAX.
     """
     groups = []
     for name, size in case.groups:
@@ -181,7 +186,7 @@ def build_algorithm(work: str, case: Case) -> Algorithm:
 
 
 def describe_strategies(simulation: Simulation, case: Case) -> dict[str, Any]:
-    """Describe the execution strategies of a row (see `execution_strategies.describe_strategies`)."""
+    """Describe the execution strategies chosen for a workload (see `execution_strategies.describe_strategies`)."""
     models = []
     with jax.set_mesh(simulation.mesh):
         for name, size in case.groups:
@@ -203,7 +208,7 @@ def describe_strategies(simulation: Simulation, case: Case) -> dict[str, Any]:
 
 
 def device_step_costs(case: Case) -> tuple[float, float]:
-    """Count the useful operations and the minimum memory traffic in bytes, per device and round (or evaluation).
+    """Return the FLOPs and the minimum memory traffic in bytes that one device needs for one round or evaluation.
 
     Both are means over the devices. A multiply-add counts as two operations. The operations are the matrix
     multiplications and convolutions of a plain forward pass, the gradients of their weights, the gradients of their
@@ -212,9 +217,9 @@ def device_step_costs(case: Case) -> tuple[float, float]:
 
     For the traffic, parameters and gradients are each read and written once. Minibatches are read once, and all devices
     share one read of the reference minibatch. Mixing reads the messages of a device and its neighbours once, and writes
-    the result once. In `fedavg`, a device takes all steps of an epoch, and adds its parameters to the mean. Activations
-    are left out, because they may stay in cache. An evaluation is a forward pass over the test set and the reference
-    set; it reads parameters once, and inputs once for all devices.
+    the result once. For `fedavg`, the count covers all steps of one local epoch, and adding the device's parameters to
+    the server's average. Activations are left out, because they may stay in cache. An evaluation is a forward pass over
+    the test set and the reference set; it reads parameters once, and inputs once for all devices.
     """
     b = case.reference_batch_size or 0
     inputs = jax.ShapeDtypeStruct((case.examples, *case.input_shape), jnp.float32)

@@ -1,8 +1,9 @@
 """Autotuning: times a run with several execution strategies, and keeps the fastest.
 
-A candidate assigns values to some of the settings in `STRATEGIES`, so any result can be reproduced with flags. The
-search changes one setting at a time. Each candidate competes with the fastest so far: the two take turns running the
-first rounds, from copies of the same initial state, so that a changing load on the machine affects both equally.
+Each candidate of the search is a choice of values for the settings listed in `STRATEGIES`, so flags can reproduce the
+winner. The search changes one setting at a time. Each candidate competes with the fastest so far: the two take turns
+running the first rounds, from copies of the same initial state, so that a changing load on the machine affects both
+equally.
 """
 
 import contextlib
@@ -56,7 +57,7 @@ class Tuning(NamedTuple):
 
     Attributes:
       strategies: setting → value, for each setting whose default was not the fastest.
-      note: sentence that says what was picked, and how.
+      note: sentence for the user that says which strategies were picked, and whether they were timed or reused.
     """
 
     strategies: Strategies
@@ -68,8 +69,9 @@ class TuningOptions(NamedTuple):
 
     Attributes:
       say: function that is called with a line of progress before each candidate.
-      interrupted: function that ends the search if it returns true in any process.
-      recorded: strategies with which a resumed run continues, without any timing; `None` for other runs.
+      interrupted: function that is polled during the search. The search ends if it returns true in any process.
+      recorded: for a resumed run, the strategies that it used before. They are reused, and nothing is timed. `None` for
+        other runs.
     """
 
     say: Callable[[str], None] = lambda text: None
@@ -99,7 +101,7 @@ def autotune(default: E, rebuild: Callable[[Strategies], E], options: TuningOpti
     Args:
       default: experiment with the default strategies.
       rebuild: function that builds the same experiment with other strategies.
-      options: progress, interruption and recorded strategies.
+      options: how to report progress, when to stop, and which strategies a resumed run reuses.
 
     Returns:
       The fastest experiment, and its strategies.
@@ -168,7 +170,7 @@ class _Search(Generic[E]):
         self._time(experiment, 1)  # the first round is slow, because it touches new memory
 
     def _time(self, experiment: E, rounds: int) -> float:
-        """Return the seconds that the first rounds take in the slowest process."""
+        """Run the experiment's first `rounds` rounds, and return the seconds that the slowest process takes."""
         simulation, key = experiment.simulation, jax.random.key(experiment.resolved.settings.seed)
         state, totals = jax.block_until_ready((self._copy(self._state), simulation.zeros()))
         start = time.perf_counter()
@@ -180,7 +182,10 @@ class _Search(Generic[E]):
         return max_over_processes(math.inf if self._options.interrupted() else time.monotonic() - self._start)
 
     def challenge(self, **changes: Any) -> bool:
-        """Time the best strategies with `changes` applied; if that is faster, keep the changes and return true."""
+        """Time a candidate: the fastest strategies so far, modified by `changes`.
+
+        If the candidate is faster, it becomes the new best, and the result is true.
+        """
         changes = {name: value for name, value in changes.items() if name in self._names}
         strategies = {**self.strategies, **changes}
         if not changes or strategies in self._tried:
@@ -227,7 +232,7 @@ class _Search(Generic[E]):
         return statistics.median(speedups)
 
     def climb(self, name: str, value: int, smallest: int, largest: int) -> None:
-        """Scale a numeric setting by factors of 4, and then of 2, for as long as the rounds get faster."""
+        """Tune the setting `name`: multiply or divide `value` by 4, then by 2, as long as rounds get faster."""
         for factor in (4, 2):
             start = value
             while value < largest and self.challenge(**{name: (larger := min(value * factor, largest))}):
@@ -242,7 +247,7 @@ class _Search(Generic[E]):
                 path.write_text(json.dumps(self.strategies) + "\n")
 
     def describe(self) -> str:
-        """Say what was picked, and among how many candidates."""
+        """Return a sentence with the chosen strategies, their speedup, and the number of candidates timed."""
         gain = f", {self._speedup:.2f} times as fast as the defaults" if self.strategies else ""
         effort = (
             f"{format_count(self._timed, 'alternative')} timed in {format_duration(time.monotonic() - self._start)}"
@@ -279,7 +284,7 @@ def _try_strategies(search: _Search) -> None:
 
 
 def _mixing_products(simulation: Simulation) -> list[str]:
-    """List the strategies for multiplying by the mixing matrix; none if the graph is drawn anew in each round."""
+    """List the strategies for multiplying by the mixing matrix; the list is empty if each round draws a new graph."""
     network: Any = simulation.problem.network
     network = network.inner if isinstance(network, Faulty) else network
     network = network.matrices if isinstance(network, Cycle) else network
@@ -289,13 +294,16 @@ def _mixing_products(simulation: Simulation) -> list[str]:
 
 
 def _offers_cuda_graph(simulation: Simulation) -> bool:
-    """Decide whether to try one CUDA graph for all rounds: on NVIDIA's GPUs, unless the user configures graphs."""
+    """Return whether autotuning should try to run all rounds in one CUDA graph.
+
+    It should on NVIDIA GPUs, unless the user already configures CUDA graphs in `XLA_FLAGS`.
+    """
     configured = "xla_gpu_enable_command_buffer" in os.environ.get("XLA_FLAGS", "")
     return bool(cuda_compute_capability(simulation.mesh.local_devices[0])) and not configured
 
 
 def _identify_program(experiment: _Experiment) -> str:
-    """Return a digest of the work in a round, which does not depend on hyperparameters or on the values of the data."""
+    """Return a hash of a round's operations and array shapes; hyperparameters and data values do not affect it."""
     simulation, settings = experiment.simulation, experiment.resolved.settings
     outline = [*outline_program(simulation.traced.jaxpr.jaxpr)]
     shapes = [(leaf.shape, str(leaf.dtype)) for leaf in jax.tree.leaves(simulation.shapes.state)]
@@ -304,7 +312,10 @@ def _identify_program(experiment: _Experiment) -> str:
 
 
 def _cache_path(default: _Experiment, names: list[str]) -> Path | None:
-    """Return the cache file for this program, settings, hardware and versions; `None` if there is no cache."""
+    """Return the path of the file that caches this experiment's fastest strategies; `None` without a cache folder.
+
+    The file's name depends on the round's computation, the tuned settings `names`, the hardware and software versions.
+    """
     mesh = default.simulation.mesh
     accelerator = mesh.local_devices[0]
     hardware = accelerator.device_kind, mesh.size, jax.process_count(), host.cpu_name(), host.available_cores()
@@ -315,7 +326,7 @@ def _cache_path(default: _Experiment, names: list[str]) -> Path | None:
 
 
 def _read_cache(path: Path | None) -> str:
-    """Return the strategies in a file as JSON; an empty text if the file is missing, or only half written."""
+    """Return the strategies in a cache file as a JSON string; an empty string if the file is missing or incomplete."""
     try:
         return json.dumps(dict(json.loads(path.read_text()))) if path else ""
     except (OSError, ValueError, TypeError):

@@ -27,17 +27,27 @@ class ThreatModel(NamedTuple):
     kind: str = ""
 
     def through(self, mixer: Mixer, decisions: bool = False) -> Mixer:
-        """Apply the attack to a mixer's inputs; `decisions` says whether the inputs are probability vectors."""
+        """Wrap a mixer so that the Byzantine devices send the attack's messages instead of their own.
+
+        `decisions` says whether the messages are probability vectors.
+        """
         return mixer if self._sends_honestly else with_byzantine(mixer, self._lie(decisions), self._byzantine)
 
     def heard(self, decisions: bool, rule: Callable | None) -> Callable[..., Any]:
-        """Make `Population.heard`, which models what a server receives (see `mixing.server.make_server_receiver`)."""
+        """Return the function that determines what a server receives from the devices under this attack.
+
+        The function is used as `Population.heard`; see `mixing.server.make_server_receiver`.
+        """
         if self._sends_honestly:
             return make_server_receiver(None, None, rule)
         return make_server_receiver(self._lie(decisions), self._byzantine, rule)
 
     def poison(self, problem: Problem, classes: int) -> Problem:
-        """Apply a data poisoning attack to the labels of the Byzantine devices; raise `InputError` in regression."""
+        """If the attack poisons data, return the problem with the labels of the Byzantine devices changed.
+
+        Raises:
+          InputError: the attack changes labels, but the task is regression.
+        """
         if self.honest is None or not (relabel := ATTACKS.parse(self.kind).entry.relabel):
             return problem
         if infer_task(problem.y) is not CLASSIFICATION:
@@ -80,7 +90,10 @@ def count_byzantine_devices(settings: Settings) -> int:
 
 
 def draw_byzantine_devices(settings: Settings, seed: Any) -> ThreatModel:
-    """Draw the Byzantine devices; raising the Byzantine fraction only adds devices to the set."""
+    """Choose the Byzantine devices at random.
+
+    With the same seed, a larger Byzantine fraction gives a superset of the devices that a smaller one gives.
+    """
     if not (count := count_byzantine_devices(settings)):
         return ALL_HONEST
     drawn = draw_without_replacement(jax.random.key(seed), settings.devices, count)

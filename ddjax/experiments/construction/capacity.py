@@ -1,4 +1,4 @@
-"""Memory checks, which reject a run that does not fit before it starts."""
+"""Memory checks, which reject a run before it starts if it would not fit into memory."""
 
 import dataclasses
 import math
@@ -28,10 +28,11 @@ _SMALLER_ROUND = "a smaller --device_chunk or --micro_batch, fewer devices, a sm
 
 
 def check_and_describe_memory(simulation: Simulation) -> str:
-    """Describe the memory that a run needs, before its state exists; raise `InputError` if its peak does not fit.
+    """Return a line that states the memory that a run needs; raise `InputError` if its peak memory is not available.
 
-    The estimate from shapes is too rough to refuse a run. If the estimate comes near the limit, the programs are
-    compiled, and the compiler's memory plan decides.
+    Call this before the run's state is allocated. The peak is first estimated from array shapes, which is too rough to
+    reject a run. If that estimate comes near the available memory, the run is compiled, and the compiler's memory
+    analysis decides.
     """
     (least, peak), free = memory.estimate_run_memory(simulation), _available_memory(simulation)
     place = "free on this machine" if jax.default_backend() == "cpu" else "free on an accelerator"
@@ -46,13 +47,16 @@ def check_and_describe_memory(simulation: Simulation) -> str:
 
 
 def _shards_in_one_memory(simulation: Simulation) -> list[jax.Device]:
-    """Return the JAX devices that share one memory: all local devices on a CPU, otherwise only the first."""
+    """Return JAX devices that draw on one memory: all local CPU devices, or only the first accelerator."""
     shards = simulation.mesh.local_devices
     return shards if shards[0].platform == "cpu" else shards[:1]
 
 
 def _available_memory(simulation: Simulation) -> float:
-    """Return the bytes available to the run (free, or already holding the problem), as the minimum over processes."""
+    """Return the bytes that the run can use: the free memory plus the memory that its data already occupy.
+
+    With several processes, the smallest of their values is returned.
+    """
     shards = _shards_in_one_memory(simulation)
     free = free_accelerator_memory(shards[0])
     parts = (part for leaf in jax.tree.leaves(simulation.problem) for part in leaf.addressable_shards)
@@ -61,7 +65,7 @@ def _available_memory(simulation: Simulation) -> float:
 
 
 def _planned_temporaries(simulation: Simulation, program: str) -> int:
-    """Compile a program, and return the bytes that it needs in addition to its inputs."""
+    """Compile the simulation's function `program`, and return the bytes that it needs in addition to its inputs."""
     try:
         sizes: Any = simulation.lower(program).compile().memory_analysis()
     except jax.errors.JaxRuntimeError as error:
@@ -77,8 +81,8 @@ def _planned_temporaries(simulation: Simulation, program: str) -> int:
 def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, groups: list[DeviceGroup]) -> None:
     """Reject a run that does not fit into host memory, before its dataset is generated.
 
-    Host memory must hold the generated examples and the devices' private inputs at the same time. On a CPU, it must
-    later hold the problem and the state of the algorithm.
+    Host memory must hold the generated dataset and the copy that is divided among the devices at the same time. On a
+    CPU, it must later hold the problem and the state of the algorithm.
 
     Args:
       resolved: settings of the run.

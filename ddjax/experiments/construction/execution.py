@@ -126,7 +126,7 @@ def _init_distributed(
 
 
 def _devices_here(warn: Callable[[str], None]) -> list[int] | None:
-    """Return the accelerator ids for `jax.distributed`: `[]` to use the whole node, or `None` to let JAX choose.
+    """Return the `local_device_ids` for `jax.distributed`: `[]` for all of the node's GPUs, `None` for JAX's choice.
 
     Under Slurm and Open MPI, JAX's choice is one GPU per process, even if only one process runs on a node.
     """
@@ -145,7 +145,7 @@ def _devices_here(warn: Callable[[str], None]) -> list[int] | None:
 
 
 def _processes_here() -> int:
-    """Return the number of processes of this run on this node, as Open MPI or Slurm says; 0 if neither does."""
+    """Return how many processes of this run are on this node, according to Open MPI or Slurm; 0 without either."""
     if size := os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE"):
         return int(size)
     counts = re.findall(r"(\d+)(?:\(x(\d+)\))?", os.environ.get("SLURM_STEP_TASKS_PER_NODE", ""))  # as in 2(x3),1
@@ -180,7 +180,10 @@ def _enable_compilation_cache() -> None:
 
 
 def _extend_collective_timeout() -> None:
-    """Let cores wait an hour for each other; XLA's default of 40 s is too short for a busy or suspended machine."""
+    """Raise XLA's timeout for collective operations on a CPU to one hour.
+
+    The default of 40 s is too short for a busy or suspended machine.
+    """
     flags = os.environ.get("XLA_FLAGS", "")
     for name in ("xla_cpu_collective_call_terminate_timeout_seconds", "xla_cpu_collective_timeout_seconds"):
         if name not in flags and _has_flag(name):
@@ -189,7 +192,10 @@ def _extend_collective_timeout() -> None:
 
 
 def _has_flag(name: str) -> bool:
-    """Search XLA's library file for a flag; passing an unknown flag to XLA would end the process."""
+    """Return whether the installed XLA knows a flag, by searching its library file for the name.
+
+    The flag cannot simply be tried, because an unknown flag ends the process.
+    """
     for library in Path(jaxlib.__file__).parent.glob("*jax_common.*"):
         with library.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
             return content.find(name.encode()) >= 0

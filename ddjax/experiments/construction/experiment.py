@@ -40,11 +40,12 @@ class Experiment(NamedTuple):
       simulation: compiled simulation of the algorithm on the problem.
       population: simulated devices.
       topology: communication graph of the devices.
-      consensus_step_size: step size `ζ` of the consensus, as given or picked; `None` if the algorithm has none.
-      learning_rate: learning rate `η`, as given or picked.
-      facts: metadata of the data (see `data.Prepared`), with two more keys: `digest`, a digest of the data and the
-        graph, and `files`, the digests of their files.
-      resolved: the settings that the run uses, and the entry of its algorithm.
+      consensus_step_size: step size `ζ` of the consensus, given by the user or chosen automatically; `None` if the
+        algorithm has none.
+      learning_rate: learning rate `η`, given by the user or chosen automatically.
+      facts: metadata of the data (see `data.Prepared`), with two more keys. `digest` is a hash of the data and the
+        graph, and `files` holds the hash of each input file.
+      resolved: the settings that the run uses, and the registry entry of its algorithm.
       tuning: execution strategies that `autotune` picked, which are also in `resolved`; `None` without `autotune`.
     """
 
@@ -77,8 +78,8 @@ class Experiment(NamedTuple):
     ) -> Iterator[tuple[Snapshot, Evaluation]]:
         """Yield a snapshot and its evaluation at the start, every `eval_every` rounds and after the last round.
 
-        With `measure`, the last evaluation includes the measurements after the last round (see the method `measure`).
-        See `simulation.iterate` for the other arguments and for errors.
+        If `measure` is true, the last evaluation also includes the post-training measurements (see the method
+        `measure`). See `simulation.iterate` for the other arguments and for errors.
         """
         settings = self.settings
         steps = iterate(
@@ -99,7 +100,7 @@ class Experiment(NamedTuple):
             yield snapshot, self.measure(snapshot.state, last) if measure and last.round == settings.rounds else last
 
     def measure(self, state: Any, last: Evaluation) -> Evaluation:
-        """Add the measurements that the settings ask for, such as `audit`, to the evaluation of the last state."""
+        """Take the enabled post-training measurements, such as `audit`, and add them to the evaluation `last`."""
         with execution.precision_scope(self.settings), _advise_on_divergence(self.settings):
             measured = {choice.spec: choice.build(self, state, last) for choice in enabled_measurements(self.settings)}
         return last._replace(measured=measured)
@@ -107,7 +108,7 @@ class Experiment(NamedTuple):
 
 @contextlib.contextmanager
 def _advise_on_divergence(settings: Settings) -> Iterator[None]:
-    """Add the run's step sizes and loss weights to the message of a `DivergedError` that the block raises."""
+    """If the block raises `DivergedError`, add advice on which step sizes and loss weights to lower."""
     try:
         yield
     except DivergedError as error:
@@ -128,10 +129,9 @@ def build(
     Args:
       settings: settings of the experiment.
       mesh: mesh on which to run; all accelerators if `None`.
-      like: simulation, on the same mesh, of an experiment that differs only in seed, hyperparameters and data. If the
-        shapes agree, the new experiment reuses the compiled programs of this simulation, except with `autotune` or
-        `augment`.
-      entering: function that is called with the name of each phase as it begins: `data`, then `compiling`.
+      like: simulation whose compiled programs are reused if the array shapes agree and neither `autotune` nor `augment`
+        is set. It must be on the same mesh, and its experiment may differ only in seed, hyperparameters and data.
+      entering: function that is called with `data` when loading begins, and with `compiling` when compilation begins.
       tuning_options: how `autotune` reports its progress; by default, it is silent.
 
     Raises:
@@ -220,7 +220,10 @@ def _build_experiment(
     def assemble(
         resolved: ResolvedSettings, topology: Topology, problem: Problem, placed: Problem | None
     ) -> Experiment:
-        """Make the simulation; `placed` is the problem if it is already on the accelerators, otherwise `None`."""
+        """Build the simulation, and return the experiment.
+
+        `placed` is a copy of `problem` that is already on the accelerators, or `None` if there is no such copy.
+        """
         speeds = None
         if profiles:  # the operations of a convolution do not depend on its execution strategy
             plain = resolved._replace(settings=dataclasses.replace(effective, convolution="native"))
@@ -264,7 +267,7 @@ def _build_experiment(
 
 
 def current_input_digest(settings: Settings) -> str:
-    """Compute the current digest of the data and the graph (see `Experiment.facts`).
+    """Load the data and the graph as they are now, and return their hash, as in `Experiment.facts["digest"]`.
 
     Raises:
       InputError: a setting or a file is wrong.

@@ -54,9 +54,10 @@ _STEP = 0.05  # the default learning rate
 
 
 def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
-    """Return the settings that are inputs of the compiled program; a 0 is replaced by the mixer's default, if any.
+    """Return name → value for the hyperparameters, the settings that can change without a new compilation.
 
-    If the algorithm has a second mixer for parameters, that mixer's settings are nested under its name.
+    A value of 0 is replaced by the mixer's default for that setting, if it has one. If the algorithm has a second mixer
+    for model parameters, that mixer's values are in a nested dictionary under the key `AlgorithmEntry.parameter_mixer`.
     """
     entry, settings, _ = resolved
     names = [name for name, field in setting_fields(Settings).items() if field.role is Role.HYPERPARAMETER]
@@ -74,12 +75,12 @@ def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
 
 
 def _exchanges_parameters(resolved: ResolvedSettings) -> bool:
-    """Return whether the algorithm has a second mixer, for parameters."""
+    """Return whether the run exchanges model parameters through a second mixer, besides its main messages."""
     return bool(resolved.entry.parameter_mixer and resolved.settings.parameters_every)
 
 
 def _build_compressor(spec: str) -> Compressor | None:
-    """Build a compressor; `None` for an empty text."""
+    """Build the compressor that `spec` names; return `None` if `spec` is empty."""
     return COMPRESSORS.parse(spec).build() if spec else None
 
 
@@ -93,7 +94,7 @@ def for_parameters(settings: Settings) -> Settings:
 
 
 def _mixer_defaults(mixes: str, settings: Settings) -> Mapping[str, Any]:
-    """Return the default settings of the mixer chosen for the quantity `mixes`, such as `parameters`."""
+    """Return the default settings that the chosen mixer has for mixing the quantity `mixes`, such as `parameters`."""
     return MIXERS.parse(settings.mixing).entry.usual.get(mixes, {}) if mixes else {}
 
 
@@ -156,7 +157,10 @@ def _parse_number_pair(settings: Settings, name: str, form: str) -> tuple[float,
 
 
 def consensus_step_size(resolved: ResolvedSettings, mixer: Mixer | None, topology: Topology) -> float | None:
-    """Return the consensus step size `ζ`: as given, or else the smaller of 0.5 and ¾ of the largest stable value."""
+    """Return the consensus step size `ζ`; `None` if the run does not use one.
+
+    Unless the user sets it, it is ¾ of the largest step size at which the consensus is stable, but at most 0.5.
+    """
     if "consensus_step_size" not in resolved.used:
         return None
     if resolved.settings.consensus_step_size:
@@ -205,7 +209,10 @@ def build_population(
     senders: ThreatModel = ALL_HONEST,
     black: float = 0.0,
 ) -> Population:
-    """Build all devices for the shapes of a problem; augmentation pads images with `black` (see `black_pixel`)."""
+    """Build all devices, with models that fit the shapes of the problem's inputs.
+
+    `black` is the pixel value with which data augmentation pads images (see `black_pixel`).
+    """
     entry, settings, _ = resolved
     task = infer_task(problem.y)
     # One device that holds all data sees as many examples per round as all devices together.
@@ -225,7 +232,10 @@ def build_population(
 
     @functools.cache
     def learner(name: str, view: tuple[int, int]) -> Learner:
-        """Make one learner per architecture; algorithms recognize equal architectures by their shared learner."""
+        """Build the learner for a model and a feature view.
+
+        The result is cached, because algorithms detect equal architectures by checking for the same learner object.
+        """
         shape = problem.x.shape[1:]
         built = supervised_learner(
             build_model(
@@ -281,7 +291,7 @@ def build_population(
 def drop_last_layer(
     resolved: ResolvedSettings, problem: Problem, outputs: int, name: str, values: Hyperparameters
 ) -> dict[str, Any]:
-    """Return the weights of model `name` without its last layer, which is then initialized randomly."""
+    """Return the loaded weights of model `name` without the last layer, so that this layer is initialized randomly."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
     (group,) = build_population(plain, problem, outputs, [DeviceGroup(name, 1)], {**values, "weights": {}}).groups
     last = by_name(mark_last_layer(group.learner, problem))
@@ -293,7 +303,7 @@ def drop_last_layer(
 def weight_metadata(
     resolved: ResolvedSettings, problem: Problem, outputs: int, values: Hyperparameters
 ) -> dict[str, Any]:
-    """For each model with loaded weights, list the parameters that are still random and the unused weights."""
+    """For each model with a weights file, list the parameters that the file lacks and the file's unused weights."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
     groups = [DeviceGroup(name, 1) for name in values["weights"]]
     devices = build_population(plain, problem, outputs, groups, values)
@@ -312,7 +322,7 @@ def build_algorithm(
     values: Hyperparameters,
     black: float = 0.0,
 ) -> Algorithm:
-    """Build the devices, their mixers, and the algorithm with the settings that its factory takes."""
+    """Build the devices and their mixers, and pass them to the algorithm's factory with the settings that it takes."""
     entry, settings, _ = resolved
     senders = draw_byzantine_devices(settings, values.get("seed"))
     devices = build_population(resolved, problem, outputs, groups, values, senders, black)
@@ -333,13 +343,13 @@ def build_algorithm(
 
 
 def _build_step_sizes(settings: Settings, name: str, initial: Any) -> optax.Schedule:
-    """Build the schedule of the setting `learning_rate` or `consensus_step_size`, over rounds."""
+    """Build the schedule that maps a round to the value of `name`: `learning_rate` or `consensus_step_size`."""
     schedule = schedules.build_schedule(getattr(settings, f"{name}_schedule")).step_sizes(initial, settings.rounds)
     return schedules.with_warmup(schedule, settings.learning_rate_warmup if name == "learning_rate" else 0)
 
 
 def _factory_arguments(resolved: ResolvedSettings, problem: Problem, values: Hyperparameters) -> dict[str, Any]:
-    """Return parameter name → value of the setting, for each setting that the algorithm's factory takes."""
+    """Return the keyword arguments of the algorithm's factory that come from settings."""
     entry, settings, _ = resolved
     arguments: dict[str, Any] = {}
     for parameter, name in entry_parameters(entry, settings).items():
@@ -360,7 +370,10 @@ def _factory_arguments(resolved: ResolvedSettings, problem: Problem, values: Hyp
 def _average_model(
     population: Population, scored: jax.Array | None, state: Any
 ) -> Callable[[jax.Array], jax.Array] | None:
-    """Return the prediction function of the mean model of the `scored` devices; `None` without per-device models."""
+    """Return the prediction function of a model whose parameters are the mean over the devices in the mask `scored`.
+
+    The result is `None` if the state holds no per-device models.
+    """
     if not hasattr(state, "devices"):  # as in some algorithms of users
         return None
 

@@ -47,7 +47,7 @@ class DeviceGroup(NamedTuple):
 
 
 def device_groups(settings: Settings) -> list[DeviceGroup]:
-    """Return the groups of devices in order; the devices of each model are divided among the feature views.
+    """Group the devices by their model and by their feature view, the subset of input columns that they see.
 
     Raises:
       InputError: a model is unknown, the counts are wrong, or a model has fewer devices than there are views.
@@ -79,7 +79,7 @@ def count_all_devices(settings: Settings) -> int:
 
 
 def training_examples(settings: Settings) -> int:
-    """Return the number of training examples that a synthetic dataset gets."""
+    """Return the number of training examples to generate for a synthetic dataset."""
     private = count_all_devices(settings) * (settings.examples_per_device or 100)
     examples = private + settings.reference_size if settings.reference_size else private * 4 // 3 + 1
     return examples + settings.validation_examples
@@ -92,12 +92,18 @@ def _model_names(settings: Settings) -> list[str]:
 
 
 def _tokenizer_name(model: str) -> str:
-    """Return the name of the pretrained model whose tokenizer a device's model uses; empty for hashed words."""
+    """Return `model` if it is a pretrained text model, which has its own tokenizer; otherwise an empty string.
+
+    The empty string stands for the built-in tokenizer, which hashes words.
+    """
     return model if is_pretrained(model) and load_pretrained(model).kind == "texts" else ""
 
 
 def tokenizer_names(settings: Settings) -> list[str]:
-    """Return the names of the pretrained models whose tokenizers are used, in their order in the inputs."""
+    """Return the distinct tokenizers of the devices' models, in the order in which the inputs hold their tokens.
+
+    A tokenizer is named after its pretrained model. An empty string stands for the built-in tokenizer.
+    """
     return [*dict.fromkeys(map(_tokenizer_name, _model_names(settings)))]
 
 
@@ -140,9 +146,10 @@ def load_device_dataset(settings: Settings) -> data.Dataset:
 
 
 def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> data.Dataset | None:
-    """Load the dataset from which the reference set is drawn; `None` if it is noise or the devices' own dataset.
+    """Load the separate dataset from which the reference set is drawn.
 
-    The inputs get the same preprocessing as the devices' `dataset`, which is loaded here if it is not given.
+    The result is `None` if the reference set is noise or comes from the devices' own dataset. The loaded inputs get the
+    same preprocessing as the devices' `dataset`, which is loaded here if it is not given.
     """
     if settings.reference_dataset not in required_datasets(settings)[1:]:
         return None
@@ -211,7 +218,7 @@ def digest_inputs(dataset: data.Dataset, reference: data.Dataset | None, topolog
 
 
 def file_digests(settings: Settings) -> dict[str, str]:
-    """Return path → digest, for each file that holds data, a graph, a profile or weights."""
+    """Return path → digest, for each file that holds data, a graph, a hardware profile or model weights."""
     paths: list[str | Path] = [*graph_files(settings.topology), *auxiliary_files(settings.values())]
     for spec in required_datasets(settings):
         if (entry := data.find_dataset(spec)).form:
@@ -250,7 +257,7 @@ def weight_files(flags: Mapping[str, Any]) -> dict[str, str]:
     """Return model name → path of its weights, as given by `--weights` in `flags`.
 
     Raises:
-      InputError: there are several models, and it is not clear whose weights the file has.
+      InputError: there are several models, and `--weights` does not say to which of them a file belongs.
 
     Examples:
       >>> from ddjax.experiments.construction.inputs import weight_files

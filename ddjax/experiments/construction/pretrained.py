@@ -15,7 +15,11 @@ _legacy = contextvars.ContextVar("legacy", default=False)
 
 
 def record_models(settings: Settings) -> dict[str, Any]:
-    """Return the metadata entries `legacy_models` (see `is_legacy`) and, with pretrained models, `pretrained`."""
+    """Return the metadata that a run stores about its pretrained models.
+
+    The key `legacy_models` holds the result of `is_legacy`. If the run has pretrained models, the key `pretrained`
+    holds the location, revision and file digests of each.
+    """
     origins = {name: load_pretrained(name).origin for name in _names(settings.values()) if is_pretrained(name)}
     records = {
         name: {"place": place, "revision": revision, "digests": dict(digests), "prefix": prefix}
@@ -30,7 +34,7 @@ def use_recorded(config: Mapping[str, Any], places: Mapping[str, str]) -> Iterat
 
     Args:
       config: content of the run's `config.json`.
-      places: name of a model in the run → its new folder or its new name on the hub.
+      places: for each model that has moved, its name in the stored run → its new folder or Hugging Face Hub name.
     """
     facts, origins = config.get("data", {}), {}
     legacy = facts.get("legacy_models", True)
@@ -53,10 +57,11 @@ def use_recorded(config: Mapping[str, Any], places: Mapping[str, str]) -> Iterat
 
 
 def is_legacy() -> bool:
-    """Return whether the run that was passed to `use_recorded` began before ddjax recorded pretrained models.
+    """Return whether the run in the enclosing `use_recorded` block predates ddjax's records of pretrained models.
 
-    The checkpoints and trained models of such a run depend on the old behaviour. The run therefore keeps the old
-    preprocessing, adapters, local layers in FedBN, and handling of `--weights`.
+    The checkpoints and trained models of such a run depend on how that older version of ddjax behaved. The run
+    therefore keeps that version's preprocessing, adapters, choice of local layers in FedBN, and handling of
+    `--weights`.
     """
     return _legacy.get()
 
@@ -71,10 +76,11 @@ def find_new_places(stored: str, models: str) -> dict[str, str]:
 
     Args:
       stored: setting `models` of the stored run.
-      models: new value of that setting, with the same groups in the same order; the numbers of devices may be left out.
+      models: new value of that setting, with the same models in the same order. The number of devices per model may be
+        left out.
 
     Raises:
-      InputError: the groups differ in anything but the locations of pretrained models.
+      InputError: the two values differ in anything but the locations of pretrained models.
     """
     before, after = ([group.partition(":") for group in text.split("+")] for text in (stored, models))
     pairs = [*zip(before, after, strict=False)]

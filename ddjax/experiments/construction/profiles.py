@@ -19,7 +19,7 @@ PROFILES: Registry[Entry] = Registry("profile")
 
 
 class Profile(NamedTuple):
-    """Hardware of the devices. Each field is a column of a profile file: one number for all devices, or `[N]`.
+    """Hardware of the devices. Each field is a column of a profile file: a scalar, or `[N]` values, one per device.
 
     Attributes:
       gflops: training throughput, in 10⁹ floating-point operations per second.
@@ -82,7 +82,7 @@ mark_as_builtin()
 
 
 def simulated_cost_labels(columns: Iterable[str]) -> dict[str, str]:
-    """Map the columns of a run that hold simulated times and energies to their axis labels."""
+    """Return column name → axis label, for those `columns` that hold the simulated time or energy of a run."""
     labels = {}
     for profile in [name.removeprefix("joules_") for name in columns if name.startswith("joules_")]:
         labels[f"seconds_{profile}"] = f"time on {profile} (s)"
@@ -99,7 +99,7 @@ def load_profiles(clock: str, devices: int) -> dict[str, Profile]:
     """Load the profiles in a value of `--clock`, such as `phones+devices.csv`, and return them by name.
 
     Raises:
-      InputError: a name is unknown or taken, or a file has no suitable table.
+      InputError: a profile's name is unknown, repeated or reserved, or a file is not a valid profile table.
     """
     if "," in clock:
         raise InputError(f"--clock={clock}: profiles are joined by +, as in phones+lan")
@@ -116,7 +116,9 @@ def load_profiles(clock: str, devices: int) -> dict[str, Profile]:
 
 
 def read_profile(path: str, devices: int) -> Profile:
-    """Read a table with the columns of a `Profile`, and one row for each device or one for all.
+    """Read a hardware profile from a table with a column per field of `Profile`.
+
+    The table has either one row per device, or a single row that applies to all devices.
 
     Raises:
       InputError: the file cannot be read, lacks a column, or has the wrong number of rows or an invalid value.

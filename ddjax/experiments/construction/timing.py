@@ -20,7 +20,10 @@ from ddjax.types import Problem
 def build_timing(
     resolved: ResolvedSettings, problem: Problem, population: Population, profiles: Mapping[str, Profile]
 ) -> Timing:
-    """Build the `Timing` of an experiment; the population must use native convolutions, so that all FLOPs count."""
+    """Build the `Timing` that simulates how long each device computes and communicates on the hardware `profiles`.
+
+    The models of `population` must use the convolution strategy `native`, so that their FLOPs are counted correctly.
+    """
     step, phase, digest = count_device_flops(resolved, problem, population)
 
     def table(values: Callable[[Profile], Any]) -> np.ndarray:
@@ -43,7 +46,7 @@ def build_timing(
 
 
 def stage_order(resolved: ResolvedSettings) -> tuple[str, ...]:
-    """Return the stages of a round, as in `Timing.order`."""
+    """Return the order in which devices train and communicate within a round, as the value for `Timing.order`."""
     entry, settings, _ = resolved
     if "client_fraction" in entry.names:  # the server samples devices, and sends them its model
         return SERVER_FIRST
@@ -55,10 +58,13 @@ def stage_order(resolved: ResolvedSettings) -> tuple[str, ...]:
 def count_device_flops(
     resolved: ResolvedSettings, problem: Problem, population: Population
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Count the FLOPs `[N]` of an optimizer step, of computing the messages, and of learning from a reply.
+    """Return three `[N]` arrays with the FLOPs that each device spends on the parts of a round.
+
+    The parts are one optimizer step, computing the messages to send, and any separate training on the received reply.
 
     The counts cover the matrix multiplications and convolutions of forward and backward passes, without elementwise
-    work, mixing and the optimizer. Work that devices do only once, such as the labelling in `idkd`, is not counted.
+    work, mixing and the optimizer. Work that devices do only once, such as labelling the reference set in the algorithm
+    `idkd`, is not counted.
     """
     entry, settings, used = resolved
     size = len(problem.reference)

@@ -36,10 +36,12 @@ def read_schema(path: str) -> dict[str, Any] | None:
 
 
 def compare_inputs(path: str, stored: Mapping[str, Any], schema: Mapping[str, Any]) -> list[str]:
-    """Return notes on how the run's inputs differ from the inputs on which the weights in `path` were trained.
+    """Return messages for the user about how the run's inputs differ from those on which loaded weights were trained.
+
+    `stored` describes the inputs of the weights in `path`, and `schema` those of the run (see `describe_schema`).
 
     Raises:
-      InputError: an input is at a different position than in the data on which the weights were trained.
+      InputError: an input feature is at a different position than in the data on which the weights were trained.
     """
     before, after = stored["inputs"], schema["inputs"]
     pairs = [(old, new) for old, new in zip(before, after, strict=False) if old != new]

@@ -71,7 +71,8 @@ def describe_strategies(
     Args:
       simulation: simulation of the run.
       models: model names with their execution strategies.
-      messages: messages that are mixed over the graph, leaves `[N, …]` or their shapes; `None` if nothing is mixed.
+      messages: pytree of the messages that are mixed over the graph, as `[N, …]` arrays or their shapes; `None` if
+        nothing is mixed.
 
     Returns:
       A dictionary with the keys `forms` (the strategy of each model), `product` (the strategy for multiplying by the

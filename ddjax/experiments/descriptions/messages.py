@@ -23,7 +23,10 @@ _DIRECTIONS = {"peer": "to a neighbour", "up": "to the server", "down": "from th
 
 
 def fault_lines(experiment: Experiment) -> Iterator[str]:
-    """Describe the simulated faults in one line, with the sampled rates; yield nothing if there are no faults."""
+    """Yield one line that lists the simulated faults; yield nothing if there are none.
+
+    For rates that are drawn per device or per link, the line gives their mean and range.
+    """
     settings = experiment.settings
     network: Any = experiment.topology.network  # `Faulty` if it has rates
     count, texts = count_from_fraction(settings.participation, settings.devices), []
@@ -86,7 +89,7 @@ def _format_message_size(count: int) -> str:
 
 
 def _describe_content(experiment: Experiment, kind: str, batch: int, compressed: bool) -> str:
-    """Describe the content of a message of this kind, as the algorithm and its mixing declare it."""
+    """Describe what a message of type `kind` contains, using the descriptions that the algorithm or mixer provides."""
     entry, settings, _ = experiment.resolved
     mixing = MIXERS.parse(settings.mixing).entry
     mixed = bool(entry.mixes) and kind in mixing.contents and (kind == "value" or kind not in entry.contents)
@@ -118,7 +121,7 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
 
 
 def compare_with_model_size(count: int, model: int) -> str:
-    """Compare the size of a message with the size of the largest model."""
+    """Say in words how a message of `count` bytes compares with the largest model, which has `model` bytes."""
     ratio = float(f"{count / model:.2g}")
     if ratio == 1:
         return f"as large as the largest model, {format_bytes(model)}"
@@ -139,7 +142,7 @@ def reference_bytes(experiment: Experiment) -> int:
 
 
 def _reads_reference(simulation: Simulation) -> bool:
-    """Return whether the program of a round reads the reference set."""
+    """Return whether the computation of a training round reads the reference set."""
     state, problem = jax.tree.map(lambda leaf: False, (simulation.shapes.state, simulation.problem))
     reference = jax.tree.map(lambda leaf: True, problem.reference)
     numbers = jax.tree.map(lambda leaf: False, simulation.hyperparameters)

@@ -45,7 +45,7 @@ def _rounded_range(values: np.ndarray) -> list[float]:
 
 
 def list_unprotected(experiment: Experiment) -> list[str]:
-    """List the information that the run derives from private examples outside its DP-SGD steps."""
+    """List what the run computes from private examples outside DP-SGD, so that the guarantee does not cover it."""
     metadata, entry = experiment.facts, experiment.resolved.entry
     # Pixels are scaled by the reference set, which is public.
     by_column = metadata["columns"] or any(scaling["how"] == "columns" for scaling in metadata["standardized"].values())

@@ -91,11 +91,12 @@ FONTS = (
 
 
 def choose_looks(curves: Sequence[tuple[str, str]]) -> list[int]:
-    """Choose a look (a colour and a line style) for each curve: look `k` has colour `k % 7` and style `k // 7`.
+    """Choose a colour and a line style for each curve of a figure, encoded as one integer, its "look".
 
-    An algorithm has the same look in every figure. Among several curves of one algorithm, the curve with the shortest
-    description gets that look. The other curves get unused looks. Where possible, such a look depends only on the
-    curve's description, so that it is usually the same in every figure.
+    Look `k` has colour `k % 7` and line style `k // 7`. An algorithm has the same look in every figure. If it has
+    several curves, the one with the shortest description gets that look, and the others get unused looks. Where
+    possible, the choice among the unused looks depends only on the curve's algorithm and description, so that it is
+    usually the same in every figure.
 
     Args:
       curves: the algorithm of each curve, and a description of its settings, which is empty for the defaults.

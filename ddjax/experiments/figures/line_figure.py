@@ -39,7 +39,7 @@ class Line(NamedTuple):
     """Curve in a figure.
 
     Attributes:
-      curve: number of the curve.
+      curve: index of the curve, which selects its name and its style.
       x: `[points]` values on the x axis.
       mean: `[points]` means over seeds.
       half: `[points]` half the width of the confidence interval; NaN for none.
@@ -64,9 +64,9 @@ class Panel(NamedTuple):
       lines: the curves, at least one.
       caption: caption on the page.
       logarithmic: the logarithmic axes: `x`, `y` or both.
-      ticks: values of x at which points with error bars are drawn; `None` to draw a band over many values.
+      ticks: values of x at which points with error bars are drawn. If `None`, confidence intervals are drawn as bands.
       base: base of a logarithmic x axis.
-      scatter: whether to draw points and the diagonal instead of curves.
+      scatter: whether to draw a scatter plot with the line `y = x` instead of curves.
     """
 
     name: str
@@ -83,9 +83,9 @@ class Drawing(NamedTuple):
     """Drawn figure.
 
     Attributes:
-      svg: an `<svg>` element without a legend; the parts of curve K are in groups with `data-curve="K"`.
-      files: file extension → content, with a legend.
-      points: for each point, the curve, x and y in the SVG's units, and a text about the point.
+      svg: an `<svg>` element without a legend; the elements that draw curve K are in SVG groups with `data-curve="K"`.
+      files: file extension → bytes of the figure in that format, including a legend.
+      points: for each plotted point, the index of its curve, its x and y in SVG coordinates, and a description.
     """
 
     svg: str
@@ -94,7 +94,10 @@ class Drawing(NamedTuple):
 
 
 def format_mean(mean: float, half: float = math.nan) -> str:
-    """Format a mean to three digits, with half the width of its interval if known; a dash for NaN."""
+    """Format a mean to three significant figures, as in `0.912 ± 0.01`.
+
+    `half` is half the width of the confidence interval, and is left out if it is NaN. A NaN mean gives a dash.
+    """
     if math.isnan(mean):
         return "–"
     text = f"{mean:,.0f}" if abs(mean) >= 1000 else f"{mean:#.3g}".rstrip(".")
@@ -105,7 +108,7 @@ def format_mean(mean: float, half: float = math.nan) -> str:
 
 
 def legend_swatch(look: int) -> str:
-    """Return a short line in the colour and style of `look` (see `choose_looks`), as an `<svg>` element."""
+    """Return an `<svg>` element for a legend: a short line in the colour and style numbered `look` (`choose_looks`)."""
     color, dashes = COLORS[look % len(COLORS)], _DASHES[look // len(COLORS) % len(_DASHES)]
     path = f'<path d="M0 4h28" stroke="{color}" stroke-width="3" stroke-dasharray="{dashes}"/>'
     return f'<svg viewBox="0 0 28 8" aria-hidden="true">{path}</svg>'
@@ -116,9 +119,9 @@ def draw_panel(panel: Panel, names: Sequence[str], looks: Sequence[int] | None =
 
     Args:
       panel: what to draw.
-      names: names of all curves, by their numbers.
-      looks: looks of all curves (see `choose_looks`); by default, they are derived from the names, each of which begins
-        with the curve's algorithm.
+      names: names of all curves, indexed by `Line.curve`.
+      looks: for each curve, the number of its colour and line style (see `choose_looks`). By default, it is derived
+        from the curve's name, which must begin with the name of its algorithm.
     """
     looks = looks or choose_looks(
         [(algorithm, settings) for algorithm, _, settings in (name.partition(", ") for name in names)]
@@ -161,7 +164,10 @@ def figure_bytes(fig: Figure, **options: Any) -> bytes:
 
 
 def _draw_line(axis: Axes, line: Line, look: int, as_band: bool) -> Line2D:
-    """Draw a curve whose parts share one id in the SVG, and return the line that represents the curve in a legend."""
+    """Draw a curve with its confidence intervals, and return the line that represents it in a legend.
+
+    The line and the intervals get the same id in the SVG.
+    """
     color = COLORS[look % len(COLORS)]
     (drawn,) = axis.plot(
         line.x,

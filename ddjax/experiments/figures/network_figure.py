@@ -39,7 +39,7 @@ class Links(NamedTuple):
     """Links of a graph that carried messages.
 
     Attributes:
-      ends: `[E, 2]` senders and receivers; the server has the number `N`.
+      ends: `[E, 2]` senders and receivers; with `N` devices, the server has the index `N`.
       bytes: `[E]` bytes over each link, or ones if the bytes are unknown.
     """
 
@@ -55,7 +55,7 @@ class Run(NamedTuple):
       metric: `accuracy` or `mse`.
       rounds: rounds of the evaluations to draw, at most four.
       scores: `[evaluations, N]` scores of the devices; NaN for a device without a score.
-      models: `[N]` names of the devices' models, or `no score`.
+      models: `[N]` names of the devices' models; a device without a score has the text `no score` instead.
       links: links that carried messages; empty if the graph is too large to draw its links.
       ended: whether the run is complete, so that its links are known.
     """
@@ -185,7 +185,7 @@ def render_graph_figure(run: Run, name: str, ending: str) -> bytes:
 
 
 def has_server(links: Links, devices: int) -> bool:
-    """Return whether any link begins or ends at the server, which has the number `devices`."""
+    """Return whether any link begins or ends at the server, whose node index equals the number of `devices`."""
     return bool((links.ends == devices).any())
 
 
@@ -199,7 +199,10 @@ def color_scale(scores: np.ndarray, metric: str) -> tuple[colors.Normalize, str]
 
 
 def assign_markers(models: Iterable[str]) -> dict[str, str]:
-    """Return model name → marker; the placeholder `no score` is assigned its marker last."""
+    """Return model name → plot marker.
+
+    The name `no score`, which stands for devices without a score, gets its marker after all real models.
+    """
     return dict(zip(sorted(dict.fromkeys(models), key=UNSCORED.__eq__), itertools.cycle(MARKERS), strict=False))
 
 
@@ -296,7 +299,7 @@ def _split_wrapping_links(start: np.ndarray, end: np.ndarray, width: np.ndarray,
 
 
 def draw_squares(axis: Axes, scores: np.ndarray, models: np.ndarray, norm: colors.Normalize, colormap: str) -> None:
-    """Draw a square per device, in rows; each model begins a new row."""
+    """Draw the devices as a grid of squares coloured by score; the devices of each model begin on a new row."""
     columns = math.ceil(math.sqrt(len(scores)))
     blocks, marks, row = [], {}, 0
     for model in dict.fromkeys(models.tolist()):
@@ -334,7 +337,7 @@ def legend_entries(marks: Mapping[str, str], server: bool, circled: bool) -> lis
 
 
 def _describe_links(run: Run) -> str:
-    """Describe which links are drawn."""
+    """Return the caption about the links: their number and traffic, or the reason why they are not drawn."""
     pairs, bytes, _ = merge_directions(run.links)
     if len(run.models) > DRAWN_DEVICES:
         return f"one square per device, row by row; links are drawn for up to {DRAWN_DEVICES} devices"

@@ -65,7 +65,10 @@ def _read_settings(folder: Path) -> dict[str, Any]:
 
 
 def _read_curve(folder: Path, clock: str) -> tuple[dict[str, Any], Curve]:
-    """Read the settings of a run and the columns of its `metrics.csv`, with time and energy simulated for `clock`."""
+    """Read the settings of a run and the columns of its `metrics.csv`.
+
+    If `clock` names hardware profiles, the columns include the time and energy simulated for them.
+    """
     flags = _read_settings(folder)
     try:
         with (folder / "metrics.csv").open(newline="") as file:
@@ -80,7 +83,7 @@ def _read_curve(folder: Path, clock: str) -> tuple[dict[str, Any], Curve]:
 
 
 def _megabytes_per_device(columns: Curve, devices: int) -> np.ndarray:
-    """Compute the traffic up to each evaluation, including the reference sets, in MB per device."""
+    """Return the cumulative traffic at each evaluation in MB per device, including sending the reference set."""
     # Rows of earlier versions lack the bytes of the reference sets, which are the same in all rows of a run.
     reference = np.nan_to_num(columns.get("bytes_reference", np.zeros(1))).max()
     return (columns["bytes_sent_total"] + reference) / devices / 1e6
@@ -96,7 +99,10 @@ def _group_seeds(runs: Iterable[tuple[Mapping[str, Any], Curve]]) -> Groups:
 
 
 def _common_metric(groups: Groups, source: str) -> str:
-    """Return the metric of all runs; `source` names the table of the first run in an error message."""
+    """Return the metric that all runs share; raise `InputError` if they have different metrics or none.
+
+    `source` is the name of the first run's table, for the error message.
+    """
     metrics = {metric for _, seeds in groups.values() for metric in TASKS if f"{metric}_mean" in seeds[0]}
     if len(metrics) > 1:
         raise InputError("runs with accuracy and runs with mse have no axis in common; draw them separately")
@@ -116,7 +122,7 @@ def _mean_over_seeds(seeds: list[Curve]) -> Curve:
 def _label_curves(settings: list[dict[str, str]]) -> list[str]:
     """Label each curve with its algorithm and the settings in which it differs from most curves of that algorithm.
 
-    Datasets are compared across all algorithms.
+    The dataset is an exception: it is named if it differs from the most common dataset among all curves.
     """
 
     def algorithm_label(flags: dict[str, str]) -> str:
@@ -169,8 +175,8 @@ def plot(figure: Path, runs: list[Path], clock: str = "", *, say: Callable[[str]
       say: function that receives a line with the simulated time and energy of each run, if `clock` is given.
 
     Raises:
-      InputError: a folder holds no run or one that cannot be timed, runs have different metrics, or Matplotlib cannot
-        write the format.
+      InputError: a folder holds no run, a run's time cannot be simulated for `clock`, runs have different metrics, or
+        Matplotlib cannot write the format.
     """
     extension = _figure_format(figure)
     curves = []
@@ -228,7 +234,10 @@ def _write_figure(figure: Path, content: bytes) -> None:
 
 
 def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
-    """Draw a learning curve per group, in one panel against rounds and in one panel against each cost."""
+    """Draw one learning curve for each group of runs that differ only in their seed.
+
+    One panel plots the score against rounds. The others plot it against traffic, simulated time and simulated energy.
+    """
     task, labels = TASKS[metric], _label_curves([flags for flags, _ in groups.values()])
     costs = {"megabytes": "MB per device, including the reference set and a server's share"}
     for _, seeds in groups.values():

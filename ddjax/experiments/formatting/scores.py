@@ -37,14 +37,17 @@ def summarize_evaluation(evaluation: Evaluation) -> str:
 
 
 def mean_and_worst(name: str, score: np.ndarray | None) -> dict[str, Any]:
-    """Return column → value for the mean and the worst of `[N]` scores; values are empty if no device has a score."""
+    """Return column name → value for the mean and the worst of the devices' scores `[N]`.
+
+    The values are empty strings if no device has a score.
+    """
     values = np.empty(0) if score is None else drop_nan(score)
     worst = "max" if name.startswith("mse") else "min"
     return {f"{name}_{kind}": getattr(values, kind)() if len(values) else "" for kind in ("mean", worst)}
 
 
 def score_statistics(metric: str, kind: str, score: np.ndarray | None) -> dict[str, Any]:
-    """Return column → summary statistic of the devices' scores `[N]`; values are empty if there are no scores.
+    """Return column name → summary statistic of the devices' scores `[N]`; each is an empty string without scores.
 
     The statistics are the mean, the extremes, and the score that 90 % of the devices reach: `p10` for accuracies, `p90`
     for errors.

@@ -34,10 +34,11 @@ def add_setting(
     positive: bool = False,
     static: bool = False,
 ) -> None:
-    """Add a setting, which is then a flag, a keyword of `ddjax.train` and `Settings`, and an axis of sweeps.
+    """Define a new setting, usable as a flag, as a keyword of `ddjax.train` and `Settings`, and in sweeps.
 
-    An algorithm or a mixer receives the value if its entry names the setting, as in `settings={"parameter": name}`.
-    Other runs refuse the setting. A second call from the same module or notebook replaces the definition.
+    An algorithm or a mixer receives the value if its registry entry lists the setting, as in
+    `settings={"parameter": name}`. A run in which no component uses the setting rejects it. A second call from the same
+    module or notebook replaces the definition.
 
     Args:
       name: name of the flag and the keyword, in lowercase letters, digits and underscores.

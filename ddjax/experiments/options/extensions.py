@@ -22,10 +22,10 @@ _included: dict[Path, ModuleType] = {}
 
 
 def include_files(paths: Iterable[str]) -> None:
-    """Import Python files, each once per process, so that settings can name the entries that the files register.
+    """Import users' Python files, each once per process, so that settings can name the components that they register.
 
-    Models that a file defines are named after their classes or functions. A file can import modules from
-    its folder.
+    A model that such a file defines is registered under the name of its class or function. The file can import other
+    modules from its own folder.
 
     Raises:
       InputError: a file does not exist, or its import fails. A failed import leaves no registrations behind.
@@ -67,7 +67,10 @@ def _is_copy(path: Path) -> bool:
 
 
 def _add_lookup_folder(text: str) -> str:
-    """Say in which folder a relative path was looked up; a flag file may have been written for another folder."""
+    """Return ` in FOLDER`, with the working directory, for an error message about the relative path `text`.
+
+    The result is empty for an absolute path. The hint helps if a flag file was written for another working directory.
+    """
     return "" if text.startswith(("/", "~")) else f" in {str(Path().absolute())!r}"
 
 
@@ -88,7 +91,7 @@ def _prepend_import_path(folder: Path) -> Iterator[None]:
 
 
 def _import_root(name: str) -> Path | None:
-    """Return the folder from which a module was imported, by itself or as part of a package."""
+    """Return the folder that contains the imported module `name` or, if it is in a package, its top-level package."""
     module = sys.modules.get(name.partition(".")[0])
     places = [*getattr(module, "__path__", ()), getattr(module, "__file__", None)]
     return Path(places[0]).parent if places[0] else None
@@ -108,13 +111,12 @@ def include_digests(paths: Iterable[str]) -> str:
 
 
 class NamedObject(NamedTuple):
-    """Python object, such as a model class or a DataFrame, that settings refer to by the name of its entry.
+    """Python object, such as a model class or a DataFrame, that is registered under a name for use in settings.
 
     Attributes:
-      registry: registry of its kind.
-      entry: entry that builds it.
-      digest: digest of the object's content or code. Like the digest of an included file, it is part of a run's
-        identity.
+      registry: registry in which the object is listed, such as that of models or of datasets.
+      entry: registry entry that holds the object's name and builds the object.
+      digest: digest of the object's content or code. Runs with different digests count as different runs.
     """
 
     registry: Registry
@@ -127,7 +129,7 @@ _objects: list[NamedObject] = []
 
 @contextlib.contextmanager
 def registered_objects(objects: Sequence[NamedObject]) -> Iterator[None]:
-    """Let settings name Python objects for the duration of a block."""
+    """Register Python objects for the duration of a `with` block, so that settings can refer to them by name."""
     with contextlib.ExitStack() as stack:
         for named in objects:
             stack.enter_context(named.registry.lend(named.entry))

@@ -13,7 +13,7 @@ from ddjax.registry import Registry
 
 
 class Role(enum.Enum):
-    """Part of a run that a setting changes."""
+    """Aspect of a run that a setting affects, such as its data, its compiled program or its output files."""
 
     HYPERPARAMETER = "a number that is an input of the compiled program, so a new value needs no new compilation"
     PROGRAM = "the compiled program: its shapes or its operations"
@@ -25,7 +25,7 @@ class Role(enum.Enum):
 
 
 class Sweep(enum.Enum):
-    """How a sweep accepts a setting."""
+    """Whether a sweep accepts a list of values for a setting, a single value, or no value."""
 
     LIST = "as a comma-separated list"
     WHOLE = "once, for the whole sweep"
@@ -59,16 +59,17 @@ class Field:
       default: value if the setting is not given.
       help: text that `--helpfull` shows; its first sentence must suffice for `--help`.
       section: title under which `--helpfull` shows the setting.
-      role: part of a run that the setting changes.
+      role: aspect of a run that the setting affects, such as its data or its compiled program.
       unit: unit of the value, such as `rounds`.
       minimum: smallest allowed value, unless `positive` excludes it.
       maximum: largest allowed value.
       positive: whether 0 is refused.
       registry: registry that holds the allowed values.
-      shared: whether a run that does not use the setting accepts it with a note instead of an error, so that one flag
-        file can serve several algorithms.
-      sweep: how a sweep accepts the setting.
-      alters: key of `ALTERED` that says how the setting makes a run differ from an ordinary one; empty if it does not.
+      shared: if true, giving the setting to a run that does not use it prints a notice instead of raising an error. One
+        flag file can then serve several algorithms.
+      sweep: whether a sweep accepts a list of values for the setting, a single value, or no value.
+      alters: key of `ALTERED` that names what the setting changes in a way that can invalidate post-training
+        measurements, such as `messages` for Byzantine attacks. Empty for most settings.
     """
 
     name: str
@@ -93,7 +94,7 @@ class Field:
 
     @property
     def choices(self) -> str:
-        """Sentence, with a leading space, that lists the entries of the registry; empty without a registry."""
+        """Sentence for `--help` that lists the allowed values, with a leading space; empty without a `registry`."""
         return f" One of {self.registry.usage()}." if self.registry else ""
 
     def parse(self, text: str) -> Any:
@@ -166,7 +167,7 @@ def setting(default: Any, help: str, kw_only: bool = False, **about: Any) -> Any
 
 
 def setting_fields(settings: Any) -> dict[str, Field]:
-    """Return name → field, for each field of a settings class or of an instance of it, and for added settings."""
+    """Return name → `Field` for a settings class or instance, including the settings that users have added."""
     added = ADDED_SETTINGS if hasattr(settings, "added") else {}
     return builtin_fields(settings) | added
 

@@ -1,4 +1,4 @@
-"""Measurements after the last round; each registers itself, so the training loop does not depend on any of them."""
+"""Post-training measurements. Each is listed in a registry, so the training loop does not depend on any of them."""
 
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
@@ -11,14 +11,14 @@ from ddjax.registry import Choice, Entry, Registry
 
 
 class Measure(NamedTuple):
-    """Metric of a run after its last round, which a report on a sweep lists in its table and draws in a figure.
+    """Final metric of a run, which the report of a sweep lists in its table and draws in a figure.
 
     Attributes:
-      column: column of `results.csv`; empty for the time, which is in `timings.csv`.
+      column: name of the metric's column in `results.csv`. It is empty for the run time, which is in `timings.csv`.
       heading: heading in the table.
       label: label of the axis.
       caption: caption of the figure.
-      logarithmic: whether the axis is logarithmic; `None` if it is the axis of the metric.
+      logarithmic: whether the axis is logarithmic; `None` to use the same scale as for the run's accuracy or mse.
     """
 
     column: str
@@ -30,7 +30,7 @@ class Measure(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Measurement(Entry):
-    """Measurement after the last round.
+    """Registry entry of a measurement that is taken once after the last round, such as perplexity.
 
     A measurement is enabled by the setting with the same name or, if there is no such setting, by `--metrics=NAME`. Its
     function `build` has the signature `(experiment, state, evaluation, *arguments) → value`.
@@ -42,11 +42,12 @@ class Measurement(Entry):
       by_device: `(metric, value) → {column: [N] numbers}`, the columns that it adds to `devices.csv`. A device without
         a number gets NaN. Before the last round, `None` takes the place of the numbers.
       opening: `(experiment) → lines` that describe the measurement at the start of a run.
-      lines: `(experiment, metric, value) → (name, number, explanation)` of each line that it adds at the end of a run;
-        by default, a line for each column.
-      reported: `(metric, its name on an axis) → {name of the figure: Measure}`, the quantities that a report shows.
-      beside: keys of `fields.ALTERED`, the changes to a run under which the measurement stays valid. A setting that
-        makes any other change in `ALTERED` is rejected.
+      lines: `(experiment, metric, value) → lines` to print at the end of a run, each as `(name, number, explanation)`.
+        By default, one line is printed per column.
+      reported: `(metric, axis label of the metric) → {name of the figure: Measure}`, the quantities that a report
+        shows.
+      beside: run variants with which the measurement can be combined, as keys of `fields.ALTERED`, such as `steps` for
+        DP-SGD. A setting that selects any other variant in `ALTERED` is rejected.
       refuse: `(ResolvedSettings) → reasons` why the measurement does not work with these settings.
       check: `(experiment)`, called before the first round; raises `InputError` if the measurement does not work with
         the experiment.
@@ -93,7 +94,7 @@ def enabled_measurements(settings: Any) -> Iterator[Choice[Measurement]]:
 
 
 def without_measurements(settings: Any) -> Any:
-    """Return the settings without measurements."""
+    """Return a copy of the settings in which all post-training measurements are switched off."""
     defaults = {field.name: field.default for field in dataclasses.fields(settings)}
     return dataclasses.replace(
         settings, **{name: defaults[name] for name in (*MEASUREMENTS, "metrics") if name in defaults}

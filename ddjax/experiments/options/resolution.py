@@ -41,10 +41,12 @@ _NAMING: tuple[Registry, ...] = (ALGORITHMS, DATASETS, *_CHOOSING.values())
 
 
 class ResolvedSettings(NamedTuple):
-    """Settings of a run, resolved once; everything that builds or describes the run reads them from here.
+    """Settings of a run after the algorithm's fixed values are applied.
+
+    All code that builds or describes the run reads its settings from here.
 
     Attributes:
-      entry: entry of the algorithm.
+      entry: registry entry of the algorithm.
       settings: the settings, including the values that the algorithm fixes, such as `mixing` for `choco`.
       used: names of the settings that affect the results; the values of all other settings make no difference.
     """
@@ -61,10 +63,11 @@ def _builtin_entry_settings() -> frozenset[str]:
 
 
 def check_entries() -> None:
-    """Reject registry entries that name an unknown setting, or take a setting that compiled programs ignore.
+    """Check the settings that the registered algorithms, mixers and other components refer to.
 
     Raises:
-      InputError: an entry names or takes such a setting.
+      InputError: a component names an unknown setting, or takes as an argument a setting such as the seed. Runs that
+        differ in such a setting share one compiled program, so the component would not see the new value.
     """
     settings = setting_fields(Settings)
     baked = (Role.HYPERPARAMETER, Role.PROGRAM, Role.EXECUTION)
@@ -82,7 +85,10 @@ def check_entries() -> None:
 
 
 def entry_parameters(entry: AlgorithmEntry, settings: Settings) -> dict[str, str]:
-    """Return parameter name → setting name, for an algorithm's factory and the components that its settings select."""
+    """Return argument name → setting name, for the arguments of an algorithm's factory that come from settings.
+
+    This includes the arguments of any components that these settings select.
+    """
     names = dict(entry.settings)
     for setting, registry in _OF_ALGORITHMS.items():
         if setting in entry.settings.values():
@@ -96,10 +102,10 @@ def required_datasets(settings: Settings) -> list[str]:
 
 
 def resolve_settings(settings: Settings) -> ResolvedSettings:
-    """Resolve settings.
+    """Apply the values that the chosen algorithm fixes, and determine which settings affect the run.
 
     Raises:
-      InputError: the value of a setting that the run uses is an unknown name.
+      InputError: a setting that the run uses names an unknown algorithm, mixer or other component.
     """
     entry = ALGORITHMS.parse(settings.algorithm).entry
     effective = dataclasses.replace(settings, **entry.fixed)
@@ -137,9 +143,10 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
 
 
 def pin_added_settings(settings: Settings) -> Settings:
-    """Keep each user-added setting that the run uses or that differs from its default, and drop the others.
+    """Return the settings with explicit values for the user-added settings that are used or differ from their default.
 
-    A stored run thus keeps its values even if a default changes later, and does not depend on unused settings.
+    All other user-added settings are dropped. A stored run thus keeps its values even if a default changes later, and
+    does not depend on unused settings.
     """
     if not ADDED_SETTINGS:
         return settings
@@ -149,7 +156,7 @@ def pin_added_settings(settings: Settings) -> Settings:
 
 
 class CompleteOptimizer(Entry):
-    """Entry of an Optax optimizer that a user has built, so that it already has its learning rate."""
+    """Registry entry for an Optax optimizer that a user has already built, including its learning rate."""
 
 
 def has_own_learning_rate(optimizer: str) -> bool:
@@ -158,7 +165,11 @@ def has_own_learning_rate(optimizer: str) -> bool:
 
 
 def _needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
-    """Return whether the algorithm or the audit learns from a reference set, or a setting describes one."""
+    """Return whether the run needs a reference set.
+
+    It does if the algorithm or the membership-inference audit uses one, or if a setting such as `reference_size` is
+    set.
+    """
     learns = "labels" in entry.traits or {"reference_batch_size", "distillation_weight", "detector"} & {*entry.names}
     described = settings.reference_size or settings.reference_classes or settings.reference_alpha
     return bool(learns or described or settings.audit)
@@ -179,7 +190,7 @@ def destabilizing_settings(settings: Settings) -> list[str]:
 
 
 def describe_setting_users(name: str) -> str:
-    """List the algorithms and other choices that use a setting, for a message."""
+    """Return the algorithms and flag values that use the setting `name`, as text for help and error messages."""
     if name in _DEPENDENT:
         return " and ".join(f"--{user}" for user in _DEPENDENT[name])
     names = [entry.name for entry in ALGORITHMS.entries() if name in entry.names and name not in entry.fixed]
@@ -192,7 +203,10 @@ def describe_setting_users(name: str) -> str:
 
 
 def used_by(field: Field) -> str:
-    """Say for `--help` which choices use a setting; empty if its help text names them or every training run uses it."""
+    """Return the sentence "Used by …" for `--help`, which lists the algorithms and flag values that use a setting.
+
+    It is empty if the setting's own help text already names them, or if every training run uses the setting.
+    """
     choices = describe_setting_users(field.name)
     sections = ("Data", "Mixing and other algorithms", "Distillation", ADDED_SECTION)
     special = field.section.startswith(sections) and field.name not in TRAINING
@@ -200,7 +214,7 @@ def used_by(field: Field) -> str:
 
 
 def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[str]:
-    """Say which settings cannot be used together, or not with this algorithm."""
+    """Yield an error message for each setting that conflicts with another setting or with the algorithm."""
     if settings.client_fraction < 1 and settings.participation < 1:
         yield "give --participation or --client_fraction, not both"
     if settings.message_delay and settings.parameters_every:
@@ -231,7 +245,7 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
 
 
 def _choice_ignoring(name: str, resolved: ResolvedSettings) -> str:
-    """Name the mixer, other component or algorithm that makes a setting have no effect."""
+    """Return the selected mixer, other component or algorithm that ignores the setting `name`, for an error message."""
     entry, settings, used = resolved
     for setting, registry in _CHOOSING.items():
         rule_only = setting == "mixing" and entry.sends  # a server does not mix over links
@@ -244,7 +258,7 @@ def check_settings(settings: Settings) -> ResolvedSettings:
     """Resolve settings, and reject any setting that differs from its default but has no effect on the run.
 
     Raises:
-      InputError: a setting has no effect; the message names the choices that use it.
+      InputError: a setting has no effect; the message names the algorithms and flag values that would use it.
     """
     resolved = resolve_settings(settings)
     fixed = resolved.entry.fixed

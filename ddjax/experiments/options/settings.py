@@ -34,7 +34,7 @@ _tuning = partial(_execution, section="Execution tuning", kw_only=True, sweep=Sw
 
 
 def _accept_added_settings(cls: Any) -> Any:
-    """Let the constructor of a settings class, and thus `dataclasses.replace`, take added settings as keywords."""
+    """Let the constructor of a settings class, and thus `dataclasses.replace`, take user-added settings as keywords."""
     construct = cls.__init__
 
     @wraps(construct)
@@ -54,9 +54,9 @@ def _accept_added_settings(cls: Any) -> Any:
 class Settings:
     """Settings of one experiment; each is a keyword of `ddjax.train` and a flag of `ddjax train`.
 
-    Where the help says so, an empty string or 0 means a default that follows from other settings. `experiments.build`
-    calls `check`, which rejects invalid values. Settings that users define with `add_setting` are keywords and
-    attributes, too.
+    For some settings, an empty string or 0 means that the value is derived from other settings; their help text says
+    so. `experiments.build` calls `check`, which rejects invalid values. Settings that users define with `add_setting`
+    are keywords and attributes, too.
     """
 
     algorithm: str = _run("distillation", "Algorithm to run.", registry=ALGORITHMS)
@@ -816,7 +816,7 @@ class Settings:
         self.target_accuracies()
 
     def target_accuracies(self) -> list[float]:
-        """Parse the mean accuracies of `target_accuracy`; raise `InputError` for any other text."""
+        """Return the comma-separated numbers in `target_accuracy`; raise `InputError` unless all are in (0, 1]."""
         try:
             targets = [float(target) for target in self.target_accuracy.split(",") if target]
         except ValueError:
