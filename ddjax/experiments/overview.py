@@ -1,4 +1,4 @@
-"""Lines that describe a run at its start, and its results at its end."""
+"""Console output that describes a run at its start, and its results at its end."""
 
 import dataclasses
 from collections.abc import Collection, Iterator
@@ -39,7 +39,7 @@ from ddjax.types import working_dtype
 
 
 def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -> Iterator[str]:
-    """Yield the opening lines of a run, which say how ddjax understood the settings and the data.
+    """Yield the lines that are printed at the start of a run to show how ddjax interpreted the settings and the data.
 
     Args:
       experiment: the experiment.
@@ -98,7 +98,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
 
 
 def _describe_algorithm(experiment: Experiment) -> str:
-    """List the values of the algorithm's own settings, including the defaults that its name implies."""
+    """List the values of the settings that are specific to the algorithm, including values that the algorithm fixes."""
     entry, settings, used = experiment.resolved
     fields, elsewhere = setting_fields(settings), {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy"}
     return ", ".join(
@@ -110,7 +110,7 @@ def _describe_algorithm(experiment: Experiment) -> str:
 
 
 def _describe_training(experiment: Experiment) -> str:
-    """Describe the steps of the devices: optimizer, learning rate and its schedule, weight decay, augmentation."""
+    """Describe how devices train locally: optimizer, learning rate and its schedule, weight decay, augmentation."""
     settings = experiment.settings
     if has_own_learning_rate(settings.optimizer):
         text = "your Optax optimizer, with its own learning rate"
@@ -130,7 +130,10 @@ def _describe_training(experiment: Experiment) -> str:
 
 
 def _describe_weights(experiment: Experiment) -> list[str]:
-    """For each model with loaded weights, name the file of the weights and any parts that do not match the model."""
+    """Return a line for each model whose initial weights are loaded from a file.
+
+    The line names the file, the parameters that are initialized randomly instead, and the file's unused weights.
+    """
     files, lines = weight_files(experiment.settings.values()), []
     for model, names in experiment.facts.get("weights", {}).items():
         reinitialized = (
@@ -144,7 +147,7 @@ def _describe_weights(experiment: Experiment) -> list[str]:
 
 
 def _describe_execution(experiment: Experiment) -> str:
-    """Describe the execution strategies that were picked, and the accelerators for which they were picked."""
+    """Describe the execution strategies (ways to compute the same result at different speeds) that the run uses."""
     settings, simulation = experiment.settings, experiment.simulation
     models = []
     for spec, group in zip(device_groups(settings), experiment.population.groups, strict=True):
@@ -200,7 +203,7 @@ def data_lines(experiment: Experiment) -> list[str]:
 
 
 def _describe_owners(owners: Owners) -> str:
-    """Say how many data owners the devices' examples come from, and which owners are on new devices."""
+    """Say how many data owners (such as users) there are, and which of them are on devices held out from training."""
     count, devices, new = owners["count"], len(owners["devices"]), owners["new_devices"]
     text = f"{format_count(count, 'owner')} on {format_count(devices, 'device')}"
     if count < devices:
@@ -274,7 +277,10 @@ def _describe_inputs(metadata: Metadata) -> list[str]:
 
 
 def _describe_views(metadata: Metadata, views: int) -> list[str]:
-    """Return a line per view that lists the columns that its devices see; no lines if there is only one view."""
+    """Return a line for each feature view (subset of the input columns) that lists the columns in the view.
+
+    There are no lines if `views` is 1, because all devices then see all columns.
+    """
     shape, names = tuple(metadata["inputs"]["shape"]), []
     for column in metadata["columns"]:
         if column["kind"] == "number":
@@ -308,13 +314,14 @@ def _reference_batch(experiment: Experiment) -> int:
 
 
 def describe_results(experiment: Experiment, last: Evaluation, summary: dict, models: str) -> tuple[list[str], int]:
-    """Return the lines of the table at the end of a run, and the width of its first column.
+    """Return the lines of the table of results that is printed after a run, and the width of its first column.
 
     Args:
       experiment: the experiment.
       last: last evaluation of the run.
       summary: content of `summary.json`.
-      models: text that says how many models the run keeps and why any are dropped; empty to leave this line out.
+      models: text that says how many trained models the run saves, and why any others are not saved; empty to leave
+        this line out.
     """
     settings, task = experiment.settings, TASKS[last.metric]
     scores = {last.metric: drop_nan(last.score)}

@@ -1,4 +1,4 @@
-"""The one loop that runs an experiment. Whatever stores, shows or stops a run is a callback of this loop."""
+"""The training loop that runs every experiment. Saving, displaying and early stopping are done by its callbacks."""
 
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
@@ -24,11 +24,11 @@ class RunState:
       rows: a row of `metrics.csv` for each evaluation so far, including those before a resume.
       progress: rounds done, and seconds spent on them.
       folder: output folder of the run; `None` if it has none.
-      snapshot: state of the algorithm and its counts of messages. The next round reuses the buffers of these arrays, so
-        copy any that you want to keep. `None` in `on_start`, unless the run is resumed.
+      snapshot: state of the algorithm and its counts of messages. The next round reuses the memory of these arrays, so
+        copy any array that you want to keep. The snapshot is `None` in `on_start`, unless the run is resumed.
       evaluation: latest evaluation, with the score of each device. `None` in `on_start`, unless the run is resumed.
       summary: content of `summary.json`; empty until training has ended.
-      finished: whether training and all measurements after it have ended.
+      finished: whether training and the final measurements after it (such as a membership-inference attack) have ended.
     """
 
     experiment: Experiment
@@ -48,7 +48,9 @@ class RunState:
 
 
 class Callback:
-    """Hooks into a run; a subclass overrides the methods that it needs. Each method gets the `RunState`.
+    """Base class for code that is called at fixed points of a run; a subclass overrides the methods that it needs.
+
+    Each `on_…` method receives the `RunState`.
 
     An exception in a method ends the run and reaches the caller, so a callback can raise Optuna's `TrialPruned`.
     """
@@ -64,33 +66,37 @@ class Callback:
         return None
 
     def on_training_end(self, run: RunState) -> None:
-        """Act after the last round, before measurements such as `audit` and `personal_steps` begin."""
+        """Act after the last round, before the final measurements begin.
+
+        Examples of final measurements are the membership-inference attack (`audit`) and fine-tuning (`personal_steps`).
+        """
 
     def on_end(self, run: RunState) -> None:
-        """Act when all results are known; the last row and the summary now include the measurements."""
+        """Act when all results are known; `run.rows` and `run.summary` now include the final measurements."""
 
     def on_interrupt(self, run: RunState) -> None:
         """Act when a run ends unfinished but could continue: after an interrupt, or an error after the last round."""
 
     def close(self) -> None:
-        """Release resources, however the run has ended."""
+        """Release resources; this is called whether the run finished, failed or was interrupted."""
 
 
 class MetricsLogger(Callback):
     """Callback that passes `RunState.metrics` of each evaluation to a function, which returns `True` to stop training.
 
-    The last evaluation is passed only after the final measurements, such as `audit`, have been added to it.
+    The metrics of the last round are passed only after the measurements that follow training, such as the
+    membership-inference attack of `audit`, have been added to them.
     """
 
     def __init__(self, function: Callable[[dict[str, float]], Any]):
         self._function = function
 
     def on_evaluation(self, run: RunState) -> Any:
-        """Call the function, unless this is the last round."""
+        """Pass the metrics to the user's function, unless this is the last round, which `on_end` handles."""
         return run.evaluation.round < run.experiment.settings.rounds and self._function(run.metrics)
 
     def on_end(self, run: RunState) -> None:
-        """Call the function for the last round."""
+        """Pass the final metrics to the user's function, unless training stopped before the last round."""
         if run.evaluation.round == run.experiment.settings.rounds:
             self._function(run.metrics)
 
@@ -104,14 +110,16 @@ def run_experiment(
     earlier_rows: Sequence[Mapping[str, Any]] = (),
     interrupted: Callable[[], bool] = lambda: False,
 ) -> RunState:
-    """Train until the last round or until a callback stops, then take the measurements that the settings ask for.
+    """Train until the last round or until a callback stops training, then take any final measurements.
+
+    Final measurements, such as the membership-inference attack of `audit`, are taken only if the settings ask for them.
 
     Args:
       experiment: the experiment.
       callbacks: callbacks, which are called in this order.
-      folder: `RunState.folder`.
+      folder: output folder of the run, which callbacks see as `RunState.folder`; `None` if there is none.
       resume: snapshot and last evaluation from which to continue.
-      earlier_rows: rows of `metrics.csv` before that evaluation.
+      earlier_rows: rows of `metrics.csv` before the evaluation in `resume`.
       interrupted: function that is called about every half second; if it returns true, the run ends unfinished.
 
     Raises:

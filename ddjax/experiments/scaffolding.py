@@ -21,7 +21,7 @@ _OPTIONAL = ("datasets", "distributed", "soundfile", "tensorboard", "tensorflow"
 
 
 class Template(NamedTuple):
-    """Working project whose algorithm is renamed in each copy.
+    """Runnable example project that is copied, with its algorithm renamed, to start the project of a new algorithm.
 
     Attributes:
       folder: folder with the files of the project.
@@ -67,7 +67,7 @@ def create_project(path: Path, template: Template) -> tuple[Path, dict[str, str]
 
 
 def _algorithm_name(title: str, reserved: set[str]) -> str:
-    """Return the name of an algorithm in code, such as `skip_sgd` for `Skip-SGD`; it must not be a `reserved` word.
+    """Turn an algorithm's title into a Python name, such as `skip_sgd` for `Skip-SGD`; `reserved` names are refused.
 
     Raises:
       InputError: the title yields no valid name, or the name is taken.

@@ -1,4 +1,4 @@
-"""Wall time of a command, divided into phases."""
+"""Measures how much wall time a command spends on each of its activities, such as compiling and training."""
 
 import os
 import time
@@ -16,7 +16,7 @@ def process_age() -> float:
 
 
 class Clock:
-    """Clock that divides wall time into phases, exactly one of which is active at any moment.
+    """Stopwatch that attributes wall time to named phases, such as compiling and training; one is active at a time.
 
     Args:
       phases: names of the phases; the clock starts in the first phase.
@@ -36,7 +36,11 @@ class Clock:
         self._since, self._phase = moment, phase
 
     def move(self, seconds: float, origin: str, target: str) -> None:
-        """Move seconds from phase `origin` to phase `target`, at most as many as `origin` had when it last ended."""
+        """Reassign `seconds` of the measured time from the activity `origin` to the activity `target`.
+
+        At most the time recorded for `origin` is moved. If `origin` is active, its current interval is not yet
+        recorded.
+        """
         seconds = min(seconds, self._seconds[origin])
         self._seconds[origin] -= seconds
         self._seconds[target] += seconds

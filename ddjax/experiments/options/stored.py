@@ -16,8 +16,9 @@ _OF_GRADIENT = {"consensus_step_size": 0.0, "consensus_step_size_schedule": "con
 def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     """Translate the stored flags of a run, standalone or in a sweep, into the names and values of this version.
 
-    The format is recognized by the names of the flags, because the first format (commit 442a648) recorded no version of
-    its own. Settings that are newer than the flags are left out: their defaults do what the older version did.
+    The storage format is recognized by the names of the flags, because the first format (commit 442a648) recorded no
+    version number. Settings that were introduced after the flags were stored are not added, because their defaults
+    reproduce the older behaviour.
 
     `learning_rate` keeps its value. The old default, 0.05, means the same in all formats and for all data. The current
     default, 0, selects 0.05 for classification but may select less for regression.
@@ -44,7 +45,11 @@ def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def began_with_whole_owners(settings: Settings) -> bool:
-    """Return `whole_owners` for `data.prepare_problem`; false only when resuming a run begun at commit de43cb1."""
+    """Return whether training devices and held-out new devices must have disjoint data owners, such as writers.
+
+    This is the argument `whole_owners` of `data.prepare_problem`. It is false only when resuming a run that was begun
+    with commit de43cb1.
+    """
     if not (settings.resume and settings.output_dir and settings.new_devices):
         return True
     path = Path(settings.output_dir).expanduser() / "config.json"

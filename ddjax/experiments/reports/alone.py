@@ -19,7 +19,7 @@ _MIN_TEST_EXAMPLES = 5
 
 
 class Pair(NamedTuple):
-    """A run, and the run of the algorithm `local` with the same devices.
+    """A collaborative run and its baseline: the run in which the same devices train alone (algorithm `local`).
 
     Attributes:
       folders: folders of the `local` run and of the collaborative run.
@@ -36,10 +36,10 @@ def compare_with_local(sweep: Sweep, curves: Curves) -> tuple[Curves, list[Panel
     """Compare each run with the `local` run that has the same seed and agrees in all flags that both use.
 
     Returns:
-      The curves and a list with one figure. The table `Curves.cells` gets the column `devices_harmed`, the fraction of
-      devices that do better with local training (see `fraction_harmed`). The figure shows the devices of one run per
-      curve: the run with the largest x value and the smallest seed. Without `local` runs or local test sets, the curves
-      are unchanged and the list is empty.
+      The updated `curves`, and a list with one figure that plots each device's score in both runs. The table
+      `Curves.cells` gets the column `devices_harmed`, the fraction of devices that do better with local training (see
+      `fraction_harmed`). For each plotted curve, the figure uses the run with the largest value on the report's x axis
+      and the smallest seed. Without `local` runs or local test sets, the curves are unchanged and the list is empty.
     """
     runs, pairs = curves.cells, _pair_with_local(sweep, curves.cells)
     if not pairs:
@@ -78,12 +78,14 @@ def compare_with_local(sweep: Sweep, curves: Curves) -> tuple[Curves, list[Panel
 
 
 def fraction_harmed(pair: Pair, metric: str) -> float:
-    """Compute the fraction of devices that do better alone by more than two standard errors of the difference.
+    """Compute the fraction of devices that score significantly better with local than with collaborative training.
+
+    A difference is significant if it exceeds two standard errors.
 
     For each device, the per-example score differences between the two runs are summed. If both runs are equally good,
-    the standard error of this sum is the root of the sum of squared differences (as in McNemar's test). Runs of earlier
-    versions did not store scores per example. For such runs, accuracies are treated as independent samples, and squared
-    errors have no known standard error.
+    the standard error of this sum is the root of the sum of squared differences (as in McNemar's test). Earlier
+    versions of ddjax did not store scores per example. For their runs, the two accuracies are treated as independent
+    estimates, and the standard error is unknown if the metric is `mse`.
 
     Returns:
       The fraction among the devices with at least five local test examples; NaN if there is no such device or the
@@ -108,7 +110,7 @@ def fraction_harmed(pair: Pair, metric: str) -> float:
 
 
 def _read_example_scores(path: Path, metric: str) -> pd.DataFrame | None:
-    """Read the device and the score of each local test example; `None` for a run of an earlier version."""
+    """Read the device and the score of each local test example; `None` if the file is missing, as in older runs."""
     try:
         return pd.read_csv(path, dtype={"device": int, metric: float}, usecols=["device", metric])
     except FileNotFoundError:
@@ -118,7 +120,10 @@ def _read_example_scores(path: Path, metric: str) -> pd.DataFrame | None:
 
 
 def _pair_with_local(sweep: Sweep, runs: pd.DataFrame) -> dict[str, Pair]:
-    """Return run name → pair, for each run with local test scores that has a matching `local` run."""
+    """Map the name of each collaborative run to a `Pair` of that run and its baseline with the algorithm `local`.
+
+    Runs without such a baseline, or without scores on local test sets, are left out.
+    """
     column, scores = f"{sweep.metric}_private", {}
     for run in runs.index[(runs["status"] == "done") & runs.index.isin(sweep.folders)]:
         _, table = read_devices(sweep.folders[run] / "devices.csv")

@@ -1,4 +1,4 @@
-"""Groups the runs of sweeps into the curves of a report, labels the curves, and summarizes them over seeds."""
+"""Groups the runs of sweeps into the curves that a report plots, labels them, and summarizes them over seeds."""
 
 import math
 import re
@@ -22,15 +22,15 @@ _EXECUTION = {name for name, field in setting_fields(Settings).items() if field.
 
 
 class Curves(NamedTuple):
-    """Runs, grouped into curves.
+    """Runs of a sweep, grouped into the curves that a report plots.
 
     Attributes:
-      x: flag on the x axis; empty for none.
+      x: name of the flag whose values are plotted on the x axis; empty if there is no such flag.
       naming: flags whose values distinguish curves.
       labels: labels of the curves.
       cells: table of the runs, with two more columns: `curve` (the number of the curve) and `x` (the run's value on the
         x axis, or NaN if the run does not use that flag).
-      looks: number of each curve's look, that is, its colour and line style (see `figure_style.choose_looks`).
+      looks: for each curve, an index that selects its colour and line style (see `figure_style.choose_looks`).
     """
 
     x: str
@@ -51,11 +51,11 @@ def _is_determined_by(runs: pd.DataFrame, name: str, by: list[str]) -> bool:
 
 
 def find_curves(sweep: Sweep, x: str = "") -> Curves:
-    """Group the runs into curves, with the flag `x` on the x axis; if `x` is empty, choose that flag automatically.
+    """Group the runs into plotted curves, with the flag `x` on the x axis; if `x` is empty, choose it automatically.
 
     If all values of `x` begin with the same name, as in `flip:0.1` and `flip:0.2`, the number after the name is used.
-    If `x` has one value in some runs and is switched off in other runs of the same algorithm, as in `--epsilon=0,8`,
-    the latter are placed at 0.
+    The flag may also have a single value in some runs and be switched off in other runs of the same algorithm, as in
+    `--epsilon=0,8`. The runs in which it is switched off are then plotted at x = 0.
 
     Raises:
       InputError: the flag `x` is not numeric, or has only one value.
@@ -109,7 +109,7 @@ def find_curves(sweep: Sweep, x: str = "") -> Curves:
 
 
 def _choose_curve_looks(first_runs: pd.DataFrame, naming: list[str]) -> list[int]:
-    """Choose the looks of the curves by their algorithms and by the settings that are not at their defaults."""
+    """Choose an index of colour and line style for each plotted curve, from its algorithm and non-default settings."""
     defaults = {name: str(value) for name, value in Settings().values().items()}  # without added settings
     descriptions = []
     for run in first_runs.to_dict("records"):
@@ -119,7 +119,7 @@ def _choose_curve_looks(first_runs: pd.DataFrame, naming: list[str]) -> list[int
 
 
 def _label_curves(first_runs: pd.DataFrame, naming: list[str]) -> list[str]:
-    """Label each curve by the flags that differ between curves; a flag that a curve does not use is blank."""
+    """Label each plotted curve with its values of the flags `naming`, omitting flags that its runs do not use."""
     first_runs = first_runs.replace({"algorithm": {"dsgd": "D-SGD"}})
     for name in naming:
         basenames = {value: re.sub(r"[^:+]*/", "", value) for value in first_runs[name]}  # without folders
@@ -134,7 +134,9 @@ def _label_curves(first_runs: pd.DataFrame, naming: list[str]) -> list[str]:
 
 
 def summarize_seeds(cells: pd.DataFrame, measures: Iterable[str]) -> pd.DataFrame:
-    """Return a row per curve and x value, with each measure and the counts of `done`, `diverged` and `failed` runs.
+    """Aggregate the table of runs `cells` over seeds, into one row per plotted curve and x value.
+
+    A row has the mean of each column in `measures`, and the numbers of `done`, `diverged` and `failed` runs.
 
     For a measure such as `accuracy`, a row also has `± accuracy` (see `confidence_interval`), and `least accuracy` and
     `most accuracy`, the extremes over seeds. The traffic needed to reach a target accuracy (columns `to …`) is NaN
@@ -154,15 +156,17 @@ def summarize_seeds(cells: pd.DataFrame, measures: Iterable[str]) -> pd.DataFram
 
 
 def _seed_range(values: np.ndarray) -> tuple[Any, Any]:
-    """Return the smallest and the largest of `[seeds, …]` values over seeds; NaN without seeds."""
+    """Return the minimum and the maximum of `values` `[seeds, …]` over seeds; NaN if there are no seeds."""
     return (values.min(0), values.max(0)) if len(values) else (math.nan, math.nan)
 
 
 def pick_target(cells: pd.DataFrame) -> list[float]:
-    """Pick a target accuracy: the largest multiple of 0.05 that at least two curves reach with all seeds at some x.
+    """Pick a target accuracy for comparing the traffic of plotted curves; return it in a list, which may be empty.
 
-    Curves that send nothing are left out. If only one curve sends, the target is the largest multiple that this curve
-    reaches.
+    The target is the largest multiple of 0.05 that at least two curves reach. A curve reaches an accuracy if the runs
+    of all its seeds do so at the same x value.
+
+    Curves whose runs send no messages are ignored. If only one curve remains, it alone must reach the target.
     """
     ran = cells[(cells["status"] != "failed") & ~cells["curve"].isin(silent_curves(cells))]
     least = ran.fillna({"accuracy": 0}).groupby(["curve", "x"], dropna=False)["accuracy"].min()
@@ -172,14 +176,19 @@ def pick_target(cells: pd.DataFrame) -> list[float]:
 
 
 def add_bytes_to_target(sweep: Sweep, curves: Curves, goals: list[float]) -> Curves:
-    """Add a column `to …` per target accuracy: the MB per device that a run had used when it first reached it."""
+    """Add a column such as `to 0.9` to the table of runs for each target accuracy in `goals`.
+
+    The column holds a run's traffic, in MB per device, up to the first evaluation that reached this accuracy.
+    """
     evaluations = {goal: sweep.evaluations[sweep.evaluations["accuracy"] >= goal] for goal in goals}
     columns = {f"to {goal:g}": rows.groupby("cell")["megabytes"].first() for goal, rows in evaluations.items()}
     return curves._replace(cells=curves.cells.assign(**columns))
 
 
 def summarize_by_round(sweep: Sweep, cells: pd.DataFrame, metric: str) -> pd.DataFrame:
-    """Return the mean metric and costs for each curve and round; only rounds evaluated with all seeds are included.
+    """Return the metric and the costs for each plotted curve and round, averaged over seeds.
+
+    A round is included only if it was evaluated with every seed.
 
     The costs are `megabytes` and, with `--clock`, simulated times and energies.
     """
@@ -200,6 +209,6 @@ def summarize_by_round(sweep: Sweep, cells: pd.DataFrame, metric: str) -> pd.Dat
 
 
 def silent_curves(cells: pd.DataFrame) -> set[int]:
-    """Return the numbers of the curves that communicate nothing."""
+    """Return the indices of the plotted curves whose runs have no traffic."""
     sent = cells.groupby("curve")["megabytes"].max()
     return set(sent.index[sent == 0])

@@ -1,4 +1,4 @@
-"""Measures of a run that a report lists in its table and draws in a figure."""
+"""Quantities, such as accuracy and training time, that a report tabulates and plots for each run."""
 
 from ddjax.experiments.figures.figure_style import AXES
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
@@ -7,13 +7,13 @@ from ddjax.learning import TASKS
 
 
 def report_measures(metric: str, measured: str = "") -> dict[str, Measure]:
-    """Return the measures by name, in the order of the report.
+    """Return name → `Measure` for the quantities that a report shows, in the order in which it shows them.
 
-    A measure has no figure if its column is missing, as in sweeps of earlier versions.
+    A quantity is not plotted if the results lack its column, as in sweeps from earlier versions of ddjax.
 
     Args:
       metric: metric by which devices were tested, `accuracy` or `mse`.
-      measured: the metric with the data splits on which it was measured, as in `test accuracy`.
+      measured: label that names the data split and the metric, such as `test accuracy`.
     """
     name, scale = AXES[metric]
     measures = {

@@ -1,4 +1,4 @@
-"""Figure of the communication graph of each curve, with devices coloured by their final scores."""
+"""Figure that shows the communication graphs of a sweep's runs, with devices coloured by their final scores."""
 
 import json
 import math
@@ -36,7 +36,9 @@ _CURVES, _SIDE = 24, 1.75  # largest number of panels, and the side of a panel i
 
 
 def draw_graphs(sweep: Sweep, curves: Curves) -> tuple[Panel, Drawing] | None:
-    """Draw the communication graph of one run per curve: the run with the largest x value and the smallest seed.
+    """Draw the communication graph of one run for each curve that the report plots.
+
+    The run with the largest value on the report's x axis and the smallest seed represents its curve.
 
     Args:
       sweep: measurements of the sweep.

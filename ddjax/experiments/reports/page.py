@@ -23,7 +23,7 @@ def _table_with_link(name: str, table: Table) -> str:
 
 
 def _describe_sweep(sweep: Sweep, curves: Curves, table: pd.DataFrame) -> str:
-    """Describe the numbers of runs, curves and seeds."""
+    """Say how many runs, plotted curves and seeds a sweep has, and how many runs finished, diverged or failed."""
     planned = len({name for about in sweep.about for name in about["cells"]})
     counts = ", ".join(f"{table[status].sum()} {status}" for status in ("done", "diverged", "failed"))
     against = f" over {format_count(curves.cells['x'].nunique(), 'value')} of {curves.x}" if curves.x else ""

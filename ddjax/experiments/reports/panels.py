@@ -1,4 +1,4 @@
-"""Choice of the figures of a report."""
+"""Chooses which figures a report shows, and assembles their data and captions."""
 
 import math
 
@@ -24,14 +24,17 @@ def format_count(number: int, noun: str) -> str:
 
 
 def describe_seeds(table: pd.DataFrame) -> str:
-    """Describe how many seeds the curves have."""
+    """Say how many seeds finished per row of the summary `table`, as in `3 seeds` or `2 to 3 seeds`."""
     counts = table.loc[table["done"] > 0, "done"]
     least, most = counts.min(), counts.max()
     return (f"{least} to " if least < most else "") + format_count(most, "seed")
 
 
 def _table_to_lines(rows: pd.DataFrame, measure: str, logarithmic: str = "") -> list[Line]:
-    """Convert a table with the columns `curve`, `x` and `measure` into lines, skipping points that cannot be drawn."""
+    """Convert a table into one plot line per value of its column `curve`, plotting the column `measure` against `x`.
+
+    Points are skipped if they are not finite, or not positive on one of the `logarithmic` axes (`x`, `y` or `xy`).
+    """
     rows = rows[np.isfinite(rows[measure])]
     for axis, column in (("x", "x"), ("y", measure)):
         if axis in logarithmic:
@@ -49,7 +52,10 @@ def _table_to_lines(rows: pd.DataFrame, measure: str, logarithmic: str = "") -> 
 
 
 def build_panels(sweep: Sweep, curves: Curves, table: pd.DataFrame, goals: list[float], picked: bool) -> list[Panel]:
-    """Return every figure that has data; `picked` says whether ddjax chose the target accuracies `goals`."""
+    """Return the figures of a report, leaving out those that have no data to plot.
+
+    `picked` is true if ddjax, not the user, chose the target accuracies `goals`.
+    """
     over_seeds = f" Mean of {describe_seeds(table)}; {{}}: 95 % t-interval over seeds."
     note = over_seeds if table["done"].max() > 1 else " One seed, so no interval."
     silent = silent_curves(curves.cells)
@@ -144,7 +150,10 @@ def _panels_over_rounds(sweep: Sweep, curves: Curves, ticks: np.ndarray, silent_
 
 
 def _panels_over_devices(sweep: Sweep, curves: Curves, ticks: np.ndarray, note: str) -> list[Panel]:
-    """Return the figures of the devices' sorted final scores, if the sweep has stored these scores."""
+    """Return figures that plot the devices' final scores from worst to best, one figure per x value in `ticks`.
+
+    Runs that did not store the scores of their devices are left out.
+    """
     runs = curves.cells[(curves.cells["status"] == "done") & curves.cells.index.isin(sweep.folders)]
     x, log_y = curves.x, "y" * (AXES[sweep.metric][1] == "log")
     share = np.linspace(0, 1, _SHARES)

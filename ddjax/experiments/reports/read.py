@@ -21,18 +21,19 @@ from ddjax.simulation.divergence import FACTOR
 
 
 class Sweep(NamedTuple):
-    """Measurements of sweeps.
+    """Results of one or several sweeps, as read from their folders.
 
     Attributes:
       metric: metric by which devices were tested: `accuracy` or `mse`.
-      about: `sweep.json` of each sweep.
+      about: for each sweep, the command, run names, versions and hardware from its `sweep.json`.
       names: names of the flags.
       cells: a row per attempted run, indexed by its name: `status` (done, diverged or failed), `reason`, and every flag
         as text. The row of a finished run also has final values: the metric (a mean over devices), the score of the
         `worst_device`, `disagreement`, `time`, and `megabytes` per device (see `total_traffic_bytes`).
-      evaluations: a row per evaluation of a finished run: `cell`, `round`, and the same measured values as in `cells`,
-        except `time`. With `--clock`, a row also has the simulated times and energies, such as `seconds_phones`.
-      targets: mean accuracies of `--target_accuracy`.
+      evaluations: a row per evaluation of a finished run: `cell` (the run's name), `round`, and the same measured
+        values as in `cells`, except `time`. With `--clock`, a row also has the simulated times and energies, such as
+        `seconds_phones`.
+      targets: target accuracies that were given with `--target_accuracy`.
       folders: run name → folder, for each run that stored the scores of its devices.
       picked: names of the flags that `--select` tuned.
     """
@@ -48,7 +49,7 @@ class Sweep(NamedTuple):
 
     @property
     def measured(self) -> str:
-        """Metric with the data splits on which it was measured, as in `test accuracy`."""
+        """Label that names the data split used for evaluation and the metric, such as `test accuracy`."""
         splits = self.cells.get("evaluate_on", [])
         return figure_style.metric_label(self.metric, [split for split in splits if split] or ["test"])
 
@@ -141,9 +142,9 @@ def _read_sweep(folder: Path) -> Sweep:
 
 
 def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.DataFrame, frozenset[str]]:
-    """Return the runs with the hyperparameters that `--select` chose without a byte budget, and the tuned flags.
+    """Return the runs whose hyperparameters `--select` chose for unlimited traffic, and the names of the tuned flags.
 
-    Hyperparameters that were chosen under a byte budget appear in the sweep's own figures.
+    Runs that were chosen only for a limited communication budget are dropped, because the sweep itself plots them.
     """
     columns = list(choices)
     picked = columns[columns.index("validation") + 1 :]
@@ -159,7 +160,10 @@ def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.D
 
 
 def read_example_counts(folder: Path) -> dict[str, Any]:
-    """Read how many examples a run uses for each purpose from `config.json` (see `data.metadata.describe_problem`)."""
+    """Read from a run's `config.json` how many training, test, validation and reference examples it has.
+
+    `data.metadata.describe_problem` defines these counts.
+    """
     with _explain_read_errors(folder / "config.json") as path:
         return json.loads(path.read_text(encoding="utf-8"))["data"]["examples"]
 

@@ -1,4 +1,4 @@
-"""Tables of a report, for its page and for papers."""
+"""Tables of a report, as HTML for its web page and as LaTeX for papers."""
 
 import html
 import math
@@ -33,12 +33,12 @@ _SPECIAL = {letter: f"\\{letter}" for letter in "_%&#${}"} | {
 
 
 class Table(NamedTuple):
-    """Table of texts.
+    """Table whose values are already formatted as strings.
 
     Attributes:
       head: names of the columns.
-      rows: rows of entries; an entry is a text, or a text and the number by which its column is sorted.
-      sortable: whether a reader of the page can sort it.
+      rows: rows of the table; each value is a string, or a pair of a string and the number to use when sorting.
+      sortable: whether the HTML table can be sorted by clicking on a column's name.
     """
 
     head: Sequence[str]
@@ -87,12 +87,12 @@ def escape_latex(text: str) -> str:
 
 
 def build_tables(sweep: Sweep, curves: Curves, summary: pd.DataFrame, goals: list[float]) -> dict[str, Table]:
-    """Return the tables of a report by name; `failures` is there only if runs diverged or failed.
+    """Return name → table for a report; the table `failures` is included only if some runs diverged or failed.
 
     Args:
       sweep: the sweep.
-      curves: its curves.
-      summary: a row per curve and x (see `curves.summarize_seeds`).
+      curves: the sweep's runs, grouped into plotted curves.
+      summary: results averaged over seeds, with a row per curve and x value (see `curves.summarize_seeds`).
       goals: target mean accuracies; the tables give the traffic needed to reach each.
     """
     by_name = {"results": _results_table(sweep.metric, curves, summary, goals)}
@@ -128,7 +128,7 @@ def _results_table(metric: str, curves: Curves, summary: pd.DataFrame, goals: li
 
 
 def _settings_table(sweep: Sweep, curves: Curves) -> Table:
-    """Make a table of the flags that do not distinguish curves, with the values that were used."""
+    """Make a table of the flags and their values, except the seed and the flags in the legend or on the x axis."""
     rows = []
     for name in sweep.names:
         values = [value for value in sweep.cells[name].unique() if value]

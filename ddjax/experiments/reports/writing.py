@@ -38,7 +38,10 @@ def _previous_report_files(output: Path) -> set[str]:
 
 
 def _shrinking_data_note(sweep: Sweep, curves: Curves) -> str:
-    """Return a note if devices have fewer examples in runs with more devices, otherwise an empty string."""
+    """Return a warning for the report if the runs with more devices have fewer training examples per device.
+
+    The result is empty otherwise, and also if the number of devices is not on the x axis.
+    """
     runs = curves.cells[(curves.cells["status"] == "done") & curves.cells.index.isin(sweep.folders)]
     sizes = set(runs.get("examples_per_device", ()))
     if curves.x != "devices" or runs.empty or (len(sizes) == 1 and not sizes & {"", "0"}):
@@ -68,8 +71,8 @@ def write_report(
       folders: folders of the sweeps.
       output: folder to write into; it must be new or hold only an earlier report, which is replaced.
       x: numeric setting on the x axis; empty to choose one automatically.
-      target_accuracies: mean accuracies for which the report gives the traffic needed to reach them; by default, the
-        targets of the sweeps.
+      target_accuracies: targets for the mean accuracy over devices; the report gives the traffic needed to reach each.
+        The default is the `--target_accuracy` of the sweeps.
       say: function that receives lines that summarize the sweeps, before the figures are drawn.
 
     Returns:

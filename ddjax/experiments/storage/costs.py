@@ -1,4 +1,4 @@
-"""Bytes, time and energy of experiments, found without training."""
+"""Computes the traffic, simulated time and energy of an experiment without training its models."""
 
 import dataclasses
 import math
@@ -31,10 +31,12 @@ def build_on_one(settings: Settings) -> Experiment:
 
 
 def dry_run_costs(experiment: Experiment) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `metrics.csv` without training; only their bytes, steps, times and energies are meaningful.
+    """Yield the rows that the run would write to `metrics.csv`, without training any model.
+
+    Only the columns for bytes, optimizer steps, simulated times and energies are meaningful.
 
     Raises:
-      InputError: the messages depend on what the devices learn.
+      InputError: the algorithm's traffic depends on what the devices learn, so only training can determine it.
     """
     settings = experiment.settings
     try:
@@ -49,7 +51,7 @@ def dry_run_costs(experiment: Experiment) -> Iterator[dict[str, Any]]:
 
 
 def describe_simulated_costs(row: Mapping[str, Any]) -> str:
-    """Describe the simulated times and energies of a row, as in `2.3 min and 49.9 J per device on phones`."""
+    """Describe the simulated costs in a row of `metrics.csv`, as in `2.3 min and 49.9 J per device on phones`."""
     profiles = [name.removeprefix("joules_") for name in simulated_cost_labels(row) if name.startswith("joules_")]
     return ", ".join(
         f"{format_simulated_time(row[f'seconds_{profile}'])} and {format_number(row[f'joules_{profile}'])} J per "
@@ -64,7 +66,7 @@ def recompute_simulated_costs(folder: Path, columns: Mapping[str, np.ndarray], c
     Args:
       folder: output folder of the run.
       columns: columns of its `metrics.csv`.
-      clock: profiles, as in `--clock`.
+      clock: hardware profiles for which to simulate time and energy, such as `phones`, written as in `--clock`.
 
     Returns:
       The columns `seconds_PROFILE` and `joules_PROFILE`.

@@ -60,7 +60,7 @@ class FolderLock:
       output_dir: path of a new or empty folder; an empty text makes a new folder at `default`.
       default: path of the folder if `output_dir` is empty; if this path exists, a number is added to its name.
       resume: whether the folder may hold files, because a run continues there.
-      hint: end of the error message for a folder that is not empty.
+      hint: advice that is appended to the error message if the folder is not empty.
 
     Attributes:
       path: path of the folder.
@@ -122,7 +122,7 @@ class FolderLock:
         self._file = file
 
     def release(self) -> None:
-        """Release the folder, and remove each folder that was made for this lock and is empty."""
+        """Release the lock, and remove any folders that were created when it was acquired and are still empty."""
         with contextlib.suppress(OSError):
             (self.path / _LOCK).unlink()
             for folder in self._made:
@@ -139,7 +139,7 @@ def _open_lock_file(lock: Path) -> tuple[IO[str], bool]:
 
 
 def _new_folder(path: Path) -> Path:
-    """Make a folder with this name or, if it exists, with the first free name that ends in a number."""
+    """Create and return the folder `path`; if it exists, append the first free suffix `-2`, `-3`, … to the name."""
     for name in [path.name, *(f"{path.name}-{number}" for number in range(2, _TRIES))]:
         path.parent.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError, FileNotFoundError):  # the name is taken, or the parent is gone
@@ -174,7 +174,7 @@ def write_atomically(path: Path, content: str | bytes) -> None:
 
 @contextlib.contextmanager
 def atomic_output_path(path: Path) -> Iterator[Path]:
-    """Return the path of a temporary file that takes the place of `path` if the block does not fail."""
+    """Yield a temporary path to write to, and rename that file to `path` if the `with` block raises no exception."""
     temporary = path.with_name(f".{path.name}-{uuid.uuid4().hex[:8]}")
     try:
         yield temporary

@@ -14,10 +14,12 @@ _TARGET_BINS = 10
 
 
 def partition_rows(experiment: Experiment) -> Iterator[dict[str, Any]]:
-    """Yield a row for each pair of a device and a class in its training data; every process must call this function.
+    """Yield a row of `partition.csv` for each device and each class that it holds, with the number of examples.
 
-    In regression, the column `target` replaces `class`. The first target is then binned by its deciles over all
-    devices.
+    In a multi-process run, every process must call this function.
+
+    In regression, the column `target` replaces `class`. It holds intervals of the first target variable, whose edges
+    are the deciles of that variable over the training data of all devices.
     """
     problem = experiment.problem
     y, indices, sizes = jax.tree.map(to_host, (problem.y, problem.private_indices, problem.private_counts))
@@ -37,7 +39,10 @@ def partition_rows(experiment: Experiment) -> Iterator[dict[str, Any]]:
 
 
 def _bin_targets(values: np.ndarray) -> tuple[np.ndarray, list[str]]:
-    """Return the bin of each value, and the intervals of the bins, with enough digits to tell their ends apart."""
+    """Bin `values` at their deciles; return the bin index of each value, and a label such as `[0.5, 1.2)` per bin.
+
+    The labels have enough digits to tell all bin edges apart.
+    """
     edges = np.unique(np.quantile(values, np.linspace(0, 1, _TARGET_BINS + 1), method="inverted_cdf"))
     for digits in range(3, 18):
         ends = [f"{float(f'{edge:.{digits}g}'):.{max(digits, 7)}g}" for edge in edges]

@@ -7,7 +7,7 @@ from ddjax.data.labels import join_names
 
 
 def changed_reading(before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
-    """Report the column, or the target, that is now interpreted differently.
+    """Describe the first input column, or the target, that ddjax now interprets differently than in a stored run.
 
     Args:
       before: metadata of a stored run (see `data.Metadata`).
@@ -32,7 +32,7 @@ def changed_reading(before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
 
 
 def _describe_columns(metadata: Mapping[str, Any]) -> dict[str, str]:
-    """Describe what each column holds, and what the target is."""
+    """Map each input column and the target to a phrase that says how it is interpreted, as in `numbers around 3`."""
     scaled = metadata.get("standardized", {})
     centres, place = scaled.get("inputs", {}).get("offset"), 0
     meanings = {}

@@ -1,4 +1,4 @@
-"""Records of a run: its settings, the rows of each evaluation, and a summary."""
+"""Builds what a run writes to its files: its settings, the table rows for each evaluation, and a summary."""
 
 import json
 import math
@@ -46,7 +46,7 @@ def build_config(experiment: Experiment) -> dict:
 
 
 def automatic_settings(experiment: Experiment) -> dict[str, Any]:
-    """Return setting → value, for the settings that were left at 0 or empty and that ddjax therefore picked."""
+    """Return setting → value for the settings that ddjax chose automatically because they were left at 0 or empty."""
     (entry, effective, used), examples = experiment.resolved, experiment.facts["examples"]
     values = {
         "learning_rate": experiment.learning_rate,
@@ -62,7 +62,10 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
 
 
 def device_owners(experiment: Experiment) -> list[str]:
-    """Return the data owners of each device; empty if owners have no names or the algorithm pools all data."""
+    """Return a string per device that names the owners of its data, such as users or hospitals.
+
+    The list is empty if the dataset names no owners, or if the algorithm trains centrally on the pooled data.
+    """
     owners = experiment.facts.get("owners")
     return owners["devices"] if owners and "pooled" not in experiment.resolved.entry.traits else []
 
@@ -79,12 +82,18 @@ def package_versions() -> dict[str, str]:
 
 
 def _device_model_labels(settings: Settings) -> np.ndarray:
-    """Return the `[N]` names of the devices' models, each with its feature view if there are several views."""
+    """Return the name of each device's model, `[N]`.
+
+    If devices see different subsets of the input features (feature views), the name also says which view it uses.
+    """
     return np.repeat(group_labels(settings), [group.size for group in device_groups(settings)])
 
 
 def scores_by_model(settings: Settings, score: np.ndarray) -> dict[str, np.ndarray]:
-    """Group the devices' non-NaN scores by model and feature view; empty if all devices share one model and view."""
+    """Group the devices' non-NaN scores by architecture and by feature view (the input columns that a device sees).
+
+    The result is empty if all devices have the same architecture and view.
+    """
     labels = _device_model_labels(settings)
     names = list(dict.fromkeys(labels.tolist()))
     scores = {name: drop_nan(score[labels == name]) for name in names} if len(names) > 1 else {}
@@ -141,7 +150,10 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
 
 
 def measurement_columns(settings: Settings, evaluation: Evaluation, table: str) -> dict[str, Any]:
-    """Return the columns of all final measurements; `table` selects `Measurement.columns` or `.by_device`."""
+    """Return column → value for the measurements taken after training, such as the membership-inference attack.
+
+    `table` is `"columns"` for the columns of `metrics.csv`, or `"by_device"` for those of `devices.csv`.
+    """
     return {
         column: figure
         for spec, entry, _ in enabled_measurements(settings)
@@ -150,7 +162,7 @@ def measurement_columns(settings: Settings, evaluation: Evaluation, table: str) 
 
 
 def measurement_tables(experiment: Experiment, last: Evaluation) -> dict[str, str]:
-    """Return file name → text of each table that a measurement after the last round adds."""
+    """Return file name → CSV text for each measurement after training that writes a table of its own."""
     return {
         f"{entry.name}.csv": csv_text(entry.table(experiment, last.measured[spec]))
         for spec, entry, _ in enabled_measurements(experiment.settings)
@@ -159,13 +171,16 @@ def measurement_tables(experiment: Experiment, last: Evaluation) -> dict[str, st
 
 
 def local_test_columns(evaluation: Evaluation) -> dict[str, Any]:
-    """Return column → statistic of the devices' scores on their local test sets; empty without such sets."""
+    """Return the columns of `metrics.csv` that summarize the devices' scores on their local test sets, if any."""
     score = evaluation.private_score
     return {} if score is None else score_statistics(evaluation.metric, "private", score)
 
 
 def device_rows(experiment: Experiment, evaluation: Evaluation) -> list[dict]:
-    """Return a row of `devices.csv` per device for one evaluation; a model trained on pooled data is device 0."""
+    """Return the rows of `devices.csv` for one evaluation, one per device.
+
+    In centralized training, the single model is listed as device 0.
+    """
     settings = experiment.settings
     rows: list[dict[str, Any]] = [
         {
@@ -206,8 +221,8 @@ def build_summary(
       experiment: the experiment.
       last: last evaluation of the run.
       seconds_compile: seconds spent compiling.
-      rows: rows of `metrics.csv`, either new or read from the file.
-      reference: bytes of the reference sets, as in `metrics_row`.
+      rows: rows of `metrics.csv`, either computed in this process or read back from the file as strings.
+      reference: bytes of the reference sets that devices received before the first round.
     """
     messages = experiment.simulation.message_bytes
     parameters = experiment.population.parameter_counts()

@@ -1,4 +1,4 @@
-"""Settings and data with which a saved run may continue."""
+"""Restores the settings of a saved run, and checks that the run is resumed with the same settings and data."""
 
 import contextlib
 import dataclasses
@@ -32,7 +32,9 @@ _SCHEDULES = [name for name, field in setting_fields(Settings).items() if field.
 
 
 def saved_config(path: Path) -> dict[str, Any]:
-    """Read a run's `config.json`, with flags of earlier versions upgraded, and defaults for newer settings.
+    """Read the `config.json` of the run in the folder `path`, and translate its flags for this version of ddjax.
+
+    Settings that did not exist when the run was saved get their defaults.
 
     Raises:
       InputError: the file is missing or damaged.
@@ -45,11 +47,11 @@ def saved_config(path: Path) -> dict[str, Any]:
 
 
 def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> Settings:
-    """Replace settings that were not given with the settings of the saved run, instead of this version's defaults.
+    """When resuming a run, fill in the settings that the user did not give with the values that the run saved.
 
     Most output and execution settings are not replaced, because they may change when a run is resumed. If the folder is
-    missing or empty, only `resume` changes, to false, because a new run starts there. `include` is never taken from the
-    folder, because a folder from elsewhere could then execute any code.
+    missing or empty, a new run starts there, and the only change is that `resume` becomes false. The setting `include`,
+    which names Python files to import, is never restored, because an untrusted folder could then execute any code.
 
     Args:
       settings: settings to complete, with the `output_dir` of the run.
@@ -101,7 +103,10 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
 
 
 def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
-    """Return the strategies that `autotune` picked for a resumed run; `None` if it was not tuned on this hardware."""
+    """Return the execution strategies that `autotune` picked when the run that is now resumed began.
+
+    The result is `None` if no run is resumed, or if the run was not autotuned on this hardware.
+    """
     if not (settings.resume and settings.output_dir):
         return None
     config = saved_config(Path(settings.output_dir).expanduser())
@@ -112,9 +117,11 @@ def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
 
 @contextlib.contextmanager
 def recorded_models(settings: Settings) -> Iterator[Settings]:
-    """Within the block, use the pretrained models of a resumed run; yield settings with the models' stored names.
+    """Within the `with` block, resolve the names of pretrained models as they were resolved when the run began.
 
-    The settings `models` and `proxy` may give new locations of these models.
+    Yield `settings` with the model names that the resumed run stored. If no run is resumed, nothing changes.
+
+    If a pretrained model has moved, the user can give its new location in the setting `models` or `proxy`.
     """
     if not (settings.resume and settings.output_dir):
         yield settings
@@ -134,9 +141,9 @@ def _format_saved_version(config: Mapping[str, Any]) -> str:
 
 
 def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
-    """Refuse to resume a run with other settings, unless the differences do not affect the results so far.
+    """Raise `InputError` if `settings` differ from those of the saved run in a way that affects its results so far.
 
-    A file may lie at another path, because `check_data` compares its content.
+    The path of an input file may differ, because `check_data` compares the file's content instead.
 
     Args:
       settings: settings with which to resume the run.
@@ -175,7 +182,7 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
 
 
 def find_moved_files(settings: Settings, config: Mapping[str, Any]) -> dict[str, str]:
-    """Return setting → saved value, for the settings whose files may have moved since the run was saved."""
+    """Return setting → saved value for the settings that differ from the saved run's only in the paths of files."""
     data, saved = config.get("data", {}), config["flags"]
     files = ("dataset", "reference_dataset", "extra_test")
     names = [name for name in files if saved[name] in data.get("files", ())]
@@ -191,7 +198,7 @@ def find_moved_files(settings: Settings, config: Mapping[str, Any]) -> dict[str,
 
 
 def _profile_names(clock: str) -> list[str]:
-    """Return the profiles in `--clock` without the folders of files."""
+    """Split a value of `--clock` into its hardware profiles, and shorten each file path to the file's name."""
     files = profile_files(clock)
     return [Path(part).name if part in files else part for part in clock.split("+")]
 
@@ -209,7 +216,7 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
       config: content of the run's `config.json`.
 
     Returns:
-      A note on the files that lie at other paths than before, with the same content; empty if there are none.
+      A message that tells the user which input files have moved but are unchanged; empty if there are none.
 
     Raises:
       InputError: the data or the graph have changed since the run began, or this version reads them differently.
@@ -253,7 +260,10 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
 
 
 def note_changed_messages(experiment: Experiment, snapshot: Snapshot, last: Evaluation) -> str:
-    """Return a note if a resumed run's message sizes have changed since it was saved; otherwise an empty string."""
+    """If message sizes have changed since the resumed run was saved, return a warning that gives both byte counts.
+
+    The result is an empty string otherwise.
+    """
     total = accounting.count_bytes(
         snapshot.messages, experiment.simulation.message_bytes, experiment.problem.network
     ).total
@@ -269,7 +279,8 @@ def upgrade_state(experiment: Experiment, state: Any) -> Any:
     """Convert an algorithm's state from the first storage format (commit 442a648) to the current format.
 
     Raises:
-      InputError: the state lacks something that a round needs.
+      InputError: the state is that of gossip learning, and the ages of its models cannot be converted from optimizer
+        steps to examples.
     """
     if experiment.settings.algorithm != "gossip":
         return state

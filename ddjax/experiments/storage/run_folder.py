@@ -1,4 +1,4 @@
-"""Folder of one run, with its settings, a row per evaluation, a row per device and evaluation, and a summary."""
+"""Output folder of one run, which holds `config.json`, `metrics.csv`, `devices.csv` and `summary.json`."""
 
 import csv
 import datetime
@@ -33,7 +33,8 @@ from ddjax.simulation import Checkpoints
 class RunFolder:
     """Folder of a run, locked by this process.
 
-    If there are several processes, only process 0 writes into the folder, and it tells the others what it found.
+    If there are several processes, only process 0 checks the folder and writes into it. It broadcasts the results of
+    its checks to the other processes.
 
     Args:
       settings: settings of the run.
@@ -43,8 +44,8 @@ class RunFolder:
       checkpoints: checkpoints of the run.
 
     Raises:
-      InputError: the folder is not empty although no run is resumed, a running process uses it, or it holds no
-        run that these settings can resume.
+      InputError: another process uses the folder, the folder of a new run is not empty, or the folder of a resumed run
+        holds no run that matches `settings`.
     """
 
     def __init__(self, settings: Settings):
@@ -58,7 +59,7 @@ class RunFolder:
         self._metrics, self._devices = self.path / "metrics.csv", self.path / "devices.csv"
 
     def _acquire(self) -> str:
-        """Lock the folder, check the tables of a resumed run, and return the path."""
+        """Lock the folder and return its path; when resuming, also check the saved settings and CSV files."""
         settings = self._settings
         stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
         name = Path(settings.dataset.split(":")[0]).name.split(".")[0]
@@ -113,9 +114,9 @@ class RunFolder:
             self._lock.release()
 
     def rows(self) -> list[dict[str, str]]:
-        """Return the rows of `metrics.csv`, except a last row that was cut short.
+        """Return the rows of `metrics.csv`, without the last row if it was only partly written.
 
-        There are no rows if the run was killed after `create` had cut the table back to round 0.
+        The list is empty if the run was resumed from round 0 and killed before it wrote a row again.
 
         Raises:
           InputError: the file is missing or damaged.
@@ -132,10 +133,10 @@ class RunFolder:
         raise InputError(f"cannot resume: {str(self._metrics)!r} is missing or damaged")
 
     def create(self, experiment: Experiment, resumed_round: int = 0) -> None:
-        """Write `config.json`, and cut the tables of a resumed run back to the checkpoint.
+        """Write `config.json`; when resuming, also remove the CSV rows from the round of the checkpoint onwards.
 
-        The tables are cut in place. If the run is killed here, rows before the checkpoint are untouched, and the next
-        resume cuts the rest.
+        `metrics.csv` and `devices.csv` are truncated in place. If the process is killed meanwhile, the rows before the
+        checkpoint stay intact, and the next resume completes the truncation.
 
         Args:
           experiment: the experiment.
@@ -159,7 +160,7 @@ class RunFolder:
             raise InputError(f"cannot write to output_dir {str(self.path)!r}: {error.strerror}") from None
 
     def add(self, row: dict, devices: Sequence[dict]) -> None:
-        """Add an evaluation to the tables.
+        """Append the results of one evaluation to `metrics.csv` and `devices.csv`.
 
         Args:
           row: row of `metrics.csv`.
@@ -170,7 +171,7 @@ class RunFolder:
             _append_rows(self._devices, devices)
 
     def replace_last(self, row: dict, devices: Sequence[dict]) -> None:
-        """Replace the last evaluation in the tables; the arguments are as in `add`."""
+        """Replace the rows of the last evaluation with `row` in `metrics.csv` and with `devices` in `devices.csv`."""
         for path in (self._metrics, self._devices):
             truncate_file(path, _round_offsets(path, b"round,")[row["round"]])
         self.add(row, devices)
@@ -196,7 +197,7 @@ class RunFolder:
 
 
 def _append_rows(path: Path, rows: Sequence[dict]) -> None:
-    """Append rows to a table; write a header if the file is new, and add columns that an older table lacks."""
+    """Append rows to a CSV file; write a header if the file is new, and add any columns that an existing file lacks."""
     with errors_with_filename(path):
         with path.open("a+", newline="") as file:
             file.seek(0)
@@ -212,7 +213,9 @@ def _append_rows(path: Path, rows: Sequence[dict]) -> None:
 
 
 def _round_offsets(path: Path, head: bytes) -> dict[float, int]:
-    """Map each round of a table to the byte offset of its first row, and infinity to the end of the last full row.
+    """Map each round in a CSV file to the byte offset of the round's first row.
+
+    The extra key `math.inf` maps to the offset at which the last complete row ends.
 
     The map is empty if there is no file: runs of earlier versions have no `devices.csv`. Raise `InputError` if the file
     is damaged.

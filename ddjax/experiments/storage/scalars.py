@@ -22,7 +22,7 @@ def check_tensorboard(folder: str) -> None:
 
 
 class Scalars:
-    """Event file of a run: a scalar per column of `metrics.csv`, settings, scores of devices, and figures.
+    """Writer of a run's TensorBoard event file, which holds its metrics, settings, device scores and figures.
 
     Args:
       folder: folder of the event file, made when the first row is added; `None` to write no file.
@@ -40,7 +40,7 @@ class Scalars:
             check_tensorboard(str(folder))
 
     def add(self, row: Mapping[str, Any], score: np.ndarray | None = None) -> None:
-        """Add an evaluation.
+        """Write the results of one evaluation to the TensorBoard event file.
 
         Args:
           row: row of `metrics.csv`; each column becomes a scalar.
@@ -84,7 +84,8 @@ class Scalars:
     def _start(self) -> None:
         """Open the file, and write the settings as text and as hyperparameters.
 
-        In a resumed run, the current round and later rounds are cut from earlier event files, and written again.
+        In a resumed run, the events from the current round onwards are first removed from the existing event files,
+        because the run will log these rounds again.
         """
         from tensorboard.plugins.hparams.summary_v2 import hparams_pb
         from tensorboard.plugins.text.summary_v2 import text_pb

@@ -1,4 +1,4 @@
-"""Curves of a study, and properties that are known before a curve is run."""
+"""Convergence curves of a study, and properties of their runs that are known before training."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -18,15 +18,15 @@ from ddjax.types import Problem
 
 
 class Curve(NamedTuple):
-    """Measurements of one combination of settings, run with every seed.
+    """Convergence curve: the quantities measured over the rounds for one configuration, which is run with every seed.
 
     Attributes:
       label: settings that distinguish the curve from the others.
       cells: one run per seed.
-      rounds: `[T]` measured rounds.
-      values: quantity → `[S, T]` values for `S` seeds.
-      devices: quantity → `[S, T, N]` values of the devices.
-      facts: metadata of the curve for the summary, by name.
+      rounds: the `[T]` rounds at which measurements were taken.
+      values: name of a quantity, such as `consensus_error` → its `[S, T]` values for `S` seeds.
+      devices: name of a quantity → its `[S, T, N]` values on each of the `N` devices.
+      facts: metadata for `summary.json` by name, such as the spectral gap and the slopes that theory predicts.
     """
 
     label: str
@@ -38,7 +38,7 @@ class Curve(NamedTuple):
 
 
 def convergence_measure(cell: SweepRun) -> Callable | None:
-    """Return the function that measures the convergence of a run's algorithm; `None` if no function does."""
+    """Return the function that measures convergence for a run's algorithm; `None` if the algorithm defines none."""
     return ALGORITHMS.parse(cell.settings.algorithm).entry.measure
 
 
@@ -51,7 +51,10 @@ def group_differing_in(cells: Sequence[SweepRun], name: str) -> list[list[int]]:
 
 
 def has_closed_form(cell: SweepRun, problem: Problem) -> bool:
-    """Return whether the solution has a closed form: linear models, squared loss and not too many coefficients."""
+    """Return whether the run's optimum can be computed in closed form.
+
+    This requires linear models, squared loss, and at most `least_squares.LARGEST` coefficients over all devices.
+    """
     models = {name.split(":")[0] for name in cell.settings.models.split("+")}
     unknowns = len(problem.private_indices) * (math.prod(problem.x.shape[1:]) + 1)
     linear = models == {"linear"} and not cell.settings.proxy
@@ -70,10 +73,10 @@ def is_full_batch(cell: SweepRun) -> bool:
 
 
 def reached_solution(cell: SweepRun, distance: np.ndarray) -> bool:
-    """Return whether a curve has reached the solution, up to the floating-point precision of its runs.
+    """Return whether the runs of one configuration have converged to the exact solution, up to rounding errors.
 
     Args:
-      cell: a run of the curve.
+      cell: any one of these runs, which gives the floating-point precision.
       distance: relative distance of each seed's run to the solution.
     """
     return bool(np.mean(distance) < (1e-8 if cell.settings.precision == "float64" else 1e-4))
@@ -85,16 +88,19 @@ def mixes_plainly(settings: Settings) -> bool:
 
 
 def step_sizes(settings: Settings, name: str, rounds: np.ndarray) -> np.ndarray:
-    """Compute the schedule of `learning_rate` or `consensus_step_size` at `[T]` rounds, relative to its first value."""
+    """Return the factors by which a step size's schedule scales its initial value in the given `[T]` rounds.
+
+    `name` selects the step size: `learning_rate` or `consensus_step_size`.
+    """
     factor = build_schedule(getattr(settings, f"{name}_schedule")).step_sizes(1.0, settings.rounds)
     return np.broadcast_to(factor(rounds), rounds.shape)
 
 
 def is_time_invariant(cell: SweepRun, topology: Topology) -> bool:
-    """Return whether every round applies the same linear map to linear models, apart from the consensus step size.
+    """Return whether every round applies the same update, which is a linear map if the models are linear.
 
     This holds only if each round takes one SGD step on all data with a constant step size, and uses the same mixing
-    matrix.
+    matrix. The consensus step size is not checked and may still vary.
     """
     settings = cell.settings
     step = (settings.optimizer, settings.learning_rate_schedule, settings.local_steps, settings.local_epochs)

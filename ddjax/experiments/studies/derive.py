@@ -19,17 +19,17 @@ _MOST_ROUNDS = 10_000_000  # largest derived number of rounds that is run
 def prepare_curve(
     cells: Sequence[SweepRun], describe_data: Callable[[Experiment], list[str]] | None = None
 ) -> tuple[list[SweepRun], dict[str, float], list[str]]:
-    """Build each run of a curve once, to find mistakes early, and derive the step size and the rounds if they are 0.
+    """Check the runs of one configuration by building them, and derive `learning_rate` and `rounds` if they are 0.
 
     Args:
       cells: one run per seed.
       describe_data: function that returns the lines that describe the data of an experiment; `None` for no lines.
 
     Returns:
-      The runs, the derived settings by name, and the lines that describe the data.
+      The runs with the derived settings filled in, the derived settings by name, and the lines that describe the data.
 
     Raises:
-      InputError: a setting is wrong, or nothing can be derived from the settings.
+      InputError: a setting is wrong, or `learning_rate` or `rounds` is 0 but cannot be derived for this configuration.
     """
     names = [name for name in ("learning_rate", "rounds") if not getattr(cells[0].settings, name)]
     steps, rounds, lines = [], [], []
@@ -70,6 +70,9 @@ def prepare_curve(
 
 
 def consensus_rule(cell: SweepRun, experiment: Experiment) -> tuple[str, np.ndarray, float]:
-    """Return the consensus rule, mixing matrix and consensus step size; `local` counts as the rule `neighbors`."""
+    """Return a run's consensus rule (its setting `consensus`), its mixing matrix and its consensus step size.
+
+    For algorithms other than `distillation`, such as `local`, the rule `neighbors` is returned.
+    """
     consensus = cell.settings.consensus if cell.settings.algorithm == "distillation" else "neighbors"
     return consensus, experiment.topology.matrices[0].toarray(), experiment.consensus_step_size or 0.0

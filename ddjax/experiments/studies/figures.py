@@ -1,4 +1,4 @@
-"""Figures of a study."""
+"""Figures of a convergence study."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -54,7 +54,10 @@ def _draw_over_rounds(
     name: str,
     quantity: str,
 ) -> Figure:
-    """Draw the geometric mean over seeds, a band for their range, and the fitted line over the fitted rounds."""
+    """Plot one quantity against the round, as the geometric mean over seeds for each configuration in `curves`.
+
+    A band shows the range over seeds. A dotted line shows the fitted rate, over the rounds that were used for the fit.
+    """
     fig = Figure(figsize=(7.2, 4.2 + 0.2 * len(curves)), layout="constrained")
     axis = fig.subplots()
     for curve, result, look, values in zip(curves, summary["curves"], looks, series, strict=True):
@@ -81,7 +84,10 @@ def _draw_over_rounds(
 
 
 def _draw_device_gradients(curves: Sequence[Curve]) -> Figure:
-    """Draw a panel per curve, with a line per device and seed, coloured by the device's number of neighbours."""
+    """Plot each device's squared gradient norm against the round, with one subplot per configuration in `curves`.
+
+    There is a line for each device and seed, coloured by the device's number of neighbours.
+    """
     columns = min(len(curves), 3)
     rows = math.ceil(len(curves) / columns)
     fig = Figure(figsize=(1.2 + 3.2 * columns, 0.8 + 2.6 * rows), layout="constrained")
@@ -107,7 +113,10 @@ def _draw_device_gradients(curves: Sequence[Curve]) -> Figure:
 
 
 def _draw_dependence(x: str, groups: Sequence[dict[str, Any]]) -> Figure:
-    """Draw a panel per quantity, with every seed and the fitted lines."""
+    """Plot the final value of each quantity against `x`, which is the spectral gap or the number of devices.
+
+    Each quantity has a subplot, with a point per run and the fitted log-log lines.
+    """
     names = [name for name in groups[0]["slopes"] if any(group["slopes"][name] for group in groups)]
     fig = Figure(figsize=(1 + 3.6 * len(names), 4), layout="constrained")
     axes = fig.subplots(1, len(names), squeeze=False)

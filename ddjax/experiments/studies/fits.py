@@ -12,7 +12,11 @@ from ddjax.theory import rates
 
 
 def fit_slope(x: np.ndarray, values: np.ndarray, window: tuple[float, float], scale: str = "log-log") -> dict | None:
-    """Fit a slope; return `None` if the values are not positive and finite."""
+    """Fit the slope of `log(values)` against `log(x)`, or against `x` if `scale` is `semi-log`.
+
+    Only points with `x` in `window` are used. The result is `None` if no fit is possible, for example because the
+    values are not positive and finite.
+    """
     try:
         return rates.fit_slope(x, values, window, scale)._asdict()
     except InputError:
@@ -30,7 +34,10 @@ def mask_rounding_noise(curve: Curve, name: str) -> np.ndarray:
 
 
 def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
-    """Fit the convergence rate of each quantity over the rounds in `window`, and the slope of each device per seed."""
+    """Fit the convergence rate of each measured quantity over the rounds from `window[0]` to `window[1]`.
+
+    The key `of_devices` holds the rates of the squared gradient norm for each seed and device.
+    """
     late = math.sqrt(window[0] * window[1]), window[1]
     fits: dict[str, Any] = {}
     for name in curve.values:
@@ -47,10 +54,11 @@ def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
 
 
 def fit_dependence(curves: Sequence[Curve]) -> list[dict[str, Any]]:
-    """Fit how the final values depend on the spectral gap of the graph and on the number of devices.
+    """Fit how the quantities measured in the last round depend on the graph's spectral gap and on the device count.
 
-    Log-log slopes are fitted over at least three curves that differ only in the graph, or only in the number of
-    devices. Curves that reach the solution are left out.
+    Each of `curves` holds the measurements of one configuration. A log-log slope is fitted to each set of at least
+    three configurations that differ only in the graph, or only in the number of devices. Configurations that converged
+    to the exact solution are left out.
     """
     names = ("gradient_norm_sq_mean", "consensus_error", "distance_to_solution")
     fits = []

@@ -1,4 +1,4 @@
-"""Slopes that theory predicts."""
+"""Convergence rates that theory predicts, as slopes on logarithmic plots."""
 
 from typing import Any
 
@@ -16,26 +16,33 @@ from ddjax.theory import rates
 def predict_slopes(
     cell: SweepRun, facts: dict[str, Any], rounds: np.ndarray, window: tuple[int, int]
 ) -> dict[str, dict[str, Any]]:
-    """Predict the slope of each quantity: its `scale`, its `value`, and whether the value is an upper `bound`.
+    """Predict from theory the slope at which each measured quantity falls over the rounds on a logarithmic plot.
+
+    The result maps a quantity to the plot's `scale` (`log-log` or `semi-log`), the slope's `value`, and `bound`, which
+    is true if the value is only an upper bound.
 
     In round `t`, `η_t` is the learning rate, `ζ_t` is the consensus step size, and `z_n` is the distillation target of
     device `n`. A schedule `(1 + t/τ)^−a` reaches the log-log slope `−a` only asymptotically. If a quantity falls like a
-    power of the step sizes, the prediction is therefore the slope of that power, fitted over the same `window`. For
-    consensus errors of stochastic methods, the orders below rest on our own arguments, not on theorems.
+    power of the step sizes, the prediction is therefore the slope of that power of the schedule, fitted over the same
+    `window` of rounds as the measurements. For consensus errors of stochastic methods, the orders below rest on our own
+    arguments, not on theorems.
 
-    - `tracking` with linear models, full batches and constant steps: in each round, the distance to the solution
-      shrinks by the factor `least_squares_rates.contraction_factor`, and squared quantities shrink by its square.
-    - The `gradient` rule has predictions under two conditions: `ζ_t` decays but is not summable, and the run is long
-      enough for the mean target `z̄` to reach the mean soft decision `s̄` (for `1/t`, this needs `ζ_0 τ ≥ 10`). With
-      full batches, targets of devices differ by the order of `ζ_t` times the difference of their soft decisions, so the
-      consensus error falls like `ζ_t²` or faster. For linear models that end at different points, the consensus error
-      and the squared gradient norm at `z̄` fall exactly like `ζ_t²`, and the distance to the solution falls like `ζ_t`
-      (`least_squares.target_matrix`). Stochastic gradients move `s̄` by the order of `η_t` per round, and `z̄` averages
-      these moves over `1/ζ_t` rounds. The consensus error then falls like `η_t² / ζ_t`, if this is more than `ζ_t²`.
+    - The consensus rule `tracking` with linear models, full batches and constant step sizes: in each round, the
+      distance to the solution shrinks by the factor `least_squares_rates.contraction_factor`, and squared quantities
+      shrink by its square.
+    - The consensus rule `gradient` has predictions under two conditions: `ζ_t` decays but is not summable, and the run
+      is long enough for the mean target `z̄` to reach the mean soft decision `s̄` (for `1/t`, this needs `ζ_0 τ ≥ 10`).
+      With full batches, targets of devices differ by the order of `ζ_t` times the difference of their soft decisions,
+      so the consensus error falls like `ζ_t²` or faster. For linear models that converge to different parameters on
+      different devices, the consensus error and the squared gradient norm at `z̄` fall exactly like `ζ_t²`, and the
+      distance to the solution falls like `ζ_t` (`least_squares.target_matrix`). Stochastic gradients move `s̄` by the
+      order of `η_t` per round, and `z̄` averages these moves over `1/ζ_t` rounds. The consensus error then falls like
+      `η_t² / ζ_t`, if this is more than `ζ_t²`.
     - Averaging of parameters, and `tracking` with stochastic gradients: devices differ by at most the order of `η_t`.
-    - Averaging with stochastic gradients on non-convex losses: the squared gradient norm, averaged over rounds with
-      weights `η_t`, is at most of the order of `(1 + Σ η_t²) / Σ η_t` (Ghadimi and Lan 2013; for D-SGD, Lian et al.
-      2017 and Koloskova et al. 2020). If `η_t` falls like `t^−a`, this order is `t^−min(a, 1 − a)` asymptotically.
+    - Parameter averaging with stochastic gradients on non-convex losses: the squared gradient norm, averaged over
+      rounds with weights `η_t`, is at most of the order of `(1 + Σ η_t²) / Σ η_t` (Ghadimi and Lan 2013; for D-SGD,
+      Lian et al. 2017 and Koloskova et al. 2020). If `η_t` falls like `t^−a`, this order is `t^−min(a, 1 − a)`
+      asymptotically.
     """
     settings, laws = cell.settings, {}
     distills = settings.algorithm == "distillation" and mixes_plainly(settings)
@@ -45,7 +52,10 @@ def predict_slopes(
     averages = settings.algorithm in ("dsgd", "choco", "push_sum") and preserves_mean
 
     def predict(name: str, *curves: np.ndarray, bound: bool = False) -> None:
-        """Predict that a quantity falls like the sum of `curves`, that is, like the slowest of them."""
+        """Record the prediction that the quantity `name` falls like the sum of the sequences `curves`.
+
+        The predicted log-log slope is that of the sequence that falls most slowly.
+        """
         fits = [rates.fit_slope(rounds, curve[None], window).value for curve in curves]
         laws[name] = {"scale": "log-log", "value": max(fits), "bound": bound}
 
@@ -74,7 +84,10 @@ def predict_slopes(
 
 
 def _step_sum_diverges(settings: Settings, facts: dict[str, Any]) -> bool:
-    """Return whether the consensus step sizes decay but have a divergent sum; a `1/t` decay needs `ζ_0 τ ≥ 10`."""
+    """Return whether the consensus step sizes decay but have a divergent sum.
+
+    The schedule `ζ_0 / (1 + t/τ)` counts only if `ζ_0 τ ≥ 10`, because its sum otherwise grows too slowly.
+    """
     decay = build_schedule(settings.consensus_step_size_schedule)
     if decay.power == 1:
         return facts["consensus_step_size"] * decay.tau(settings.rounds) >= 10

@@ -1,4 +1,4 @@
-"""Runs the seeds of a curve, and measures their convergence."""
+"""Runs one configuration of a study with each seed, and measures its convergence."""
 
 import math
 import operator
@@ -52,12 +52,12 @@ class StudyProgress(Protocol):
 def run_curve(
     cells: Sequence[SweepRun], label: str, derived: dict[str, float], study: StudySettings, display: StudyProgress
 ) -> Curve:
-    """Run the seeds of a curve and measure them.
+    """Run one configuration with each of its seeds, and return the measured convergence curve.
 
     Args:
       cells: one run per seed.
       label: label of the curve.
-      derived: settings that were derived, by name.
+      derived: `learning_rate` and `rounds` by name, if ddjax derived them from theory.
       study: settings of the study.
       display: receiver of the progress of each run.
     """
@@ -134,18 +134,21 @@ def _collect_measurements(
 
 
 def measured_rounds(settings: Settings, points: int) -> np.ndarray:
-    """Choose at most `points` rounds, evenly spaced on a logarithmic scale."""
+    """Choose at most `points` rounds at which to measure convergence, evenly spaced on a logarithmic scale."""
     return np.unique(np.round(np.geomspace(1, settings.rounds, points)).astype(int))
 
 
 def in_degrees(matrices: Sequence[Any]) -> list[int]:
-    """Count the neighbours from which each device receives, in any round of a cycle or any draw of a random graph."""
+    """Return for each device the number of other devices from which it receives in any of the mixing `matrices`."""
     links = reduce(operator.add, map(abs, matrices)) != 0
     return (links.sum(axis=1) - links.diagonal()).tolist()
 
 
 def _build_measure(cell: SweepRun, experiment: Experiment, solved: bool) -> Callable:
-    """Make the function that measures a state, for `Simulation.record`."""
+    """Build the function that `Simulation.record` calls to measure convergence from the algorithm's state.
+
+    If `solved` is true, the problem has a closed-form solution, and the function also returns the linear coefficients.
+    """
     settings = cell.settings
     kind: Any = convergence_measure(cell)
     if kind is measure_distillation:
@@ -166,7 +169,10 @@ def _build_measure(cell: SweepRun, experiment: Experiment, solved: bool) -> Call
 
 
 def _distance_to_centralized(problem: Problem, coefficients: np.ndarray) -> np.ndarray:
-    """Compute the relative distances `[T]` of the devices to the model that minimizes their mean loss."""
+    """Compute the relative distance between the devices' linear models and the minimizer of their mean loss.
+
+    The result has shape `[T]`, with one distance per measured round.
+    """
     equations = least_squares.normal_equations(problem, coefficients.shape[-1])
     solution = least_squares.shared_model_solution(equations)
     return least_squares.relative_distance(
@@ -177,7 +183,10 @@ def _distance_to_centralized(problem: Problem, coefficients: np.ndarray) -> np.n
 def compare_with_solution(
     cell: SweepRun, experiment: Experiment, coefficients: np.ndarray
 ) -> tuple[np.ndarray, dict[str, float]]:
-    """Compute distances to the solution, and predictions for a run with constant steps on all data.
+    """Return the relative distances of the linear models to the exact solution, and what theory predicts for them.
+
+    There is one distance per measured round. The dictionary of theoretical values is filled only for distillation with
+    full batches and constant step sizes.
 
     `predicted_distance` is the distance from the iteration's fixed point to the solution. If the two coincide, there is
     also `predicted_rate`, the logarithm of the factor by which the distance shrinks per round.
@@ -204,7 +213,10 @@ def compare_with_solution(
 
 
 def fit_window(rounds: np.ndarray, text: str) -> tuple[int, int]:
-    """Parse `--window` into the first and last round of the fits; the default is the last 90 % of the rounds."""
+    """Parse `text`, the value of `--window`, into the first and the last round over which rates are fitted.
+
+    If `text` is empty, the fits use the last 90 % of the rounds.
+    """
     last = int(rounds[-1])
     if not text:
         return max(last // 10, 1), last

@@ -41,7 +41,7 @@ curvature shown by at most the uncertainty."""
 
 
 def write_tables(folder: Path, curves: Sequence[Curve], summary: dict[str, Any]) -> None:
-    """Write the tables of all curves so far into a folder, which is made if it does not exist."""
+    """Write the CSV files and summaries of the convergence `curves` measured so far; create `folder` if necessary."""
     folder.mkdir(parents=True, exist_ok=True)
     rows, of_devices = [], []
     for curve in curves:
@@ -61,7 +61,7 @@ def write_tables(folder: Path, curves: Sequence[Curve], summary: dict[str, Any])
 
 
 def write_figures_and_page(folder: Path, curves: Sequence[Curve], summary: dict[str, Any]) -> None:
-    """Draw the figures, and write the page that shows them."""
+    """Save the figures of a convergence study in `folder`, and write `summary.md`, which shows them."""
     from ddjax.experiments.figures.figure_style import default_style  # slow to import
     from ddjax.experiments.studies.figures import draw_study_figures
 
@@ -78,7 +78,7 @@ def write_figures_and_page(folder: Path, curves: Sequence[Curve], summary: dict[
 
 
 def describe_curve(curve: dict[str, Any]) -> str:
-    """Describe the end of a curve and its slopes in a few lines, for the console."""
+    """Describe the final values and the convergence rates of one configuration in a few lines, for the console."""
     lines = [f"{curve['label']}: {_describe_outcome(curve)}, after {curve['flags']['rounds']:,} rounds"]
     for name in _SHOWN:
         if final := _format_number(_mean(curve["final"][name])):
@@ -113,7 +113,7 @@ def _format_slope_range(slopes: Sequence[float]) -> str:
 
 
 def _short_label(name: str) -> str:
-    """Return the label of a quantity without the part that says how it is averaged."""
+    """Return the label of a measured quantity without qualifiers such as `mean over devices`."""
     return QUANTITIES[name].split(",")[0]
 
 
@@ -122,7 +122,7 @@ def _format_number(value: float | None, number_format: str = ".2e") -> str:
 
 
 def _describe_outcome(curve: dict[str, Any]) -> str:
-    """Describe in words whether, and to what, a curve converges."""
+    """Say in a few words how the runs of one configuration ended, such as `diverged` or `distance still falling`."""
     if not np.isfinite(curve["final"]["objective"]).all():
         return "diverged"
     distance, quantity = _mean(curve["final"]["distance_to_solution"]), "distance" if curve["solved"] else "gradients"
@@ -137,7 +137,7 @@ def _describe_outcome(curve: dict[str, Any]) -> str:
 
 
 def _markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Write a table without the columns that are empty in all rows."""
+    """Return the lines of a Markdown table, omitting the columns that are empty in all rows."""
     columns = [index for index, _ in enumerate(head) if any(row[index] for row in rows)]
     return [f"| {' | '.join(line[index] for index in columns)} |" for line in (head, ["---"] * len(head), *rows)] + [""]
 
@@ -166,7 +166,7 @@ def _render_page(summary: dict[str, Any], images: dict[str, str]) -> str:
 
 
 def _final_values_section(curves: Sequence[dict[str, Any]]) -> list[str]:
-    """Write the section on the final values of each curve."""
+    """Return the Markdown section that lists each configuration's measurements after the last round."""
     head = ["curve", "seeds", "rounds", "step size", "verdict", "squared gradient norm, mean / largest device"]
     head += ["at their own targets", "consensus error", "relative distance to the solution", "predicted distance"]
     rows = []
@@ -189,7 +189,7 @@ def _final_values_section(curves: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
-    """Write the section on the convergence rates of each curve."""
+    """Return the Markdown section that lists each configuration's fitted convergence rates."""
     head = ["curve", "squared gradient norm", "slopes of single devices, least to most steep", "averaged over rounds"]
     head += ["consensus error", "distance to the solution", "spectral gap", "decay of pure mixing, measured / theory"]
     rows = []
@@ -212,7 +212,7 @@ def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _dependence_section(x: str, groups: Sequence[dict[str, Any]]) -> list[str]:
-    """Write the section on how the final values depend on `x`."""
+    """Return the Markdown section on how the last round's measurements depend on `x` (spectral gap or device count)."""
     columns = dict.fromkeys(str(value) for group in groups for value in group["values"])
     names = list(groups[0]["slopes"])
     rows = [
@@ -229,7 +229,7 @@ def _dependence_section(x: str, groups: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _endpoints_row(curve: dict[str, Any]) -> list[str]:
-    """Return the table row that summarizes the curvature at the final points of a curve."""
+    """Return the table row that summarizes the curvature of the loss at the final models of one configuration."""
     points = curve["endpoints"]
     verdicts = [point["verdict"] for point in points]
     lowest = min(points, key=lambda point: point["smallest"])

@@ -1,4 +1,4 @@
-"""Runs a convergence study curve by curve, and stores the results after each curve."""
+"""Runs a convergence study one configuration at a time, and stores the results after each configuration."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -19,11 +19,11 @@ from ddjax.experiments.sweeps.plan import SweepRun
 
 
 class PlannedCurve(NamedTuple):
-    """Curve whose settings are checked and complete, but which has not run yet.
+    """Configuration of a convergence study whose settings are checked and complete, but which has not run yet.
 
     Attributes:
       cells: one run per seed.
-      derived: the step size and the number of rounds by name, if they were derived.
+      derived: `learning_rate` and `rounds` by name, if ddjax derived them from theory.
       lines: lines that describe the data.
     """
 
@@ -35,7 +35,9 @@ class PlannedCurve(NamedTuple):
 def plan_curves(
     cells: Sequence[SweepRun], study: StudySettings, describe_data: Callable[[Experiment], list[str]] | None = None
 ) -> list[PlannedCurve]:
-    """Group the runs that differ only in their seed into curves, check them, and derive their missing settings.
+    """Group the runs that differ only in their seed; each group will give one convergence curve.
+
+    The runs are checked, and `learning_rate` and `rounds` are derived from theory where they are 0.
 
     Args:
       cells: all runs of the study.
@@ -43,7 +45,8 @@ def plan_curves(
       describe_data: function that returns the lines that describe the data of an experiment.
 
     Raises:
-      InputError: a setting is wrong or cannot be derived, or the window of the fits has too few measured rounds.
+      InputError: a setting is wrong or cannot be derived, or `--window`, over which rates are fitted, contains fewer
+        than two measured rounds.
     """
     curves = [
         PlannedCurve(*prepare_curve([cells[i] for i in indices], describe_data))
@@ -62,10 +65,12 @@ def plan_curves(
 def run_curves(
     planned: Sequence[PlannedCurve], study: StudySettings, folder: Path, command: str, progress: StudyProgress
 ) -> tuple[list[Curve], dict[str, Any]]:
-    """Run the curves, and rewrite the tables after each one, so that an interrupted study keeps the finished curves.
+    """Run each planned configuration with all its seeds, and measure its convergence curve.
+
+    The result files are rewritten after each configuration, so that an interrupted study keeps the finished ones.
 
     Args:
-      planned: curves to run.
+      planned: configurations to run.
       study: settings of the study.
       folder: folder into which the tables are written.
       command: command line that started the study, which the summary records.

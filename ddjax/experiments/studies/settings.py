@@ -32,7 +32,7 @@ _HELP = {
 
 @dataclasses.dataclass(frozen=True)
 class StudySettings:
-    """Settings of a study as a whole."""
+    """Settings that apply to a convergence study as a whole, not to its individual runs."""
 
     points: int = _study(
         60, "Maximum number of measured rounds, which are evenly spaced on a logarithmic scale.", minimum=2
@@ -51,27 +51,30 @@ class StudySettings:
     output_dir: str = _study("", "Folder to write into, new or empty; default runs/convergence-<time>.")
 
     def check(self) -> None:
-        """Raise `InputError` for values that no study can have."""
+        """Raise `InputError` if a setting has an invalid value."""
         for name, field in setting_fields(self).items():
             field.check(getattr(self, name))
 
 
 def measurable_algorithms() -> list[str]:
-    """List the algorithms whose convergence is measured."""
+    """List the algorithms that a convergence study supports."""
     return [entry.name for entry in ALGORITHMS.entries() if entry.measure]
 
 
 def check_algorithm(name: str) -> None:
-    """Raise `InputError` for an algorithm whose convergence is not measured."""
+    """Raise `InputError` if convergence studies do not support the algorithm `name`."""
     if ALGORITHMS.parse(name).entry.measure is None:
         raise InputError(f"convergence of {name!r} is not measured; accepted: {', '.join(measurable_algorithms())}")
 
 
 def study_fields() -> dict[str, Field]:
-    """Return the flags of a study: its own, some sweep flags, and a list-valued flag for each relevant setting.
+    """Return name → definition for the command-line flags of a convergence study.
 
-    A study stores no run and evaluates nothing on the test set. Settings that are used only by algorithms whose
-    convergence is not measured are left out.
+    These are the fields of `StudySettings`, the sweep flags `seeds`, `zip` and `exclude`, and the settings of a run,
+    most of which accept a list of values.
+
+    Output and evaluation settings are left out, because a study stores no individual runs and does not use the test
+    set. Settings that belong only to algorithms that studies do not support are also left out.
     """
     flags = setting_fields(StudySettings)
     sweep = {
@@ -90,5 +93,5 @@ def study_fields() -> dict[str, Field]:
 
 
 def shared_settings(values: dict) -> dict:
-    """Select, from the values of the flags, the settings that hold for all curves of a study."""
+    """Select from the parsed flags `values` the settings that take a single value for all runs of a study."""
     return {name: values[name] for name in WHOLE if name in values}

@@ -27,7 +27,7 @@ def format_fit(fit: dict[str, Any], number_format: str = ".2f") -> str:
 
 
 def format_slope(facts: dict[str, Any], name: str) -> str:
-    """Format a fitted slope, followed by the slope that theory predicts, if any."""
+    """Format the fitted convergence rate of the quantity `name`, followed by the theoretical rate if there is one."""
     law = facts["theory"].get(name)
     scale = law["scale"] if law else "log-log"
     fit, late = facts["slopes"][name][scale], facts["slopes"][name]["log-log, late"]

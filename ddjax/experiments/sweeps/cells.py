@@ -20,7 +20,7 @@ from ddjax.simulation import Simulation
 
 
 class Stopped(Exception):
-    """The sweep ends early: it was interrupted, or its folder cannot be written to."""
+    """Exception that ends a sweep early because it was interrupted or because its folder cannot be written to."""
 
 
 class Report(NamedTuple):
@@ -29,7 +29,7 @@ class Report(NamedTuple):
     Attributes:
       round: number of completed rounds.
       row: latest row of the run's `metrics.csv` if TensorBoard is to record it; otherwise empty.
-      note: line of progress from autotuning; otherwise empty.
+      note: progress message while `autotune` times execution strategies; otherwise empty.
     """
 
     round: int
@@ -42,7 +42,7 @@ class Outcome(NamedTuple):
 
     Attributes:
       result: the result in a few words.
-      texts: file name → text to be stored; empty if the run failed.
+      texts: file name → content, for the files to write into the run's folder; empty if the run failed.
       files: path → digest, for each file from which the run's data or graph is read.
       reason: why the run failed; empty if it did not fail.
       trace: traceback of an error that is not the user's mistake; otherwise empty.
@@ -95,8 +95,9 @@ def execute_run(
     Args:
       settings: settings of the run.
       mesh: accelerators that execute the run.
-      like: simulation of another run with the same program on these accelerators; `None` if there is none.
-      report: called about every half second; it may raise `Stopped`.
+      like: simulation of an earlier run on these accelerators whose compiled code this run can reuse; `None` if there
+        is none.
+      report: function that receives the run's progress about every half second; it may raise `Stopped` to end the run.
 
     Returns:
       The outcome, even if the run fails, and the compiled simulation (`None` if the run failed).
@@ -131,7 +132,10 @@ def execute_run(
 
 
 def _format_local_test_scores(experiment: Experiment, state: Any, metric: str) -> str:
-    """Format the score of each local test example as CSV, for paired comparisons; empty without such examples."""
+    """Return CSV text with the device and the score of each local test example; empty if there are no such examples.
+
+    Reports use these scores to compare two runs example by example.
+    """
     if experiment.problem.private_test is None:
         return ""
     with execution.precision_scope(experiment.settings):

@@ -24,12 +24,15 @@ _RESTART = 300  # seconds within which a worker of this machine must start, also
 
 
 class _Topic(NamedTuple):
-    """Dask topic under which workers report to the client."""
+    """Named Dask event channel (topic) through which workers send progress reports to the client."""
 
     name: str
 
     def __call__(self, cell_name: str, report: Report) -> None:
-        """Send a report on a run; raise `Stopped` if the client has cancelled the run or has disconnected."""
+        """Send a run's progress report to the Dask client.
+
+        Raise `Stopped` if the client has cancelled the run or has disconnected.
+        """
         from distributed import get_worker  # an optional extra
 
         dask_worker = get_worker()
@@ -56,7 +59,7 @@ def connect_cluster(
       todo: runs to execute.
       check: called with path → digest of the files that the runs read, as each worker sees them; raises `InputError` if
         a digest is wrong.
-      warn: called with each note on workers that are lost, refused or awaited.
+      warn: called with a message when a worker dies, when a worker is rejected, or when the sweep waits for one.
 
     Raises:
       InputError: Dask is not installed, no scheduler answers at the address, or the local worker does not start.
@@ -112,13 +115,16 @@ def connect_cluster(
 
 
 def _close_connection(connection: Any) -> None:
-    """Close a client or a cluster; after a timeout, leave it to end with this process."""
+    """Close a Dask client or cluster; if closing times out, give up, because it will end with this process anyway."""
     with contextlib.suppress(OSError):  # the scheduler may already have exited
         connection.close(timeout=_CLOSE)
 
 
 def _probe_scheduler(address: str) -> None:
-    """Raise `InputError` if no scheduler answers; a Dask client would wait forever for a silent peer."""
+    """Raise `InputError` if no Dask scheduler answers at `address`.
+
+    Without this check, a Dask client would wait forever if something accepts the connection but never replies.
+    """
     from distributed import Security
     from distributed.core import rpc
 

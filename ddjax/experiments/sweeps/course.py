@@ -30,7 +30,10 @@ from ddjax.phrases import format_count
 
 
 def resolve_sweep_folder(sweep_dir: str, cells: Sequence[SweepRun], selection: str = "") -> Path:
-    """Find the folder of a sweep: `--sweep_dir`, or a name made from its runs and the flags of its `selection`."""
+    """Return the folder of a sweep: `sweep_dir` or, if that is empty, `runs/sweep-<hash>`.
+
+    The hash covers the names of the runs and the text `selection`, which holds the options of hyperparameter tuning.
+    """
     names = "".join(sorted(run.name for run in cells)) + selection
     try:
         return Path(sweep_dir or f"runs/sweep-{hashlib.sha256(names.encode()).hexdigest()[:8]}").expanduser()
@@ -49,10 +52,13 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
 
 
 def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter: Reporter = SILENT) -> list[Program]:
-    """Group runs by compiled program, estimate their costs, and report a description of their data.
+    """Group the runs that can share one compiled JAX program, and estimate the time and memory of each group's runs.
 
-    One run of each program is built here, before any run starts, so that mistakes in the settings are reported early.
-    With `autotune`, that run is timed, and all runs of its program get its strategies but keep their names.
+    A description of the runs' data is sent to `reporter`.
+
+    One run of each group is built here, before any run starts, so that mistakes in the settings are reported early.
+    With `autotune`, the fastest execution strategies are found for that run and applied to its whole group. This does
+    not change the names of the runs.
     """
     by_program: dict[tuple, list[SweepRun]] = {}
     for run in cells:
@@ -81,7 +87,10 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
 def plan_from_command_line(
     command_line: GivenSettings, settings: SweepSettings, as_then: bool = False
 ) -> list[SweepRun]:
-    """Plan the runs of a command line; with `as_then`, interpret it as in the first sweep format (see `legacy`)."""
+    """Expand a command line into the runs of a sweep.
+
+    If `as_then` is true, the flags have the meanings and defaults of the earliest version of ddjax (see `legacy`).
+    """
     common = {name: command_line.values[name] for name in WHOLE}
     lists = {name: command_line.values[name] for name in LISTED if name in command_line.present}
     if as_then:
@@ -92,11 +101,13 @@ def plan_from_command_line(
 def plan_or_continue(
     command_line: GivenSettings, settings: SweepSettings, reporter: Reporter = SILENT
 ) -> tuple[SweepSettings, list[SweepRun]]:
-    """Plan the runs; if their folder holds a sweep in the first format (see `legacy`), use that format's rules.
+    """Expand a command line into the runs of a sweep, which may continue an existing sweep.
+
+    If the earliest version of ddjax began that sweep, the flags keep their meanings from that version (see `legacy`).
 
     Returns:
-      The settings and the runs. If the command names no folder, but a sweep of the first format has the same runs, the
-      settings name the folder of that sweep.
+      The settings and the runs. If the command names no folder, but such an old sweep with the same runs exists, the
+      returned `sweep_dir` is the folder of that sweep.
     """
     if settings.sweep_dir:
         path = resolve_sweep_folder(settings.sweep_dir, [])
@@ -124,7 +135,7 @@ def plan_or_continue(
 
 
 def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
-    """Run the sweep that settings describe; return 0, or 3 if a run failed or diverged."""
+    """Run the sweep that `command_line` describes; return the exit code: 3 if a run failed or diverged, otherwise 0."""
     settings, runs = plan_or_continue(command_line, command_line.take(SweepSettings), reporter)
     plan.check_scheduler(settings, command_line.values["host_devices"])
     if command_line.values["tensorboard"]:
@@ -216,7 +227,7 @@ def select(
 
 
 def _describe_failed_runs(results: pd.DataFrame) -> str:
-    """Write a note on the runs with selected settings that diverged or failed; empty if there are none."""
+    """Return a message that says how many test runs of each algorithm diverged or failed; empty if none did."""
     rows = results[(results["bytes_budget"] == math.inf) & (results["lost"] > 0)]
     counts = ", ".join(f"{row.algorithm} {row.lost}" for row in rows.itertuples())
     return f"runs on the test set that diverged or failed are left out of the means: {counts}" if counts else ""
@@ -230,14 +241,17 @@ def execute(
     stage: str = "",
     reporter: Reporter = SILENT,
 ) -> tuple[int, list[SweepRun]]:
-    """Execute runs into a folder, and return the exit code and the runs with their names in the folder.
+    """Execute the unfinished runs among `cells`, and store their results in the folder `path`.
+
+    Return the exit code and all runs. Each returned run has the name under which the folder stores it.
 
     Args:
       cells: the runs.
       path: the folder.
       command_line: the command line.
       settings: settings of the sweep.
-      stage: words that follow "about … left" if these runs are not the whole sweep.
+      stage: text that the progress display appends to the remaining time, such as `" for the trials"`; empty if these
+        runs are the whole sweep.
       reporter: receiver of messages and progress.
     """
     precision = plan.process_precision(cells)

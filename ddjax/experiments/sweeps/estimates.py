@@ -1,4 +1,4 @@
-"""Estimates of time and memory for the runs of one compiled program."""
+"""Estimates of the time and memory that the runs of a sweep need."""
 
 import functools
 import time
@@ -24,15 +24,15 @@ _ROUND, _SHARE = 3e-4, 0.25  # overhead of a round in seconds; fraction of peak 
 
 
 class Estimate(NamedTuple):
-    """Estimate for one run.
+    """Estimated computing costs of one run, and information on its data.
 
     Attributes:
       operations: floating-point operations of all rounds of the run.
-      compiling: seconds that the run's program takes to compile.
-      memory: bytes at the peak of a round.
+      compiling: seconds that JAX takes to compile the run.
+      memory: peak memory use during a round, in bytes.
       files: path → digest, for each file from which the run's data or graph is read.
       lines: description of the data, for the console.
-      tuning: execution strategies that `autotune` picked; `None` without this setting.
+      tuning: execution strategies that `autotune` picked; `None` if `autotune` is off.
     """
 
     operations: float
@@ -73,13 +73,16 @@ def estimate_time_components(operations: float, rounds: int, peak: float) -> tup
     Args:
       operations: floating-point operations of all rounds.
       rounds: number of rounds.
-      peak: floating-point operations per second of a matrix multiplication.
+      peak: floating-point operations per second that the accelerator reaches in a matrix multiplication.
     """
     return operations / (_SHARE * peak), _ROUND * rounds
 
 
 def estimate_flops(experiment: Experiment) -> float:
-    """Estimate a run's operations: per device, 3 forward passes per training example and 1 per evaluated example."""
+    """Estimate the floating-point operations of a whole run, summed over devices.
+
+    Training on an example counts as three forward passes, and evaluating an example counts as one.
+    """
     population, problem, settings = experiment.population, experiment.problem, experiment.settings
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
     forward = sum(matmul_flops(jax.make_jaxpr(population.predict)(population.shapes, example)))
@@ -92,12 +95,12 @@ def estimate_flops(experiment: Experiment) -> float:
 
 
 def estimate_compile_seconds(experiment: Experiment) -> float:
-    """Estimate the seconds that an experiment's program takes to compile, from the number of its equations."""
+    """Estimate an experiment's compilation time in seconds, from the number of equations in its jaxpr."""
     return _COMPILE * _count_equations(experiment.simulation.traced.jaxpr.jaxpr)
 
 
 def _count_equations(jaxpr: Any) -> int:
-    """Count the equations of a program, including those of its inner programs."""
+    """Count the equations (primitive operations) of a jaxpr, including those of nested jaxprs."""
     inner = [program for equation in jaxpr.eqns for program in jaxprs_in_params(equation.params)]
     return len(jaxpr.eqns) + sum(map(_count_equations, inner))
 

@@ -1,4 +1,4 @@
-"""Frontier: the score of each algorithm at each communication budget, with the settings selected for that budget."""
+"""Plots of each algorithm's test score against its traffic, with hyperparameters tuned for each traffic budget."""
 
 from typing import Any
 
@@ -14,7 +14,9 @@ _SYSTEM = ("algorithm", "consensus")  # settings that tell lines apart; other se
 
 
 def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
-    """Draw the table from `selection.test_table`, with one figure per condition, such as dataset or device count.
+    """Plot each algorithm's test score against its traffic, from the table that `selection.test_table` returns.
+
+    Each experimental condition, such as a dataset or a number of devices, gets its own figures.
 
     An algorithm that sends nothing is drawn as a horizontal line.
 
@@ -47,7 +49,10 @@ def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
 
 
 def _facet_combinations(results: pd.DataFrame, facets: list[str]) -> list[dict[str, Any]]:
-    """List the combinations of `facets` values that get a figure, omitting any that is a subset of another."""
+    """List the combinations of values of the columns `facets` that each get a figure of their own.
+
+    Missing values are dropped from each combination. A combination that is then a subset of another one is omitted.
+    """
     if not facets:
         return [{}]
     records = results[facets].drop_duplicates().to_dict("records")
@@ -56,7 +61,10 @@ def _facet_combinations(results: pd.DataFrame, facets: list[str]) -> list[dict[s
 
 
 def _algorithm_line(number: int, rows: pd.DataFrame, column: str, figure_rows: pd.DataFrame) -> Line:
-    """Make the line of an algorithm; if it sends nothing, the line is horizontal and as wide as the others."""
+    """Make the plot line of one algorithm's score against its traffic.
+
+    If the algorithm sends nothing, the line is horizontal and spans the traffic range of the other algorithms.
+    """
     rows = rows.drop_duplicates("megabytes").sort_values("megabytes")
     sent = rows["megabytes"].to_numpy(float)
     if sent[-1] == 0 and (figure_rows["megabytes"] > 0).any():

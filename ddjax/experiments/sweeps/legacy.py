@@ -1,4 +1,4 @@
-"""Sweeps that an earlier version of ddjax began: their runs, and the meaning of the command that continues them."""
+"""Support for reading and continuing sweeps that an earlier version of ddjax began."""
 
 import dataclasses
 import json
@@ -34,10 +34,10 @@ def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]
 
 
 def _run_flags(folder: Path) -> dict[str, Any]:
-    """Return the flags of a run that is stored in the first format; empty for other runs.
+    """Return the flags from a run's `config.json` if it has the earliest storage format; otherwise an empty mapping.
 
-    `sweep.json` is unreliable here. When a later version continued a first-format sweep, it recorded the old algorithm
-    `fedmd` as if it were the current algorithm of that name.
+    The flags in `sweep.json` cannot be used instead. When a later version of ddjax continued a sweep of that format, it
+    recorded the old algorithm `fedmd` as if it were the current algorithm of that name.
     """
     try:
         flags = json.loads((folder / "config.json").read_text())["flags"]
@@ -51,7 +51,7 @@ def _is_legacy_format(flags: Mapping[str, Any]) -> bool:
 
 
 def is_legacy_sweep(path: Path) -> bool:
-    """Return whether the folder holds a sweep that began in the first format."""
+    """Return whether the folder holds a sweep that was begun in ddjax's earliest storage format (commit 442a648)."""
     try:
         plan = json.loads((path / "sweep.json").read_text())
         return plan.get("began") == FIRST or any(map(_is_legacy_format, plan["cells"].values()))
@@ -60,7 +60,7 @@ def is_legacy_sweep(path: Path) -> bool:
 
 
 def upgraded_run_names(path: Path) -> set[str]:
-    """Return the names that the runs of a sweep have in this version."""
+    """Return the names that this version of ddjax would give to the runs of the sweep stored in `path`."""
     runs = json.loads((path / "sweep.json").read_text())["cells"]
     values = (upgrade_run_values(saved, path / "cells" / name) for name, saved in runs.items())
     return {
@@ -69,7 +69,11 @@ def upgraded_run_names(path: Path) -> set[str]:
 
 
 def translate_legacy_lists(lists: Mapping[str, Any], sweep: SweepSettings) -> tuple[dict[str, Any], SweepSettings]:
-    """Translate the lists and exclusions of a first-format sweep command into their current equivalents."""
+    """Translate a sweep command written for the earliest version of ddjax, so that it keeps its original meaning.
+
+    In the flag values `lists` and in `--exclude`, `fedmd` becomes `server_distillation`. The learning rate defaults to
+    0.05.
+    """
     lists = {**lists, "learning_rate": lists.get("learning_rate", "0.05")}
     if "algorithm" in lists:
         lists["algorithm"] = _rename_fedmd(",".join(np.atleast_1d(lists["algorithm"])), "")
@@ -78,5 +82,5 @@ def translate_legacy_lists(lists: Mapping[str, Any], sweep: SweepSettings) -> tu
 
 
 def _rename_fedmd(text: str, prefix: str) -> str:
-    """Replace the old algorithm name `fedmd` wherever it follows `prefix` in a comma-separated text."""
+    """In the comma-separated `text`, replace each item `<prefix>fedmd` with `<prefix>server_distillation`."""
     return ",".join(f"{prefix}server_distillation" if part == f"{prefix}fedmd" else part for part in text.split(","))

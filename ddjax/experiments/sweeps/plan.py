@@ -74,7 +74,10 @@ WHOLE = {name: field for name, field in builtin_fields(Settings).items() if fiel
 
 
 def list_fields() -> dict[str, Field]:
-    """Make the flags of a sweep from `Settings`: comma-separated lists, and settings of the sweep as a whole."""
+    """Return name → definition for the sweep flags that correspond to the fields of `Settings`.
+
+    Most of these flags accept a comma-separated list of values. The others take one value for the whole sweep.
+    """
     lists = {name: dataclasses.replace(field, kind=str, default=str(field.default)) for name, field in LISTED.items()}
     return {
         name: dataclasses.replace(field, section=f"{field.section} (comma-separated lists)")
@@ -104,7 +107,7 @@ class SweepRun(NamedTuple):
 
     @property
     def program(self) -> tuple:
-        """Key of the compiled program: runs with the same key and the same shapes share the program."""
+        """Key of the run's compiled JAX code; runs with equal keys and array shapes can share that code."""
         program_roles = (Role.PROGRAM, Role.EXECUTION)
         settings = ((name, self.values.get(name)) for name, field in LISTED.items() if field.role in program_roles)
         present = [(name, getattr(self.settings, name) > 0) for name in ("epsilon", "weight_decay", "sam_radius")]
@@ -118,7 +121,7 @@ def plan_runs(
     sweep: SweepSettings,
     inherited: Collection[str] = (),
 ) -> list[SweepRun]:
-    """Make the runs of a sweep, each once, in an order in which the seed changes fastest.
+    """Expand lists of setting values into the distinct runs of a sweep, ordered so that the seed changes fastest.
 
     A run drops each setting that its algorithm does not use, and runs that are then identical are merged:
     `--algorithm=local,dsgd --topology=ring,torus` makes three runs.
@@ -126,11 +129,12 @@ def plan_runs(
     Args:
       lists: setting → its values as texts, or one text that separates them by commas.
       common: settings of the sweep as a whole, such as `target_accuracy`, by name.
-      sweep: seeds, lists whose values are paired, and exclusions.
+      sweep: options of the sweep, of which `seeds`, `zip` and `exclude` are used here.
       inherited: settings from a flag file, which are accepted even if no run uses them.
 
     Raises:
-      InputError: a list, a zip or an exclusion is wrong, no run is left, or no run uses a setting.
+      InputError: a value in `lists`, `--zip` or `--exclude` is invalid, all runs are excluded, or a setting in `lists`
+        is used by no run.
     """
     texts = {name: text.split(",") if isinstance(text, str) else [*text] for name, text in lists.items()}
     seeds = _expand_seeds(texts.pop("seed", ["0"]), sweep.seeds)
@@ -195,10 +199,11 @@ def _expand_seeds(listed: list[str], count: int) -> list[str]:
 
 
 def process_precision(cells: Iterable[SweepRun]) -> str:
-    """Find the precision with which a process starts: float64 if the runs use it, otherwise float32.
+    """Return the precision with which to start JAX for these runs: float64 if they use it, otherwise float32.
 
     Raises:
-      InputError: some runs use float64 and others do not, but JAX can use float64 only in a whole process.
+      InputError: some runs use float64 and others do not, which is impossible because JAX enables float64 for the whole
+        process.
     """
     precisions = {run.settings.precision for run in cells}
     if "float64" not in precisions:
@@ -230,7 +235,7 @@ def check_scheduler(settings: SweepSettings, host_devices: int) -> None:
 
 
 def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
-    """Find the column that `--select` names; empty for a sweep without hyperparameter selection.
+    """Return the metric column by which `--select` tunes hyperparameters; empty if `--select` is not given.
 
     Raises:
       InputError: `--select` is not `COLUMN@validation`, there are no validation examples, or another setting needs
@@ -275,7 +280,7 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
 
 
 def parse_byte_budgets(sweep: SweepSettings) -> list[float]:
-    """Return the budgets of `--select_megabytes` in bytes, in ascending order; raise `InputError` if malformed."""
+    """Parse `--select_megabytes` into traffic limits in bytes, in ascending order; raise `InputError` if malformed."""
     try:
         budgets = sorted(1e6 * float(text) for text in sweep.select_megabytes.split(",") if text)
     except ValueError:
@@ -288,7 +293,10 @@ def parse_byte_budgets(sweep: SweepSettings) -> list[float]:
 
 
 def _grid_axes(lists: dict[str, list[str]], zips: Iterable[str]) -> list[list[dict[str, str]]]:
-    """Return the axes of the grid, one per list or group of zipped lists; each point maps settings to values."""
+    """Return the axes of the sweep's grid; each axis is a list of mappings from setting to value.
+
+    Each setting in `lists` has its own axis, except that settings which `zips` pairs value by value share one axis.
+    """
     partners: dict[str, list[str]] = {}
     for text in zips:
         names = [*map(stored_name, text.split(","))]
@@ -311,7 +319,7 @@ def _grid_axes(lists: dict[str, list[str]], zips: Iterable[str]) -> list[list[di
 
 
 def _parse_exclusion(text: str) -> dict[str, Any]:
-    """Parse an exclusion into the values that a run must have to be left out."""
+    """Parse a value of `--exclude` into setting → value; a run is excluded if it has all these values."""
     values = {}
     for part in text.split(","):
         name, equals, value = part.partition("=")
@@ -331,8 +339,9 @@ def _parse_exclusion(text: str) -> dict[str, Any]:
 def hashed_run_name(values: Mapping[str, Any]) -> str:
     """Name a run by its algorithm and a hash of the settings that differ from their defaults.
 
-    If a later version adds a setting, runs that have its default keep their names. User-added settings are always
-    hashed if the run uses them, because their defaults may change.
+    If a later version adds a setting, runs that leave it at its default therefore keep their names. Settings that user
+    code has registered are hashed whenever the run uses them, even at their defaults, because their defaults may
+    change.
     """
     changes = {
         name: value

@@ -1,4 +1,4 @@
-"""Recommends an algorithm and its settings for a project with limits on traffic and time.
+"""Recommends an algorithm and its settings for a deployment with limits on traffic and time.
 
 The candidates are the runs of a sweep. Each gets as many rounds as the limits allow, and hyperparameters are selected
 on validation data. The best settings of each algorithm are then ranked by their scores on the test set.
@@ -38,7 +38,7 @@ _FREE["prior_adjustment"] = 0.0
 
 @dataclasses.dataclass(frozen=True)
 class Limits:
-    """Limits of a project on traffic, time and optimizer steps."""
+    """Limits on traffic, time and optimizer steps that a recommended configuration must meet."""
 
     megabytes_per_day: float = _limit(
         2.0,
@@ -51,18 +51,28 @@ class Limits:
     )
 
     def days_needed(self, row: Mapping[str, Any], devices: int) -> float:
-        """Return the days needed to reach an evaluation, given the daily traffic limit and the simulated time."""
+        """Return the days that training needs up to the evaluation in `row`, a row of `metrics.csv`.
+
+        This is the simulated time or the time needed to transfer the bytes at the daily traffic limit, whichever is
+        longer.
+        """
         times = [row[name] / 86_400 for name in simulated_cost_labels(row) if name.startswith("seconds_")]
         return max([peak_device_megabytes(row, devices) / self.megabytes_per_day, *times])
 
 
 def peak_device_megabytes(row: Mapping[str, Any], devices: int) -> float:
-    """Return the peak MB per device up to an evaluation: the larger of sent and received (with the reference set)."""
+    """Return the most MB that any device has sent, or has received, up to the evaluation in `row` of `metrics.csv`.
+
+    The received bytes include the download of the reference set.
+    """
     return max(row["bytes_sent_max"], row["bytes_received_max"] + row["bytes_reference"] / devices) / 1e6
 
 
 def adapt_to_task(cells: Sequence[SweepRun], flag_names: frozenset[str]) -> tuple[list[SweepRun], str]:
-    """Adapt the settings not in `flag_names` to the data and the algorithm; return the runs and the metric."""
+    """Choose defaults that suit the dataset and each run's algorithm; return the updated runs and the task's metric.
+
+    The settings in `flag_names`, which the user gave, are not changed.
+    """
     targets = inputs.load_device_dataset(cells[0].settings).y_train
     task = infer_task(targets)
     changes: dict[str, Any] = {"validation_examples": min(len(targets) // 5, 2000)}
@@ -79,7 +89,7 @@ def adapt_to_task(cells: Sequence[SweepRun], flag_names: frozenset[str]) -> tupl
 def fit_rounds_to_limits(
     cells: Sequence[SweepRun], limits: Limits, *, say: Callable[[str], None] = lambda line: None
 ) -> tuple[list[SweepRun], tuple[float, float]]:
-    """Give each run as many rounds as the limits allow, and drop the runs that exceed the limits from the start.
+    """Give each run as many rounds as the limits allow, and drop runs that cannot finish any training within them.
 
     Args:
       cells: candidate runs.
@@ -134,7 +144,7 @@ def fit_rounds_to_limits(
 
 
 def describe_search(cells: Sequence[SweepRun], settings: SweepSettings, seconds: tuple[float, float]) -> str:
-    """Describe how many runs the search needs and, unless a cluster runs them, about how long they take.
+    """Say how many runs the hyperparameter search needs and, unless a cluster executes them, about how long they take.
 
     Args:
       cells: runs of the search.
@@ -157,9 +167,9 @@ class Answer(NamedTuple):
 
     Attributes:
       text: description of the settings, with their score and costs.
-      settings: the settings, with the first seed.
+      settings: settings of the configuration's run with the first seed.
       score: mean score on the test set.
-      half: half the width of its 95 % t-interval over seeds; NaN for one seed.
+      half: half the width of the score's 95 % t-interval over seeds; NaN for one seed.
       seeds: number of seeds whose runs finished.
       megabytes: peak traffic of any device in MB (see `peak_device_megabytes`).
     """
@@ -175,7 +185,7 @@ class Answer(NamedTuple):
 def collect_answers(
     path: Path, choices: Sequence[selection.Choice], tested: pd.DataFrame, seeds: Sequence[int], metric: str
 ) -> list[Answer]:
-    """Return an `Answer` for each choice that has at least one finished run on the test set.
+    """Return the test score and costs of each selected configuration that has a finished run on the test set.
 
     Args:
       path: folder of the runs on the test set.
@@ -201,7 +211,11 @@ def collect_answers(
 def _build_answer(
     choice: selection.Choice, tested: Mapping[str, Any], results: pd.DataFrame, seeds: Sequence[int], metric: str
 ) -> Answer:
-    """Build the answer for a choice from its row in `tested.csv` and the test results, which are sorted by round."""
+    """Summarize the test score and the costs of one selected configuration as an `Answer`.
+
+    `tested` is the configuration's row of `tested.csv`. `results` has the evaluations of all test runs, sorted by
+    round.
+    """
     finals = selection.plan_test_runs([choice], seeds)
     row = results[results["cell"].isin([final.name for final in finals])].iloc[-1].to_dict()
     score, half_width, sent = (
@@ -221,8 +235,8 @@ def rank_answers(answers: Sequence[Answer], metric: str) -> tuple[list[Answer], 
     """Sort the algorithms from the worst to the recommended one, and explain the recommendation.
 
     Algorithms within one standard error of the best score count as equally good (the one-standard-error rule of Breiman
-    et al., 1984), and among them the algorithm with the least traffic is recommended. An algorithm is called the best
-    only if its confidence interval overlaps with no other.
+    et al., 1984), and among them the algorithm with the least traffic is recommended. The explanation calls an
+    algorithm the best only if its confidence interval overlaps with no other.
     """
     order = sorted(answers, key=lambda answer: answer.score, reverse=TASKS[metric].best == "min")
     *weaker, best = order

@@ -25,7 +25,7 @@ class SweepDisplay:
 
 
 class Reporter:
-    """Receiver of the messages and the progress of a sweep; this base class only issues Python warnings.
+    """Receiver of a sweep's messages and progress; this base class ignores all but warnings, which go to `warnings`.
 
     Attributes:
       command: how the sweep was started, for `sweep.json`.
@@ -36,7 +36,7 @@ class Reporter:
     own_process = False
 
     def say(self, text: str) -> None:
-        """Report the plan or a result."""
+        """Show a message about what the sweep will run or what it has found."""
 
     def warn(self, text: str) -> None:
         """Report something that went wrong, although the sweep continues."""
@@ -45,11 +45,17 @@ class Reporter:
     def display(
         self, total: int, done: int, works: Mapping[str, float], stage: str
     ) -> contextlib.AbstractContextManager[SweepDisplay]:
-        """Open a display for `total` runs, `done` of them finished; `works` has the estimated seconds of the rest."""
+        """Open a progress display for `total` runs, of which `done` are already finished.
+
+        `works` maps the name of each remaining run to its estimated duration in seconds.
+        """
         return contextlib.nullcontext(SweepDisplay())
 
     def conclude(self, path: Path, finished: int, total: int, failures: pd.DataFrame) -> None:
-        """Report that `finished` of `total` runs are stored in `path`, and list the `failures` of this process."""
+        """Report that `finished` of `total` runs are stored in `path`.
+
+        `failures` has a row for each run of this process that diverged or failed.
+        """
         for status, reasons in failures.groupby("status")["reason"]:
             self.warn(f"{len(reasons)} of {format_count(total, 'run')} {status}; the first because {reasons.iloc[0]}")
 

@@ -24,7 +24,8 @@ class Choice(NamedTuple):
     """Settings that were selected for one algorithm at one communication budget.
 
     Attributes:
-      system: setting → value, for the settings that distinguish the algorithm from the others, including `algorithm`.
+      system: setting → value, for `algorithm` and for the other settings that the sweep compares instead of tuning
+        them, such as the dataset.
       budget: bytes that all devices and the server may send together, including the initial download of the reference
         set; infinite for no limit.
       trials: number of hyperparameter trials, that is, of configurations that were tried.
@@ -44,7 +45,7 @@ class Choice(NamedTuple):
 
 
 def plan_trials(cells: Sequence[SweepRun], sweep: SweepSettings) -> list[SweepRun]:
-    """Plan the hyperparameter trials: all runs of a sweep, or `--trials` configurations per algorithm.
+    """Return the runs for tuning: every configuration of the sweep, or `--trials` random ones per algorithm.
 
     Trials are evaluated on validation data. They skip the membership-inference attack of `--audit`, because only their
     scores decide the selection.
@@ -62,7 +63,7 @@ def plan_trials(cells: Sequence[SweepRun], sweep: SweepSettings) -> list[SweepRu
 
 
 def metric_of(column: str) -> str:
-    """Return the task metric, `accuracy` or `mse`, to which a column belongs."""
+    """Return the task's main metric, `accuracy` or `mse`, given the name of a score column of `metrics.csv`."""
     name = column.removeprefix("ensemble_")
     return next(
         (metric for additional, (metric, _) in ADDITIONAL_METRICS.items() if name.startswith(additional)),
@@ -78,11 +79,11 @@ def seeds_of(cells: Iterable[SweepRun]) -> list[int]:
 def choose_best_settings(
     cells: Sequence[SweepRun], results: pd.DataFrame, column: str, sweep: SweepSettings
 ) -> list[Choice]:
-    """Select the best configuration of each algorithm at each budget (see `_byte_budgets`), and without a budget.
+    """Select each algorithm's best configuration for each limit on traffic (see `_byte_budgets`), and for no limit.
 
-    The score of a configuration is the value of the column at the last evaluation within the communication budget,
-    averaged over seeds. A configuration cannot be selected if one of its runs diverged or failed, or exceeded the
-    budget before the first evaluation after round 0.
+    The score of a configuration is the value of the metric `column` at the last evaluation within the communication
+    budget, averaged over seeds. A configuration cannot be selected if one of its runs diverged or failed, or exceeded
+    the budget before the first evaluation after round 0.
 
     Raises:
       InputError: no configuration of any algorithm ran to its end, or the column was not measured.
@@ -131,7 +132,10 @@ def choose_best_settings(
 
 
 def restore_audit(choices: list[Choice], cells: Iterable[SweepRun]) -> list[Choice]:
-    """Switch `audit` back on in the choices if the sweep asks for it; the trials ran without it."""
+    """If the sweep's runs `cells` enable `audit` (a membership-inference attack), enable it in the `choices` too.
+
+    It was switched off during the hyperparameter trials.
+    """
     if not any(run.settings.audit for run in cells):
         return choices
     pairs = [(choice, dataclasses.replace(choice.cell.settings, audit=True)) for choice in choices]
@@ -147,12 +151,15 @@ def plan_test_runs(choices: Iterable[Choice], seeds: Sequence[int]) -> list[Swee
 
 
 def count_algorithms(cells: Iterable[SweepRun], sweep: SweepSettings) -> int:
-    """Count the algorithms that `choose_best_settings` compares."""
+    """Count the algorithms that are tuned separately; an algorithm counts once per condition, such as a dataset."""
     return len(_group_runs(cells, _algorithm_key(sweep)))
 
 
 def selection_table(choices: Sequence[Choice]) -> pd.DataFrame:
-    """Make a table with a row per choice: algorithm, budget, trials, selected settings, and validation score."""
+    """Make a table with a row per selected configuration.
+
+    The columns give its algorithm, communication budget, number of trials, validation score and hyperparameters.
+    """
     rows = [
         choice.system
         | {"bytes_budget": choice.budget, "trials": choice.trials, "lost": choice.lost, "validation": choice.value}
@@ -163,7 +170,7 @@ def selection_table(choices: Sequence[Choice]) -> pd.DataFrame:
 
 
 def test_table(choices: Sequence[Choice], seeds: Sequence[int], results: pd.DataFrame, column: str) -> pd.DataFrame:
-    """Make a table with a row per choice: mean score and worst device's score on the test set, and bytes sent.
+    """Make a table with a row per selected configuration: its mean and worst-device test scores, and the bytes sent.
 
     A column whose name begins with `±` holds the half-widths of 95 % t-intervals over seeds. Runs that diverged or
     failed are counted as `lost` and left out of the means.
@@ -202,13 +209,13 @@ def test_table(choices: Sequence[Choice], seeds: Sequence[int], results: pd.Data
 
 
 def format_full_run_rows(table: pd.DataFrame) -> str:
-    """Format the rows without a budget, leaving out empty columns, such as the interval of a single seed."""
+    """Format as text the rows of `table` whose `bytes_budget` is infinite, omitting columns that have no values."""
     rows = table[table["bytes_budget"] == math.inf].drop(columns="bytes_budget").dropna(axis="columns", how="all")
     return rows.to_string(index=False, na_rep="–")
 
 
 def describe_uneven_trials(choices: Sequence[Choice]) -> str:
-    """Write a note that algorithms had different numbers of trials; empty if all had the same number."""
+    """If algorithms were tuned with different numbers of trials, return a message that tells the user so."""
     counts = {_describe_algorithm(choice.system): choice.trials for choice in choices}
     if len(set(counts.values())) < 2:
         return ""
@@ -218,7 +225,11 @@ def describe_uneven_trials(choices: Sequence[Choice]) -> str:
 
 
 def describe_edge_choices(choices: Sequence[Choice], trials: Sequence[SweepRun]) -> str:
-    """Write a note on selected numbers that are the smallest or largest of three or more; empty if there are none."""
+    """Return a message that lists the selected hyperparameter values that lie at an end of their search range.
+
+    Only hyperparameters for which at least three values were tried count. The result is empty if there are none to
+    list.
+    """
     edges = []
     for choice in (choice for choice in choices if choice.budget == math.inf):
         runs = [run for run in trials if run.settings.algorithm == choice.cell.settings.algorithm]
@@ -234,7 +245,10 @@ Key = Callable[[SweepRun], tuple]
 
 
 def _algorithm_key(sweep: SweepSettings) -> Key:
-    """Make a function that maps a run to its algorithm and its conditions, such as data and graph."""
+    """Return a function that maps a run to its algorithm and experimental conditions, such as dataset and graph.
+
+    Runs with the same key compete with each other in hyperparameter selection.
+    """
     names = _compared_settings(sweep)
     return lambda run: tuple((name, run.values[name]) for name in names)
 
@@ -273,7 +287,10 @@ def _is_successful(table: pd.DataFrame | None, run: SweepRun, column: str) -> bo
 
 
 def _rows_by_run(results: pd.DataFrame) -> dict[str, pd.DataFrame]:
-    """Return the rows of each run in the order of rounds, with `total_traffic_bytes` as `bytes_in_all`."""
+    """Split `results` into run name → that run's rows, sorted by round.
+
+    The added column `bytes_in_all` holds the total traffic, including the reference sets.
+    """
     counted = pd.concat([results, total_traffic_bytes(results).rename("bytes_in_all")], axis=1)
     return {str(name): table.sort_values("round") for name, table in counted.groupby("cell")}
 
@@ -281,7 +298,8 @@ def _rows_by_run(results: pd.DataFrame) -> dict[str, pd.DataFrame]:
 def _byte_budgets(tables: Sequence[pd.DataFrame], requested: list[float]) -> list[float]:
     """List the requested communication budgets in bytes; empty if no run sends anything.
 
-    By default, these are the numbers 1, 2, 5, 10, … between the smallest and the largest traffic at any evaluation.
+    If `requested` is empty, the budgets are the numbers of the series 1, 2, 5, 10, 20, … that lie between the smallest
+    and the largest cumulative traffic in `tables`.
     """
     rows = pd.concat(tables)
     sent = rows.loc[rows["bytes_sent_total"] > 0, "bytes_in_all"]
@@ -295,13 +313,19 @@ def _byte_budgets(tables: Sequence[pd.DataFrame], requested: list[float]) -> lis
 
 
 def _rows_within_budget(table: pd.DataFrame, budget: float) -> pd.DataFrame | None:
-    """Return the evaluations of a run within `budget` bytes; `None` if there is none after round 0."""
+    """Return the evaluations at which a run's cumulative traffic is at most `budget` bytes.
+
+    The result is `None` if no evaluation after round 0 meets this limit.
+    """
     rows = table[table["bytes_in_all"] <= budget]
     return rows if len(rows) >= min(2, len(table)) else None
 
 
 def _mean_at_budget(tables: Sequence[pd.DataFrame], budget: float, column: str) -> float:
-    """Average a column over seeds at the last evaluation within `budget` bytes; NaN if any run has none."""
+    """Average `column` over the runs in `tables`, taking each run's last evaluation within `budget` bytes of traffic.
+
+    The result is NaN if any run has no such evaluation after round 0.
+    """
     scores = [
         affordable[column].iloc[-1]
         for table in tables
@@ -311,6 +335,6 @@ def _mean_at_budget(tables: Sequence[pd.DataFrame], budget: float, column: str) 
 
 
 def _describe_algorithm(values: Mapping[str, Any]) -> str:
-    """Describe an algorithm in words."""
+    """Format an algorithm's name and the other settings in `values`, as in `dsgd topology=ring`."""
     settings = [f"{name}={value}" for name, value in values.items() if name != "algorithm" and value not in (None, "")]
     return " ".join([str(values["algorithm"]), *settings])

@@ -9,9 +9,11 @@ from scipy import stats
 
 
 def total_traffic_bytes(results: pd.DataFrame) -> pd.Series:
-    """Return the total traffic by which algorithms are compared: bytes sent by devices and server, plus reference sets.
+    """Return the total traffic for each row of `results`: the bytes sent by all devices and the server.
 
-    Earlier versions did not record the reference sets, so in their results the reference sets count as 0 bytes.
+    The total includes the bytes needed to distribute the reference sets.
+
+    Earlier versions of ddjax did not record those bytes, so they count as 0 in older results.
     """
     reference = pd.Series(results.get("bytes_reference", 0), results.index)
     return results["bytes_sent_total"].astype(float) + pd.to_numeric(reference).fillna(0)

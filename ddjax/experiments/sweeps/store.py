@@ -1,4 +1,4 @@
-"""Folder of a sweep: its plan, a folder per finished run, and the tables made from the runs.
+"""Folder of a sweep, which holds the list of its runs, a subfolder per finished run, and tables of all results.
 
 Each file or folder is written under another name and then renamed, so that it is always complete. A sweep may therefore
 be killed at any time, and several processes may share the folder.
@@ -34,7 +34,8 @@ class Store:
       cells: all runs of the sweep, whichever process executes them.
 
     Attributes:
-      cells: the runs, under their names in the folder; an earlier version of ddjax may have chosen other names.
+      cells: the given runs, each with the name under which the folder stores it. This name can differ from the given
+        one if an earlier version of ddjax began the sweep.
 
     Raises:
       InputError: the path is a file or a broken link, or the folder holds another sweep, other files, or a damaged
@@ -72,7 +73,7 @@ class Store:
             )
 
     def _plan(self) -> dict[str, dict[str, Any]]:
-        """Read the runs of the sweep in the folder, by name; empty before the folder is created."""
+        """Read run name → settings from the folder's `sweep.json`; empty if that file does not exist yet."""
         try:
             plan = json.loads((self.path / "sweep.json").read_text())["cells"]
             return {name: legacy.upgrade_run_values(settings, self._folder(name)) for name, settings in plan.items()}
@@ -116,7 +117,10 @@ class Store:
         return self._folder(cell.name).is_dir()
 
     def create(self, command: str, environment: Mapping[str, Any]) -> None:
-        """Create the folder and write the plan; raise `InputError` if another process has begun another sweep there."""
+        """Create the folder and list the runs in `sweep.json`.
+
+        Raise `InputError` if another process has begun a different sweep in the folder.
+        """
         self._check()
         self.path.mkdir(parents=True, exist_ok=True)
         runs = {run.name: run.values | {"target_accuracy": run.settings.target_accuracy} for run in self.cells}
@@ -126,7 +130,10 @@ class Store:
         (self.path / "cells").mkdir(exist_ok=True)
 
     def scalars(self, cell: SweepRun) -> Scalars:
-        """Open the TensorBoard records of a run, if requested; remove those of an earlier, killed attempt."""
+        """Return the TensorBoard writer of a run, after deleting any logs from an earlier attempt at the run.
+
+        The writer does nothing unless the setting `tensorboard` is on.
+        """
         folder = self.path / "tensorboard" / cell.name
         shutil.rmtree(folder, ignore_errors=True)
         return Scalars(folder if cell.settings.tensorboard else None, cell.values)
@@ -167,7 +174,7 @@ class Store:
         )
 
     def collect(self) -> pd.DataFrame:
-        """Write the tables that cover all runs of the folder, and return the table of failures.
+        """Write the sweep's tables of results, timings and failures from all stored runs, and return the failures.
 
         If another process has stored a run in the meantime, write the tables again, so that the last process leaves
         them complete.
@@ -192,7 +199,7 @@ class Store:
 
 
 def _identifying_flags(saved: dict[str, Any]) -> dict[str, Any]:
-    """Select the settings of a saved run that identify it."""
+    """Return the settings of a saved run from which its name is hashed: all except `target_accuracy`."""
     return {name: value for name, value in saved.items() if name != "target_accuracy"}
 
 

@@ -22,10 +22,12 @@ _TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean"}
 def read_tables(
     plan: Mapping[str, dict[str, Any]], folder_of: Callable[[str], Path], failure_of: Callable[[str], Path]
 ) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]:
-    """Read results, timings and failures, in the order of the plan.
+    """Read the folders of the runs in `plan`, and return three tables: results, timings and failures.
+
+    The rows follow the order of `plan`.
 
     Args:
-      plan: run name → settings; another process may have added runs.
+      plan: run name → settings, for all runs of the sweep, including any that another process has added.
       folder_of: maps the name of a run to its folder.
       failure_of: maps the name of a run to the file that says why the run failed.
 
@@ -90,12 +92,15 @@ def _looks_like_formula(text: str) -> bool:
 
 
 def _build_typed_table(rows: list[dict[str, Any]], *names: str) -> pd.DataFrame:
-    """Make a table with `cell`, `status`, one column per flag (empty if it is not used), and the columns `names`."""
+    """Make a table from `rows` in which the column of each setting has that setting's data type.
+
+    If there are no rows, the table has the columns `cell` (run name), `status`, one per setting, and `names`.
+    """
     types = {name: _TYPES[field.kind] for name, field in setting_fields(Settings).items() if field.kind in _TYPES}
     frame = pd.DataFrame(rows) if rows else pd.DataFrame(columns=["cell", "status", *types, *names])
     return frame.astype({name: types.get(name, "string") for name in frame.columns})
 
 
 def _parse_number(text: str) -> float:
-    """Parse a number exactly, which pandas does not guarantee; an empty text becomes NaN."""
+    """Parse a number without the rounding errors that pandas' CSV parser may introduce; an empty text becomes NaN."""
     return int(text) if text.isdecimal() else float(text or "nan")

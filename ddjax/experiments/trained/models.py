@@ -33,7 +33,7 @@ from ddjax.types import Device, Learner, PyTree
 
 
 class UnknownDeviceError(InputError, KeyError):
-    """A run has no model with the requested name; this is a `KeyError`, as the mapping protocol requires."""
+    """A run has no trained model for the requested device; this is a `KeyError` so that `in` and `get` work."""
 
     __str__ = InputError.__str__  # without the quotes of a KeyError
 
@@ -42,31 +42,35 @@ class TrainedModel(NamedTuple):
     """Trained model of a device: a function of new examples.
 
     Attributes:
-      device: name or number of the device, or `average`.
-      predict: function of new examples.
+      device: name or number of the device, or `average` for the model with the mean parameters of all devices.
+      predict: function that maps new examples to predictions.
     """
 
     device: str | int
     predict: Callable[[Any], np.ndarray]
 
     def __call__(self, data: Any) -> np.ndarray:
-        """Return the probability of each class, or the predicted numbers in the unit of the targets, `[M, K]`."""
+        """Return the `[M, K]` predictions for the `M` examples in `data`.
+
+        The predictions are class probabilities, or regression values in the original units of the targets.
+        """
         return self.predict(data)
 
 
 class TrainedModels(Mapping[str | int, TrainedModel]):
     """Trained models of a run, by device.
 
-    Devices are indexed by number. If each device holds the examples of a different owner, the owner's name works too.
-    The key `average` gives the model with the mean parameters of all devices.
+    Devices are indexed by number. If each device holds the examples of a different data owner, such as a user, the
+    owner's name can be the key too. The key `average` gives the model with the mean parameters of all devices.
 
     Args:
       folder: folder of the run.
       config: content of its `config.json`.
       read: function that converts new examples to model inputs.
       included: whether the user's Python files that define architectures have been imported.
-      places: name of a pretrained model → its new folder or its new name on the hub.
-      objects: models that the run got as Python objects.
+      places: name that the run stored for a pretrained model → its current folder or Hugging Face Hub name, if the
+        model has moved.
+      objects: models that were passed to the run as Python objects instead of by name.
       contents: in-memory results of a run that has just ended, which are used instead of the folder's files.
 
     Raises:
@@ -100,13 +104,13 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
 
     @contextlib.contextmanager
     def _recorded(self) -> Iterator[None]:
-        """Within a block, resolve the names of models as the run resolved them."""
+        """Within the `with` block, make model names refer to the same models as during training."""
         with use_recorded(self._config, self._new_places), registered_objects(self._objects):
             yield
 
     @property
     def absent(self) -> int:
-        """Number of devices whose models were trained, but not kept."""
+        """Number of devices whose models were trained but not saved."""
         summary = self._contents.summary if self._contents else json.loads((self._folder / "summary.json").read_text())
         counts = summary["models"]
         return counts["trained"] - counts["kept"]
@@ -126,13 +130,20 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return self._functions.setdefault(device, model)
 
     def label(self, device: str | int) -> str | int:
-        """Return a device's label in tables: its number, or its owner's name if the number names another owner."""
+        """Return the label by which tables identify `device`, which is normally `device` itself.
+
+        If `device` is a number that is also the name of another device's data owner, its own owner's name is returned.
+        """
         if isinstance(device, str) or self._numbers.get(str(device), device) == device:
             return device
         return next((name for name, number in self._numbers.items() if number == device), device)
 
     def select(self, device: str | int) -> list[Trained]:
-        """Return one device's model, all models for `each`, or the `average` model; parameters are `[n, …]`.
+        """Return the stored model of `device` as a list of one item.
+
+        If `device` is `each` or `mean`, the list instead has all stored models. For `average`, it has the model with
+        the mean parameters of all devices. Each list item stacks the parameters of `n` devices along a leading axis,
+        `[n, …]`.
 
         Raises:
           InputError: there is no such model.
@@ -187,7 +198,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     def arrange_inputs(self, x: np.ndarray, device: str | int | None) -> np.ndarray:
         """Select and reshape inputs `[M, …]` into the layout that the PyTorch model of a device expects.
 
-        If `device` is `None`, all columns are kept, and the layout of the first model is used.
+        If `device` is `None`, all input features are kept, even if devices see only some of them. The layout is then
+        that of the run's first model.
         """
         trained = self._models[0] if device is None else self.select(device)[0]
         if device is not None and trained.view != (0, 1):
@@ -201,7 +213,10 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return channels_first(x)
 
     def _can_construct(self, trained: Trained) -> bool:
-        """Return whether a model is a PyTorch model that can be built; a user's model needs its file included."""
+        """Return whether `trained` is a PyTorch model whose architecture can be rebuilt here.
+
+        A user-defined architecture can be rebuilt only if the Python file that defines it has been imported.
+        """
         entry = MODELS[trained.model] if self._included or not trained.included else None
         return isinstance(entry, NetworkEntry) and "rngs" not in entry.source.parameters
 
@@ -217,7 +232,10 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return shapes
 
     def _average(self) -> Trained:
-        """Average the parameters of all devices, as in the column `…_average_model` of `metrics.csv`."""
+        """Return the model with the mean parameters of all devices.
+
+        The column `…_average_model` of `metrics.csv` holds the score of this model.
+        """
         trained = self._models[0]
         if self._contents:
             head = ",".join(self._contents.rows[-1])
@@ -230,7 +248,9 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         )
 
     def decisions(self, device: str | int, x: np.ndarray) -> np.ndarray:
-        """Predict from inputs `[M, …]`: probabilities of classes, or numbers in the unit of the targets, `[n, M, K]`.
+        """Return the `[n, M, K]` predictions of `n` models for the inputs `x` `[M, …]`.
+
+        The predictions are class probabilities, or regression values in the original units of the targets.
 
         `device` is as in `TrainedRun.predict`, and `n` is 1 unless `device` is `each`, in which case it is the number
         of devices.
@@ -248,7 +268,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return decisions * scaling.scale + scaling.offset
 
     def _make_learner(self, model: str, view: tuple[int, int]) -> Learner:
-        """Make a learner for an architecture that predicts in the same way as during training."""
+        """Build a `Learner` for the architecture `model`, with the run's task and temperature, to make predictions."""
         task = CLASSIFICATION if self._config["data"]["task"] == "classification" else REGRESSION
         temperature = self._config["flags"]["temperature"]
         return supervised_learner(self._constructor(model, view), optax.identity(), task=task, temperature=temperature)
@@ -288,7 +308,7 @@ def channels_first(x: np.ndarray) -> np.ndarray:
 
 @functools.partial(jax.jit, static_argnums=(0, 1))
 def _soft_decisions(groups: tuple[Group, ...], mean: bool, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:
-    """Compute the soft decisions of stacked devices, or their mean, `[n, K, M]`."""
+    """Compute the soft decisions of `n` devices on `M` inputs, `[n, K, M]`; with `mean`, their average, `[1, K, M]`."""
     population = Population(groups, batch_size=1)
 
     def predict(x: jax.Array) -> jax.Array:
