@@ -1,4 +1,4 @@
-"""One run from its settings to its results, shared by `ddjax.train` and the command `ddjax train`."""
+"""Execution of one training run, used by both the function `ddjax.train` and the command `ddjax train`."""
 
 import dataclasses
 import gc
@@ -45,11 +45,13 @@ class Caller(NamedTuple):
     """Functions and options through which a run interacts with the command or program that started it.
 
     Attributes:
-      say: function that is called with the description of the run, and with notes on its folder.
+      say: function that is called with text for the user: the description of the run, and messages about its output
+        folder.
       warn: function that is called if something goes wrong although the run continues.
       interrupted: function that is called about every half second; if it returns true, the run ends unfinished.
-      own_process: whether the process belongs to a ddjax command. A command always writes a folder, and may set the
-        precision of its process; a user's program writes a folder only with `output_dir`.
+      own_process: true if a ddjax command started the run, and false if a user's program did. A command always writes
+        an output folder, and may set JAX's floating-point precision for the whole process. A user's program writes a
+        folder only if `output_dir` is set.
     """
 
     say: Callable[[str], None] = lambda text: None
@@ -62,9 +64,10 @@ class Outcome(NamedTuple):
     """How a run ended.
 
     Attributes:
-      status: `finished`; `interrupted`; or `complete`, if a resumed run had nothing left to do.
+      status: `finished`, `interrupted` or `complete`. `complete` means that the run to be resumed had already finished.
       folder: folder of the run; `None` if it has none.
-      seconds: phase → wall time in seconds, and their `total`.
+      seconds: wall time in seconds of each stage of the run, such as `compiling` or `training`. The key `total` holds
+        the sum.
     """
 
     status: str
@@ -91,17 +94,17 @@ class _AutotuneAdvice(Callback):
 
 
 def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: Caller, clock: Clock) -> Outcome:
-    """Start or resume the run that settings describe.
+    """Start or resume the run that the settings in `request` describe.
 
     Args:
       request: the settings.
-      callbacks: callbacks, which are called after those that store the run.
+      callbacks: additional callbacks. They are called after the built-in callbacks that write the output folder.
       caller: the command or program that starts the run.
-      clock: clock with the phases `PHASES`.
+      clock: clock that measures the wall time of each stage of the run; `PHASES` lists the stages.
 
     Raises:
       InputError: a setting, a file or the folder is unsuitable.
-      DivergedError: a device diverged.
+      DivergedError: training diverged on a device.
     """
     settings = request.take(Settings)
     idle = unused_settings(settings, request.inherited)
@@ -187,7 +190,10 @@ def _train(
 
 
 def _mesh_as_in_command(settings: Settings) -> tuple[jax.sharding.Mesh | None, str]:
-    """Return the mesh that `ddjax train` would use, and a note if JAX was started with too few CPU devices for it."""
+    """Return the JAX mesh that the command `ddjax train` would use, and a message for the user.
+
+    If JAX was started with too few CPU devices for that mesh, the message says so. Otherwise it is empty.
+    """
     if jax.default_backend() != "cpu" or jax.process_count() > 1:
         return None, ""
     count, available = settings.host_devices or host.available_cores(), jax.device_count()

@@ -30,14 +30,14 @@ def calibrate_dp_noise(
 ) -> Problem:
     """Calibrate the noise of DP-SGD, so that all steps of a device together are `(ε, δ)`-differentially private.
 
-    The learners must have been made with `protected=True`. In each step, a device draws each of its examples with
-    probability `B / n`, where `B` is the batch size and `n` the device's number of examples. The device clips the
-    gradient of each drawn example to the norm `C`, adds Gaussian noise with standard deviation `σ C` to the sum, and
-    divides by the expected number of drawn examples (DP-SGD; Abadi et al., CCS 2016). Google's library `dp-accounting`
-    finds `σ` for each device. Two datasets are adjacent if one results from the other by replacing a single example
-    with a null example whose gradient is 0 (zero-out adjacency). Both datasets have the same number of examples, which
-    is public, because sampling, noise and steps depend on it. `other_epsilons` computes `ε` for other notions of
-    adjacency.
+    The population's learners must have been made with `supervised_learner(…, protected=True)`. In each step, a device
+    draws each of its examples with probability `B / n`, where `B` is the batch size and `n` the device's number of
+    examples. The device clips the gradient of each drawn example to the norm `C`, adds Gaussian noise with standard
+    deviation `σ C` to the sum, and divides by the expected number of drawn examples (DP-SGD; Abadi et al., CCS 2016).
+    Google's library `dp-accounting` finds `σ` for each device. Two datasets are adjacent if one results from the other
+    by replacing a single example with a null example whose gradient is 0 (zero-out adjacency). Both datasets have the
+    same number of examples, which is public, because sampling, noise and steps depend on it. `other_epsilons` computes
+    `ε` for other notions of adjacency.
 
     By post-processing, everything that is computed from these steps, from public examples, and from what other devices
     send has the same guarantee. The gradient of the distillation loss therefore needs no noise.
@@ -45,9 +45,9 @@ def calibrate_dp_noise(
     Args:
       problem: the problem.
       population: the devices, which must use `local_steps` instead of `local_epochs`.
-      rounds: number of rounds of the run, each with one local phase.
+      rounds: number of rounds of the run. In each round, a device takes `local_steps` steps.
       epsilon: `ε` in (0, 100].
-      delta: `δ`, below 1 divided by the largest number of examples of a device.
+      delta: `δ`, which must be below `1 / n` for the device with the most examples.
       clipping_norm: `C > 0`.
 
     Returns:
@@ -87,12 +87,15 @@ def calibrate_dp_noise(
 
 
 def check_no_dp_sgd(population: Population, name: str, reason: str) -> None:
-    """Reject DP-SGD for an algorithm that uses private examples in ways that the accountant does not cover.
+    """Raise an error if the devices use DP-SGD.
+
+    An algorithm calls this check if it uses private examples in a way that the privacy accountant does not cover.
 
     Args:
       population: the devices.
       name: name of the algorithm.
-      reason: why the privacy guarantee would not hold, as a clause that follows `because`.
+      reason: why the privacy guarantee would not hold, as a clause that the error message puts after the word
+        "because".
 
     Raises:
       InputError: a learner uses DP-SGD.
@@ -102,7 +105,7 @@ def check_no_dp_sgd(population: Population, name: str, reason: str) -> None:
 
 
 def other_epsilons(protection: Protection, steps: int, delta: float) -> tuple[float, dict[int, float]]:
-    """Compute the `ε` that the same noise gives under replace-one adjacency, and for groups of examples.
+    """Compute the `ε` that the calibrated DP-SGD noise gives under replace-one adjacency, and for group privacy.
 
     The accountant computes tight bounds for the steps of the device with the fewest examples, which is the device with
     the largest sampling rate.
@@ -114,7 +117,8 @@ def other_epsilons(protection: Protection, steps: int, delta: float) -> tuple[fl
 
     Returns:
       The `ε` under replace-one adjacency, and a mapping from the group size `k` to the `ε` of group privacy. Group
-      privacy covers replacing `k` examples, such as all examples of one person on a device, by null examples.
+      privacy covers replacing `k` examples, such as all examples of one person on a device, by null examples, whose
+      gradient is 0.
     """
     rates, noise, spent = map(to_host, (protection.rate, protection.noise_multiplier, protection.epsilon))
     device = rates.argmax()
@@ -146,7 +150,10 @@ def _other_epsilons(
 
 
 def _discretization_interval(epsilon: float, steps: int) -> float:
-    """Return the interval at which privacy losses are discretized; finer intervals change `ε` by less than 0.01."""
+    """Return the grid spacing with which the accountant discretizes the privacy loss distribution.
+
+    A finer grid changes the computed `ε` by less than 0.01.
+    """
     return epsilon / math.sqrt(steps) / 30
 
 
@@ -154,9 +161,9 @@ def _discretization_interval(epsilon: float, steps: int) -> float:
 def _find_noise_multipliers(
     rates: tuple[float, ...], steps: int, epsilon: float, delta: float
 ) -> tuple[list[float], list[float]]:
-    """Find the noise multiplier for each sampling rate; also return the `ε` that the steps then spend.
+    """For each sampling rate, find the noise multiplier with which `steps` steps of DP-SGD meet `(epsilon, delta)`.
 
-    The sampling rates are in ascending order.
+    Return the noise multipliers, and the `ε` that each of them actually gives. `rates` must be in ascending order.
     """
     try:
         import dp_accounting  # an optional extra

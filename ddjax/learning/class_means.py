@@ -22,32 +22,38 @@ _BLOCK = 64  # examples in one forward pass over a device's data
 
 
 class ClassMeans(NamedTuple):
-    """Per-class `means` `[…, K, d]`, and a mask `present` `[…, K]`; the mean of an absent class is 0."""
+    """Mean vector of each class, `means` `[…, K, d]`, with a mask `present` `[…, K]` of the classes that have a mean.
+
+    `means` is 0 for a class without examples.
+    """
 
     means: jax.Array
     present: jax.Array
 
 
 def check_class_means(population: Population, algorithm: str) -> None:
-    """Raise `InputError` if devices cannot send means per class: in regression, or under DP-SGD."""
+    """Raise `InputError` if the task is regression or DP-SGD is used, because devices then cannot send class means."""
     check_no_dp_sgd(population, algorithm, "it sends means of private examples without noise")
     if any(group.learner.task is not CLASSIFICATION for group in population.groups):
         raise InputError(f"{algorithm} is only for classification, but the task is regression")
 
 
 def sum_by_class(values: jax.Array, labels: jax.Array, weights: jax.Array, classes: int) -> tuple[jax.Array, jax.Array]:
-    """Sum weighted `values` `[B, d]` and their `weights` `[B]` by label; return `[K, d]` and `[K]`."""
+    """Return, for each class, the weighted sum `[K, d]` of `values` `[B, d]` and the sum `[K]` of `weights` `[B]`."""
     members = jax.nn.one_hot(labels, classes, axis=0) * weights
     return weighted_sum(members, values), members.sum(1)
 
 
 def to_class_means(sums: jax.Array, counts: jax.Array) -> ClassMeans:
-    """Divide sums `[…, K, d]` by counts `[…, K]`."""
+    """Compute class means from per-class `sums` `[…, K, d]` and numbers of examples `counts` `[…, K]`."""
     return ClassMeans(sums / jnp.where(counts > 0, counts, 1)[..., None], counts > 0)
 
 
 def average_class_means(sent: ClassMeans, former: ClassMeans) -> ClassMeans:
-    """Average the received means of each class with equal weights; a class without any keeps its `former` mean."""
+    """Average, for each class, the means that the devices have `sent`, with equal weights.
+
+    A class for which no device has sent a mean keeps its mean from `former`.
+    """
     means, present = to_class_means(sent.means.sum(0), sent.present.sum(0))
     return ClassMeans(jnp.where(present[:, None], means, former.means), present | former.present)
 
@@ -55,7 +61,11 @@ def average_class_means(sent: ClassMeans, former: ClassMeans) -> ClassMeans:
 def compute_prototypes(
     population: Population, devices: tuple[Device, ...], problem: Problem, active: jax.Array, width: int
 ) -> ClassMeans:
-    """Compute each device's mean pooled features per class, `[N, K, d]`; skip devices where `active` `[N]` is 0."""
+    """Compute each device's prototypes `[N, K, width]`: the mean features of its private examples of each class.
+
+    Features are the inputs of the model's last layer, average-pooled to `width` numbers. Devices for which `active`
+    `[N]` is 0 get no prototypes.
+    """
     classes = population.outputs_count(problem)
     block = min(_BLOCK, most := problem.private_indices.shape[1])
 
@@ -82,7 +92,10 @@ def fit_to_class_means(
     epochs: int,
     learning_rate: float,
 ) -> PyTree:
-    """Run SGD at the server on the means `[N, K, d]` that arrived; `loss` is `(params, means, labels) → [B]`."""
+    """Train the server's `params` by SGD on the class means `[N, K, d]` that the devices have `sent`.
+
+    Each mean is one training example, labelled with its class. `loss` is a function `(params, means, labels) → [B]`.
+    """
     classes, count = sent.present.shape[1], sent.present.sum()
     means, rows = sent.means.reshape(sent.present.size, -1), jnp.argsort(~sent.present.ravel(), stable=True)
     batch = min(batch_size or len(rows), len(rows))
@@ -98,12 +111,15 @@ def fit_to_class_means(
 
 
 def count_class_means(kind: str, active: jax.Array, sent: ClassMeans, received: ClassMeans) -> Traffic:
-    """Count one message per class mean sent or received; only the devices marked in `active` `[N]` receive."""
+    """Count the messages that each device sends to and receives from the server; each class mean is one message.
+
+    Only the devices marked in `active` `[N]` receive messages. `kind` is the name under which the messages are counted.
+    """
     return Traffic(
         up={kind: sent.present.sum(1, jnp.int32)}, down={kind: active * received.present.sum(dtype=jnp.int32)}
     )
 
 
 def class_mean_bytes(width: int) -> int:
-    """Count the bytes of one mean of `width` numbers, with 4 bytes for its class."""
+    """Return the size in bytes of a message with one class mean: `width` numbers, plus 4 bytes for the class label."""
     return width * working_dtype().itemsize + 4

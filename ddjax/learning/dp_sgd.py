@@ -17,8 +17,8 @@ class Sample(NamedTuple):
     """Poisson sample of ONE device for one step: each example is drawn independently, so the size varies.
 
     Attributes:
-      part: `(start []) → (x [S, …], y [S, …], weight [S])`, a fixed-size slice of the drawn examples that begins at
-        position `start`. Padding has the weight 0.
+      part: function `(start []) → (x [S, …], y [S, …], weight [S])` that returns a fixed number `S` of the drawn
+        examples, beginning at position `start`. If fewer remain, the slice is padded with rows of weight 0.
       drawn: `[]` number of examples drawn.
       size: `[]` expected number of examples, by which the sum of the gradients is divided. Dividing by `drawn` would
         leak information.
@@ -40,10 +40,10 @@ def make_poisson_sampler(
     batch_size: int,
     protection: Protection,
 ) -> Callable[[jax.Array], tuple[jax.Array, Sample]]:
-    """Make the function that maps the number of a step to its key and its sample, for ONE device in one round.
+    """Make the function that maps a step index to the step's random key and Poisson sample, for ONE device and round.
 
-    `x` and `y` are the pooled private examples of all devices, and `protection` contains this device's parameters of
-    DP-SGD. The other arguments are as in `draws.make_minibatch_sampler`.
+    `x` and `y` hold the private examples of all devices, and `protection` contains this device's parameters of DP-SGD.
+    The other arguments are as in `draws.make_minibatch_sampler`.
     """
     n_max = indices.shape[0]
     batch = batch_size or n_max
@@ -67,7 +67,7 @@ def make_poisson_sampler(
 def noisy_gradient(
     key: jax.Array, add_up: Callable[..., tuple[tuple[jax.Array, Any], PyTree]], params: PyTree, sample: Sample
 ) -> tuple[jax.Array, PyTree]:
-    """Compute the mean loss on a sample, and the mean of the clipped gradients with noise.
+    """Compute the mean loss on a sample, and the DP-SGD gradient: the mean of the clipped gradients, plus noise.
 
     Args:
       key: key of the noise.
@@ -95,7 +95,7 @@ def noisy_gradient(
 
 
 def make_clipped_gradient_sum(loss: Callable, graphdef: Any, clipping_norm: jax.Array) -> Callable:
-    """Make the function that sums clipped per-example gradients, the argument `add_up` of `noisy_gradient`.
+    """Make the function that sums clipped per-example gradients; `noisy_gradient` takes it as `add_up`.
 
     Args:
       loss: `(outputs [B, K], y [B, …]) → [B]`.
@@ -111,7 +111,10 @@ def make_clipped_gradient_sum(loss: Callable, graphdef: Any, clipping_norm: jax.
         return loss(model(x), y)
 
     def per_example_norms(params: PyTree, x: jax.Array, y: jax.Array) -> tuple[jax.Array, jax.Array, Callable]:
-        """Return the losses, the squared norms of their gradients, and the function that sums weighted gradients."""
+        """Return each example's loss, the squared norm of each example's gradient, and a function.
+
+        The function maps weights `[B]` to the weighted sum of the per-example gradients.
+        """
         if _supports_fast_clipping(nnx.merge(graphdef, nnx.State(params))):
             values, pullback = jax.vjp(lambda params, squares: losses(params, x, y, squares), params, jnp.zeros(len(x)))
             return values, pullback(jnp.ones_like(values))[1], lambda weight: pullback(weight)[0]
@@ -129,11 +132,11 @@ def make_clipped_gradient_sum(loss: Callable, graphdef: Any, clipping_norm: jax.
 
 
 def _supports_fast_clipping(model: nnx.Module) -> bool:
-    """Return whether `Dense` layers hold all parameters of a model, and each is applied exactly once per example.
+    """Return whether `Dense` layers hold all parameters of a model, and each layer is applied once per example.
 
     In this case, the norm of an example's gradient follows from the inputs of the layers and the gradients of their
-    outputs. This method is ten times as fast as computing per-example gradients. Every module of the model must declare
-    `applies_dense_once` (see `Dense`).
+    outputs. Computing the norms in this way is ten times as fast as computing per-example gradients. Every module of
+    the model must declare `applies_dense_once` (see `Dense`).
     """
     modules = [module for _, module in nnx.iter_modules(model)]
     # `vars` ignores inherited attributes: a subclass may override `__call__` and apply a layer twice.

@@ -1,4 +1,4 @@
-"""Randomness: the key streams of a round, and the minibatches of a device."""
+"""Randomness: the random keys of a round, and the sampling of a device's minibatches."""
 
 from collections.abc import Callable
 from functools import partial
@@ -12,9 +12,9 @@ from ddjax.types import PyTree
 
 
 class RoundKeys(NamedTuple):
-    """Random streams of one round.
+    """Random keys of one round, one for each purpose: local training, reference examples, mixing, and the graph.
 
-    The streams are the same for every algorithm, so two algorithms see the same minibatches and graphs.
+    The keys are the same for every algorithm, so two algorithms see the same minibatches and graphs.
     """
 
     train: jax.Array
@@ -24,7 +24,7 @@ class RoundKeys(NamedTuple):
 
 
 def round_keys(key: jax.Array) -> RoundKeys:
-    """Split the key of a round into its streams.
+    """Split the random key of a round into one key for each purpose, such as local training or mixing.
 
     Examples:
       >>> keys = round_keys(jax.random.key(0))
@@ -49,7 +49,7 @@ def draw_without_replacement(key: jax.Array, size: int, count: int) -> jax.Array
 
 
 def count_from_fraction(fraction: float, size: int) -> int:
-    """Count the devices in a fraction of `size` devices, `max(⌊fraction · size⌋, 1)`."""
+    """Convert a `fraction` of `size` devices into a number of devices, `max(⌊fraction · size⌋, 1)`."""
     # The small addition is needed because 0.29 × 100 is below 29 in floating point.
     return max(int(fraction * size + 1e-9), 1)
 
@@ -89,14 +89,15 @@ class Minibatch(NamedTuple):
 def make_minibatch_sampler(
     key: jax.Array, indices: jax.Array, size: jax.Array, batch_size: int, epochs: int
 ) -> Callable[[jax.Array], Minibatch]:
-    """Make the function that maps the number of a step to its minibatch, for ONE device in one round.
+    """Make the function that maps the index of a step to its minibatch, for ONE device in one round.
 
     Args:
       key: key of the device in this round.
       indices: `[n_max]` row numbers of the examples that the device holds, padded on the right.
       size: `[]` number of entries of `indices` that are not padding.
       batch_size: examples per minibatch; 0 for all examples of the device.
-      epochs: passes over the device's examples, shuffled anew each time; 0 to draw uniformly with replacement.
+      epochs: number of epochs over the device's examples, which are reshuffled for each epoch. If 0, minibatches are
+        instead drawn uniformly with replacement.
     """
     n_max = indices.shape[0]
     batch = batch_size or n_max
@@ -127,19 +128,19 @@ def make_minibatch_sampler(
 def take_steps(
     step: Callable[[PyTree, jax.Array], tuple[PyTree, PyTree]], start: PyTree, count: int | jax.Array, most: int
 ) -> tuple[PyTree, PyTree]:
-    """Repeat a step of ONE device, `(carry, index) → (carry, values to sum)`, for the indices 0, 1, ….
+    """Run a loop of `count` steps for ONE device, and sum the outputs of the steps.
 
     On a CPU, a device that takes fewer steps than others finishes sooner. On accelerators, where loops have a fixed
     length, every device computes `most` steps and discards the extra results.
 
     Args:
-      step: function that takes one step.
+      step: function `(carry, index) → (carry, outputs)`, which is called with the indices 0, 1, ….
       start: initial carry.
       count: `[]` number of steps that the device takes; an `int` if all devices take the same number.
-      most: largest number of steps of a device.
+      most: largest `count` among all devices.
 
     Returns:
-      The last carry, and the sums.
+      The last carry, and the outputs summed over the steps.
     """
     if isinstance(count, int):
         carry, outputs = jax.lax.scan(step, start, jnp.arange(count))

@@ -1,4 +1,4 @@
-"""Features of any model: the inputs of its last layer, pooled to a width that all architectures share."""
+"""Extraction of a model's features (the inputs of its last layer), and their pooling to a common dimension."""
 
 import functools
 from collections.abc import Callable
@@ -64,7 +64,10 @@ def pooling_matrix(size: int, width: int) -> np.ndarray:
 
 
 def feature_width(learner: Learner, problem: Problem, algorithm: str) -> int:
-    """Count the inputs of a model's last layer; raise `InputError`, naming `algorithm`, if that layer is not dense."""
+    """Return the input dimension of the last layer of the learner's model.
+
+    Raise `InputError` if that layer is not dense. `algorithm` is the name of the algorithm, for the error message.
+    """
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
     features = jax.eval_shape(lambda x: learner.features(learner.init(jax.random.key(0)).params, x), example)
     if features is None:

@@ -1,4 +1,7 @@
-"""Groups of devices of one architecture; only this module decides how the devices are vectorized and chunked."""
+"""Groups of devices that have the same model architecture.
+
+Only this module decides how computations are vectorized over devices, and how many devices are computed at a time.
+"""
 
 import math
 from collections.abc import Callable
@@ -19,10 +22,10 @@ class Group(NamedTuple):
     """Devices of one architecture.
 
     Attributes:
-      learner: learner of each device.
+      learner: the model, loss and optimizer that all these devices use.
       size: number of devices.
-      chunk: number of devices that are vectorized at a time on one shard. `None` means all devices on a CPU, and as
-        many as fit in memory on an accelerator.
+      chunk: number of simulated devices that each JAX device computes at a time, with `vmap`. `None` means all devices
+        on a CPU, and as many as fit in memory on an accelerator.
 
     Examples:
       >>> group = ddjax.Group(learner, size=8)
@@ -37,13 +40,14 @@ class Group(NamedTuple):
     def map(
         self, function: Callable[..., tuple[PyTree, PyTree]], shared: PyTree, carried: PyTree, *arguments: PyTree
     ) -> tuple[PyTree, PyTree]:
-        """Map a function of one device, `(shared, carried, *arguments) → (carried, output)`, over stacked pytrees.
+        """Apply `function`, `(shared, carried, *arguments) → (carried, output)`, to each device of the group.
 
-        Chunks are updated in place, so memory never holds `carried` twice. The function must not close over a traced
-        array; `shared` holds the values that are the same for all devices.
+        `carried` and `arguments` are pytrees with a leading device axis, and each call gets the slice of one device.
+        `carried` is updated in place, a chunk of devices at a time, so memory never holds it twice. The function must
+        not close over a traced array; `shared` holds the values that are the same for all devices.
 
         Returns:
-          The stacked `carried` and outputs.
+          The updated `carried` and the outputs, both with a leading device axis.
         """
 
         def apply_on_shard(shared: PyTree, *arguments: PyTree):
@@ -88,7 +92,7 @@ class Group(NamedTuple):
 
 
 def choose_chunk_size(model: str, learner: Learner, distills: bool = False) -> int | None:
-    """Pick the number of devices to vectorize at a time, the `chunk` of a `Group`, for the backend of the ambient mesh.
+    """Choose `Group.chunk`, the number of devices to vectorize at a time, for the hardware of the current JAX mesh.
 
     Args:
       model: name of a model in `models.MODELS`.

@@ -28,8 +28,9 @@ class Head(NamedTuple):
 class _HeadAccess:
     """Access to the last layer of ONE device's model as a `Head` on pooled features.
 
-    Pooling is linear, so such a head is a special case of the model's own last layer. The model thus keeps its
-    architecture, and is stored and exported like any other.
+    The features (the inputs of the last layer) are average-pooled to `width` numbers. Pooling is linear, so the model's
+    own last layer can represent both the pooling and the head. The model thus keeps its architecture, and is stored and
+    exported like any other.
 
     Args:
       learner: learner of the model.
@@ -41,7 +42,7 @@ class _HeadAccess:
       learner: a learner that trains the model as if it had a pooling layer before its last layer.
 
     Raises:
-      InputError: the last layer is not a dense layer with a bias, or it is square.
+      InputError: the last layer is not a dense layer with a bias, or it has as many inputs as outputs.
     """
 
     def __init__(self, learner: Learner, problem: Problem, width: int, algorithm: str):
@@ -87,17 +88,18 @@ class _HeadAccess:
 
 
 class Heads:
-    """The last layers of all devices, on features that are pooled to the width of the narrowest model.
+    """Access to the last layers (heads) of all devices, in a shape that is the same for all architectures.
 
-    The benchmark library HtFLlib pools features in the same way, but to a width of 512.
+    Each model's features (the inputs of its last layer) are average-pooled to the smallest feature dimension among the
+    models. The benchmark library HtFLlib pools features in the same way, but to a width of 512.
 
     Attributes:
       width: `d`, the common number of features.
-      population: the devices, whose last layers read the pooled features.
+      population: the given population, changed so that each last layer is trained on the pooled features.
 
     Raises:
-      InputError: a last layer is not a dense layer with a bias, or has as many inputs as outputs. The message names
-        `algorithm`.
+      InputError: a last layer is not a dense layer with a bias, or has as many inputs as outputs. The error message
+        includes the name `algorithm`.
     """
 
     def __init__(self, population: Population, problem: Problem, algorithm: str):
@@ -112,7 +114,10 @@ class Heads:
         return jax.tree.map(lambda *parts: jnp.concatenate(parts), *heads)
 
     def write(self, devices: Devices, heads: Head) -> Devices:
-        """Replace the last layer of each device by its entry in `heads`; an unstacked head goes to all devices."""
+        """Replace the last layer of each device by that device's head in the stacked `heads`.
+
+        If `heads` is a single head without a device axis, all devices get this head.
+        """
         written = []
         for access, stacked, (_, members) in zip(self._access, devices, self.population.members(), strict=True):
             common = heads.bias.ndim == 1

@@ -1,4 +1,4 @@
-"""The last layer and the normalization layers of a model, and learners that train only a part of a model."""
+"""Functions that find a model's last layer and normalization layers, and that restrict training to some layers."""
 
 import re
 from collections.abc import Sequence
@@ -35,7 +35,7 @@ def mark_last_layer(learner: Learner, problem: Problem) -> PyTree:
     names of the layers do not matter.
 
     Returns:
-      A pytree of bool, like the parameters.
+      A pytree with the structure of the parameters, whose leaves are true for that layer and false otherwise.
     """
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
@@ -44,14 +44,17 @@ def mark_last_layer(learner: Learner, problem: Problem) -> PyTree:
 
 
 def find_last_layer(program: Jaxpr, names: Sequence[str]) -> list[str]:
-    """Return the parameter names of the last layer that `program`, a jaxpr with inputs `(*parameters, x)`, uses."""
+    """Return the names of the parameters of a model's last layer, which is the layer that the model uses last.
+
+    `program` is the model's jaxpr, with the inputs `(*parameters, x)`. `names` are the names of these parameters.
+    """
     last_use = {id(variable): place for place, step in enumerate(program.eqns) for variable in step.invars}
     _, last = max((last_use.get(id(variable), -1), number) for number, variable in enumerate(program.invars[:-1]))
     return [name for name in names if name.rpartition(".")[0] == names[last].rpartition(".")[0]]
 
 
 def with_trainable_mask(learner: Learner, trains: PyTree) -> Learner:
-    """Let the optimizer steps of a learner change only the parameters that `trains` marks."""
+    """Wrap a learner so that its optimizer changes only the parameters for which the mask `trains` is true."""
 
     def update(device: Device, gradient: PyTree) -> Device:
         new = learner.update(device, gradient)

@@ -1,8 +1,8 @@
-"""Private losses, and divergences between the soft decision `s` of a device and its target `z`.
+"""Losses on private examples, and divergences between a device's soft decision `s` and its distillation target `z`.
 
 A divergence between class probabilities is a function `(log_s [b, K], z [b, K]) → [b]`. It takes `log s`, which stays
 exact if `s` underflows. The gradient treats targets as constants. Targets need not sum to one; for example, the
-consensus rule `tracking` gives targets whose entries are only clipped to [0, 1].
+consensus rule named `tracking` clips each entry of a target to [0, 1] without normalizing the target.
 """
 
 from collections.abc import Callable
@@ -29,7 +29,8 @@ def next_token_loss(logits: jax.Array, tokens: jax.Array, last: jax.Array) -> ja
     Args:
       logits: outputs after each token, `[B, L, K]`.
       tokens: token ids `[B, L]`; the id 0 is padding, which occurs only at the end.
-      last: class of the token after each text, `[B]`; the class of a token is its id, minus 1.
+      last: `[B]` label for the last position of each text: the class of the token that follows the text. A token's
+        class is its id minus 1.
 
     Returns:
       The sum for each text, `[B]`.
@@ -42,7 +43,10 @@ def next_token_loss(logits: jax.Array, tokens: jax.Array, last: jax.Array) -> ja
 
 
 def squared_error(outputs: jax.Array, targets: jax.Array) -> jax.Array:
-    """Compute `‖f − y‖²`, `[…, B, K], [B, K] → […, B]`; it is also the divergence in regression."""
+    """Compute `‖f − y‖²`, `[…, B, K], [B, K] → […, B]`.
+
+    In regression, this is both the loss on private examples and the distillation loss.
+    """
     return jnp.sum((outputs - targets) ** 2, axis=-1)
 
 

@@ -1,4 +1,4 @@
-"""Optimizers by name, and the step count that their schedules read."""
+"""Construction of optimizers by name, and control of the step count that learning rate schedules read."""
 
 import inspect
 from typing import Any
@@ -35,7 +35,7 @@ def build_optimizer(name: str, learning_rate: optax.Schedule, weight_decay: Any 
 
     Args:
       name: name in `OPTIMIZERS`.
-      learning_rate: schedule over optimizer steps.
+      learning_rate: learning rate as a function of the optimizer's step count.
       weight_decay: factor `λ`; if `None`, the optimizer's own default (see `default_weight_decay`).
 
     Raises:
@@ -52,7 +52,7 @@ def build_optimizer(name: str, learning_rate: optax.Schedule, weight_decay: Any 
 
 
 def build_server_optimizer(name: str, learning_rate: Any, momentum: Any, epsilon: Any) -> optax.GradientTransformation:
-    """Build an optimizer by name, with the conventions of the code of Reddi et al. (ICLR 2021).
+    """Build a server's optimizer by name, with the conventions of the code of Reddi et al. (ICLR 2021).
 
     Accumulators start at 0. As in Keras, `adam` and `yogi` add `epsilon` before they correct the bias of the second
     moment.
@@ -60,7 +60,7 @@ def build_server_optimizer(name: str, learning_rate: Any, momentum: Any, epsilon
     Args:
       name: name in `OPTIMIZERS`.
       learning_rate: step size.
-      momentum: coefficient of the optimizers `momentum` and `nesterov`.
+      momentum: momentum coefficient, used by the optimizers named `momentum` and `nesterov`.
       epsilon: `τ`, which adaptive optimizers add to their denominator.
     """
     choice = OPTIMIZERS.parse(name)
@@ -85,8 +85,8 @@ def default_weight_decay(name: str) -> float:
 def set_schedule_count(optimizer: Any, count: jax.Array) -> Any:
     """Set the step count that learning rate schedules read.
 
-    Setting this count in each round makes a schedule follow the rounds, even if a device takes fewer steps or restarts
-    its optimizer.
+    Setting this count in each round keeps the learning rate in step with the round number, even if a device takes fewer
+    steps than others or resets its optimizer.
     """
 
     def is_schedule(node: Any) -> bool:

@@ -1,4 +1,4 @@
-"""The population of all devices, stacked, and their local training."""
+"""The population of all devices, whose states are stacked along a leading axis, and their local training."""
 
 import dataclasses
 import math
@@ -27,13 +27,15 @@ Correct = Callable[[jax.Array, PyTree, PyTree, PyTree], PyTree]
 
 
 class LossTerm(NamedTuple):
-    """Additional term in the private loss of ONE device; neither function may close over a traced array.
+    """Additional term in ONE device's loss on its private examples.
+
+    The functions `loss` and `collect` must not close over a traced array.
 
     Attributes:
       loss: `(Activations, arrays) → [B]`, the term for each example of a minibatch. `arrays` is this device's slice of
         the `arrays` that were passed to `Population.train`.
-      collect: `(Activations, weights [B]) →` a pytree that is summed over the steps, for `Phase.collected`; `None` to
-        collect nothing. A weight is 0 for padding, and otherwise 1.
+      collect: optional function `(Activations, weights [B]) → pytree` that computes statistics of a minibatch. They are
+        summed over the steps of a round, and returned in `Phase.collected`. A weight is 0 for padding, and otherwise 1.
 
     Examples:
       >>> penalty = LossTerm(lambda seen, weight: weight * (seen.features**2).mean(1))
@@ -49,16 +51,19 @@ class LossTerm(NamedTuple):
 
 
 class Phase(NamedTuple):
-    """Metrics of a local phase (the local training of one round); all are zero for devices that did not participate.
+    """Metrics of the local training in one round; all are zero for devices that did not participate.
 
     Attributes:
-      loss: `[N]` private losses before each step, summed over the steps.
+      loss: `[N]` loss on the private minibatch, measured before each step and summed over the steps.
       distillation_loss: `[N]` divergences from the distillation targets, summed in the same way.
       steps: `[N]` int32, number of optimizer steps taken.
-      soft_decisions: `[N, b, K]` soft decisions on the reference minibatch in the last step; `None` without targets.
-      gradients: a stacked pytree for each group: the gradients before correction, averaged over the steps; `None`
-        without corrections.
-      collected: what a `LossTerm` has collected, stacked; `None` if it collects nothing.
+      soft_decisions: `[N, b, K]` soft decisions on the reference minibatch in the last step; `None` if no distillation
+        targets were given.
+      gradients: each device's mean gradient over the steps, as one stacked pytree per group of devices. These are the
+        gradients before the function `correct` of `Population.train` changes them; `None` if no such function was
+        given.
+      collected: each device's results of `LossTerm.collect`, summed over the steps; `None` if there is no such
+        function.
     """
 
     loss: jax.Array
@@ -70,7 +75,7 @@ class Phase(NamedTuple):
 
 
 class _DeviceInputs(NamedTuple):
-    """Inputs of one device for a local phase; those that the phase does not need are `None`."""
+    """Inputs of one device's local training in one round; inputs that are not needed are `None`."""
 
     number: jax.Array  # index of the device in the population
     minibatches: PyTree  # minibatches of all steps, drawn in advance
@@ -92,12 +97,12 @@ class Population:
     Devices are numbered consecutively, group by group. If all devices have the same architecture, there is one group.
 
     Attributes:
-      groups: at least one group.
+      groups: the groups of devices; there must be at least one.
       batch_size: private examples per step; 0 for all examples of the device.
       local_steps: optimizer steps per round, on minibatches drawn uniformly with replacement.
-      local_epochs: if not 0, passes per round over the device's own examples, instead of `local_steps`. Each pass
-        shuffles the examples anew and divides them into minibatches, of which the last may be smaller. Devices with
-        more examples therefore take more steps.
+      local_epochs: number of epochs per round over the device's own examples. If not 0, it replaces `local_steps`. Each
+        epoch shuffles the examples anew and divides them into minibatches, of which the last may be smaller. Devices
+        with more examples therefore take more steps.
       heard: function that applies Byzantine attacks and robust aggregation to the messages that a server receives (see
         `mixing.server.make_server_receiver`). By default, the messages stay unchanged.
 
@@ -127,25 +132,28 @@ class Population:
         return sum(group.size for group in self.groups)
 
     def steps_per_round(self, examples: Any) -> Any:
-        """Count the optimizer steps per round of a device with this number of examples, an `int` or a `[]` array."""
+        """Return the number of optimizer steps per round of a device that holds `examples` private examples.
+
+        `examples` is an `int` or a scalar array.
+        """
         if not self.local_epochs:
             return self.local_steps
         return self.local_epochs * -(-examples // (self.batch_size or examples))
 
     def examples_per_round(self, problem: Problem) -> jax.Array:
-        """Count the examples that each device uses in a round, `[N]` int32; repeated uses count again."""
+        """Count the examples that each device uses in a round, `[N]` int32; an example used twice counts twice."""
         counts = problem.private_counts.astype(jnp.int32)
         if self.local_epochs:
             return self.local_epochs * counts
         return self.local_steps * (jnp.full_like(counts, self.batch_size) if self.batch_size else counts)
 
     def members(self) -> list[tuple[Group, slice]]:
-        """List the groups, each with the indices of its devices."""
+        """List each group of devices with the same architecture, together with the slice of its device indices."""
         stops = [sum(g.size for g in self.groups[: i + 1]) for i in range(len(self.groups))]
         return [(group, slice(stop - group.size, stop)) for group, stop in zip(self.groups, stops, strict=True)]
 
     def init(self, key: jax.Array, common: bool = False) -> tuple[Device, ...]:
-        """Initialize the stacked devices, one `Device` for each group.
+        """Initialize all devices; return one `Device` for each group in `self.groups`, with a leading device axis.
 
         If `common` is true, all devices get the same parameters, drawn with `key`. Otherwise, device `n` draws its
         parameters with `fold_in(key, n)`.
@@ -175,21 +183,23 @@ class Population:
         term: LossTerm | None = None,
         arrays: PyTree = None,
     ) -> tuple[tuple[Device, ...], Phase]:
-        """Run the local phase of one round.
+        """Run one round of local training on all devices; return the updated devices and the training metrics.
 
         Args:
           key: random key. Device `n` uses only `fold_in(key, n)`, so its draws do not depend on the other devices.
-          round: number of rounds done, which learning rate schedules read: `[]`, or `[N]` per device.
-          devices: a stacked `Device` for each group.
+          round: number of completed rounds, which determines the learning rate. It is a scalar, or `[N]` if it differs
+            between devices.
+          devices: parameters and optimizer states, as one stacked `Device` for each group in `self.groups`.
           problem: problem with the private data.
           reference: `[b, …]` the reference minibatch.
-          targets: `[N, b, K]` targets on the reference minibatch; `None` to learn only from the private data.
+          targets: `[N, b, K]` distillation targets on the reference minibatch; `None` to learn only from the private
+            data.
           active: `[N]` bool, the devices that take steps; by default `problem.network.training`.
           correct: function that changes the gradient before each update, and that must not close over a traced array.
-          corrections: values that `correct` takes for each device: a stacked pytree for each group.
-          mask: `[N, b]` bool, the reference examples that each device knows; all examples if `None`.
+          corrections: per-device values that are passed to `correct`, as one stacked pytree for each group.
+          mask: `[N, b]` bool, which examples of the reference minibatch each device has access to; all if `None`.
           term: additional term in the private loss.
-          arrays: values that `term` takes for each device, a pytree with leaves `[N, …]`.
+          arrays: per-device values that are passed to `term`, as a pytree with leaves `[N, …]`.
         """
         parts = []
         for number, ((group, members), stacked) in enumerate(zip(self.members(), devices, strict=True)):
@@ -235,10 +245,10 @@ class Population:
         term: LossTerm | None = None,
         arrays: PyTree = None,
     ) -> tuple[Device, Phase]:
-        """Run the local phase of some devices of one group.
+        """Run one round of local training on some of the devices in `group`.
 
-        The devices have the indices `ids` `[M]`, and are stacked in this order. The other arguments are as in `train`,
-        except that per-device arguments have `M` entries instead of `N`.
+        The devices have the indices `ids` `[M]`, and `stacked` holds their states in this order. The other arguments
+        are as in `train`, except that per-device arguments have `M` entries instead of `N`.
         """
         steps = self.steps_per_round(problem.private_indices.shape[1])
         learner, network = group.learner, problem.network
@@ -332,7 +342,7 @@ class Population:
 
     @cached_property
     def shapes(self) -> tuple[Device, ...]:
-        """Shapes of the stacked devices of each group in the result of `init`."""
+        """Shapes and dtypes of the arrays that `init` returns: one stacked `Device` for each group of devices."""
         return jax.eval_shape(self.init, jax.eval_shape(jax.random.key, 0))
 
     def outputs_count(self, problem: Problem) -> int:
@@ -342,11 +352,11 @@ class Population:
 
     @property
     def parameters(self) -> PyTree:
-        """Shapes of the stacked parameters of the only group, `[N, …]`."""
+        """Shapes `[N, …]` of the devices' stacked parameters; assumes that all devices have the same architecture."""
         return self.shapes[0].params
 
     def parameter_counts(self) -> list[int]:
-        """Count the parameters of one device in each group."""
+        """Return the number of model parameters per device, for each group of devices with the same architecture."""
         return [sum(math.prod(leaf.shape[1:]) for leaf in jax.tree.leaves(device.params)) for device in self.shapes]
 
     def check(self, problem: Problem) -> None:
@@ -354,7 +364,7 @@ class Population:
 
         Raises:
           InputError: the problem and the population differ in the number of devices, in the task, or in whether they
-            use DP-SGD; or the models have no output for a label or a regression target.
+            use DP-SGD; or the number of model outputs does not fit the labels or regression targets.
         """
         counts = {"private examples": len(problem.private_indices), "a graph": problem.network.devices}
         for source, count in counts.items():

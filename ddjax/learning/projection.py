@@ -1,4 +1,4 @@
-"""Projection of ONE device's model onto given outputs, on inputs that all devices draw from the reference set."""
+"""Tools for fitting ONE device's model to target outputs, on shared inputs that are drawn from the reference set."""
 
 import jax
 import jax.numpy as jnp
@@ -14,10 +14,11 @@ _RIDGE = 0.3
 
 
 def draw_mixtures(key: jax.Array, problem: Problem, count: int) -> jax.Array:
-    """Draw `[count, …]` mixtures of two reference examples, or plain examples if these are token ids.
+    """Draw `count` inputs, each of which is a random linear combination of two reference examples.
 
     The weights are `cos φ` and `sin φ` with `φ` uniform in `[0, π/2]`. Unlike those of mixup (Zhang et al., ICLR 2018),
-    they preserve the covariance of the inputs.
+    they preserve the covariance of the inputs. Token ids cannot be combined, so for texts the function returns unmixed
+    reference examples.
     """
     first = draw_reference(key, problem, count)
     if jnp.issubdtype(first.dtype, jnp.integer):
@@ -31,9 +32,10 @@ def draw_mixtures(key: jax.Array, problem: Problem, count: int) -> jax.Array:
 
 
 def whitening_matrix(x: jax.Array) -> jax.Array:
-    """Invert a Gram matrix `[b, b]` of the inputs `[b, …]`, as a cheap substitute for a model's tangent kernel.
+    """Return the inverse `[b, b]` of a Gram matrix of the inputs `x` `[b, …]`.
 
-    The Gram matrix is the sum of a constant kernel, the normalized linear kernel of the centred inputs, and a ridge.
+    The Gram matrix is a cheap substitute for a model's neural tangent kernel. It is the sum of a constant kernel, the
+    normalized linear kernel of the centred inputs, and a ridge.
     """
     identity = jnp.eye(len(x))
     if jnp.issubdtype(x.dtype, jnp.integer):
@@ -46,12 +48,18 @@ def whitening_matrix(x: jax.Array) -> jax.Array:
 
 
 def center_logits(learner: Learner, outputs: jax.Array, weights: jax.Array | float = 1.0) -> jax.Array:
-    """Subtract the weighted mean over classes, which softmax ignores; leave the outputs of a regression unchanged."""
+    """Subtract from the logits their weighted mean over classes; softmax is invariant to this shift.
+
+    In regression, the outputs are returned unchanged.
+    """
     return outputs - (weights * outputs).mean(-1, keepdims=True) if learner.task is CLASSIFICATION else outputs
 
 
 def class_weights(logits: jax.Array, targets: jax.Array) -> jax.Array:
-    """Compute weights `[…, K]` with mean 1, under which a squared distance of logits approximates the KL divergence."""
+    """Compute class weights `[…, K]`, with mean 1, for the squared distance between `logits` and the logits `targets`.
+
+    With these weights, the squared distance approximates the KL divergence, up to a constant factor.
+    """
     return (jax.nn.softmax(logits) + jax.nn.softmax(targets)) * logits.shape[-1] / 2
 
 
@@ -64,10 +72,12 @@ def pull_back(
     error: jax.Array,
     weights: jax.Array | float = 1.0,
 ) -> tuple[PyTree, jax.Array]:
-    """Compute `g = Jᵀ P e` for an error `e` `[b, K]` of the outputs on `x`, and the curvature `‖g‖² / ⟨e, P e⟩`.
+    """Backpropagate an output error; return the gradient `g = Jᵀ P e` and the curvature `‖g‖² / ⟨e, P e⟩`.
 
-    Both `e` and the Jacobian `J` are centred, and scaled by the square roots of the classes' `weights`. As in every
-    gradient, the entries of running statistics are their changes.
+    `e` is the `error` `[b, K]` of the model's outputs on `x`, `J` is the Jacobian of these outputs with respect to
+    `params`, and `P` is the matrix `whitening`. Both `e` and `J` are centred over the classes, and scaled by the square
+    roots of the class `weights`. For running statistics, as in BatchNorm, `g` holds their change instead of a
+    derivative.
     """
     error, transpose = jax.vjp(lambda error: weights**0.5 * center_logits(learner, error, weights), error)
     whitened = jnp.matmul(whitening, error, precision="highest")
@@ -80,7 +90,11 @@ def pull_back(
 def measure_curvature(
     learner: Learner, key: jax.Array, params: PyTree, x: jax.Array, whitening: jax.Array
 ) -> jax.Array:
-    """Compute the curvature of `pull_back` along the change of the outputs under a small random change of `params`."""
+    """Estimate the curvature of the whitened squared error of the outputs on `x`, in a random direction.
+
+    The function perturbs `params` slightly at random, and passes the resulting change of the outputs to `pull_back` as
+    the error. It returns the curvature that `pull_back` computes.
+    """
     flat, unflatten = ravel_pytree(learner.trained(params))
     shifted = fill_missing(unflatten(flat + 0.01 * jax.random.normal(key, flat.shape, flat.dtype)), params)
     both = jax.tree.map(lambda *pair: jnp.stack(pair), params, shifted)
@@ -90,7 +104,10 @@ def measure_curvature(
 
 
 def is_linear_in_parameters(learner: Learner, x: jax.ShapeDtypeStruct) -> bool:
-    """Return whether the gradient of the outputs is the same for all parameters; nothing is compiled."""
+    """Return whether the model is linear in its parameters, that is, whether its Jacobian does not depend on them.
+
+    The check only traces the model, and compiles nothing.
+    """
 
     def gradients(x: jax.Array) -> PyTree:
         params = jax.vmap(learner.init)(jax.random.split(jax.random.key(0), 2)).params

@@ -22,7 +22,7 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
 
     Model and proxy take every step on the same examples and with the same targets. The other devices receive the
     proxy's soft decisions. If the setting `parameters_every` is used, they also receive the proxy's parameters. The
-    model learns from other devices through the distillation targets. Only the model is evaluated.
+    device's main model learns from other devices through the distillation targets. Only the main model is evaluated.
 
     The idea of a proxy comes from ProxyFL (Kalra et al., Nature Communications 2023), which has no reference set: model
     and proxy learn from each other on the private examples, and in every round each device passes its proxy on to
@@ -52,7 +52,10 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
 
     def gradient(key: jax.Array, params: Pair, batch: tuple, *public: Any, term: Any = None) -> tuple[Pair, StepInfo]:
         def beside(partner: Learner, params: PyTree) -> dict[str, Any]:
-            """Make the additional term of one model's loss, which also sees the outputs of its partner."""
+            """Return the keyword argument that passes the extra loss `term`, if any, to the main model or to the proxy.
+
+            The term also gets the outputs of `partner`, which is the other of these two models.
+            """
             return (
                 {"term": lambda seen: term(seen._replace(partner=partner.outputs(params, seen.inputs)))} if term else {}
             )
@@ -95,12 +98,12 @@ def proxy_population(population: Population) -> Population:
 
 
 def get_proxies(devices: tuple[Device, ...]) -> tuple[Device, ...]:
-    """Return the proxies of stacked devices; a device without a proxy is returned unchanged."""
+    """Return the state of each device's proxy model; for a device without a proxy, return the device's own state."""
     return tuple(_get_proxy(device) if isinstance(device.params, Pair) else device for device in devices)
 
 
 def set_proxies(devices: tuple[Device, ...], new: tuple[Device, ...]) -> tuple[Device, ...]:
-    """Replace the proxies of stacked devices by `new`; a device without a proxy is replaced as a whole."""
+    """Set the state of each device's proxy model to `new`; for a device without a proxy, set the device's own state."""
     return tuple(
         Device(*(part._replace(proxy=value) for part, value in zip(device, proxy, strict=True)))
         if isinstance(device.params, Pair)

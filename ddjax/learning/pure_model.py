@@ -21,12 +21,13 @@ _RNG_STREAM = 2**31 - 1
 
 
 class PureModel:
-    """Functions of ONE device's model.
+    """ONE device's Flax module, wrapped as pure functions of its parameters.
 
     `params` is a dictionary of the module's parameters and running statistics (`nnx.BatchStat`, as in BatchNorm). The
     statistics are therefore averaged, sent and stored like parameters, but they are not compressed (see
-    `stacked.mark_statistics`). In a gradient, the entry of a statistic is its change, `old − new`. The random keys of
-    layers such as Dropout are not part of `params`, because they are derived from the key of a step.
+    `stacked.mark_statistics`). In a gradient pytree, the leaf of a running statistic holds its change, `old − new`,
+    instead of a derivative. The random keys of layers such as Dropout are not part of `params`, because they are
+    derived from the key of a step.
 
     Args:
       build: constructor of an NNX module `[B, …] → [B, K]`.
@@ -37,7 +38,8 @@ class PureModel:
       is_random: whether the module draws random numbers in training.
       frozen: hash of the module's frozen parameters, which are not part of `params`; empty if there are none.
       normalization: names of the module's normalization layers.
-      is_causal: whether the module predicts the token after each token (see `models.registry.ModelEntry.causal`).
+      is_causal: whether the module is a language model that predicts the next token at every position (see
+        `models.registry.ModelEntry.causal`).
 
     Raises:
       InputError: a Dropout layer has no key.
@@ -110,9 +112,10 @@ class PureModel:
           params: parameters and running statistics.
           x: `[B, …]` inputs.
           key: key of the step; a fixed key if `None`.
-          weight: `[B]` weights with which examples count in statistics; `None` if all are equal.
+          weight: `[B]` weights of the examples in the batch statistics, as in BatchNorm; `None` if all are equal.
           stream: index of this forward pass within the step, so that each pass gets its own random numbers.
-          at_each_token: whether to return the outputs after each token, `[B, L, K]`, of a causal module.
+          at_each_token: whether to return the outputs at every token position, `[B, L, K]`. Only for causal language
+            models.
 
         Raises:
           InputError: `weight` is given, but the layers that keep running statistics ignore it; or the model has a
@@ -138,7 +141,10 @@ class PureModel:
         return _replace_leaves(_leaves_by_path(statistics), params)
 
     def with_change(self, gradient: PyTree, params: PyTree, statistics: PyTree) -> PyTree:
-        """Put the change of the running statistics, `old − new`, into a gradient."""
+        """Return `gradient` with the leaf of each running statistic set to that statistic's change, `old − new`.
+
+        The old values come from `params`, and the new values from `statistics`.
+        """
         old = _leaves_by_path(params)
         return _replace_leaves(
             {path: old[path] - new.astype(old[path].dtype) for path, new in _leaves_by_path(statistics).items()},
@@ -146,14 +152,18 @@ class PureModel:
         )
 
     def trained(self, params: PyTree) -> PyTree:
-        """Put `None` in place of running statistics."""
+        """Return only the trainable parameters: `params` with each running statistic replaced by `None`."""
         return _replace_leaves(dict.fromkeys(self._statistics), params)
 
 
 def optimizer_steps(
     optimizer: optax.GradientTransformation, trained: Callable[[PyTree], PyTree]
 ) -> tuple[Callable[[PyTree], Device], Callable[[Device, PyTree], Device]]:
-    """Make `Learner.restart` and `Learner.update`; the function `trained` hides running statistics from `optimizer`."""
+    """Make the functions `Learner.restart`, which initializes the optimizer, and `Learner.update`, which takes a step.
+
+    The function `trained` removes running statistics, as in BatchNorm, from a pytree, so that `optimizer` never sees
+    them.
+    """
 
     def restart(params: PyTree) -> Device:
         return Device(params, optimizer.init(trained(params)))

@@ -34,7 +34,9 @@ def draw_reference(key: jax.Array, problem: Problem, count: int) -> jax.Array:
 
 
 def check_plain_loss(population: Population, name: str) -> None:
-    """Reject learners that modify the private loss, for an algorithm that has its own private loss.
+    """Raise an error if a learner modifies the loss on private examples.
+
+    An algorithm calls this check if it computes that loss itself, and would therefore ignore the modification.
 
     Args:
       population: the devices.
@@ -56,7 +58,7 @@ def check_reference_training(
     """Reject a problem on which devices cannot train on the reference set.
 
     Args:
-      problem: the problem; every device must know the whole reference set.
+      problem: the problem; every device must have access to the whole reference set.
       name: name of the algorithm, for error messages.
       reference_batch_size: number of reference examples drawn in a round.
       classes: whether the task must be classification.
@@ -74,7 +76,11 @@ def check_reference_training(
 
 
 def check_reference_batch(problem: Problem, name: str, reference_batch_size: int) -> None:
-    """Raise `InputError` unless all devices can draw the same reference minibatch; `name` is the algorithm's name."""
+    """Raise `InputError` unless all devices can draw the same minibatch of reference examples.
+
+    The batch size must be between 1 and the size of the reference set, and every device must have access to the whole
+    set. `name` is the algorithm's name, for the error message.
+    """
     size = problem.reference.shape[0]
     if not 1 <= reference_batch_size <= size:
         raise InputError(
@@ -97,22 +103,24 @@ def distill_on_reference(
     epochs: int,
     active: jax.Array | None = None,
 ) -> tuple[tuple[Device, ...], jax.Array]:
-    """Run a local phase on reference examples only: passes in minibatches, with a new shuffle for each pass.
+    """Train each device on the reference examples alone for `epochs` epochs.
+
+    The examples are reshuffled and divided into minibatches for each epoch.
 
     Args:
-      population: the devices; `batch_size` is the size of a minibatch.
-      key: device `n` draws from `fold_in(key, n)`.
-      round: `[]` number of rounds done, which learning rate schedules read.
-      devices: a stacked `Device` for each group.
+      population: the devices; `population.batch_size` is the size of a minibatch.
+      key: random key; device `n` uses `fold_in(key, n)`.
+      round: `[]` number of completed rounds, which determines the learning rate.
+      devices: parameters and optimizer states, as one stacked `Device` for each group in `population.groups`.
       problem: the problem, which is needed only to convert `round` into the step count of learning rate schedules.
       reference: `[b, …]` reference examples.
       targets: `[N, b, K]`, the targets of each device on these examples.
       compare: function that computes the loss of each example; it must not close over a traced array.
-      epochs: number of passes.
+      epochs: number of epochs.
       active: `[N]` bool, the devices that take part; all devices if `None`. The other devices do not change.
 
     Returns:
-      The devices, and the loss before each step, averaged over the steps, `[N]`.
+      The updated devices, and each device's mean loss over the steps, `[N]`. The loss is measured before each step.
     """
     size = reference.shape[0]
     batch = min(population.batch_size or size, size)
@@ -145,17 +153,17 @@ def train_on_union(
     targets: jax.Array,
     mask: jax.Array,
 ) -> tuple[tuple[Device, ...], Phase]:
-    """Run the local phase of a round on minibatches that are drawn from private and reference examples together.
+    """Run one round of local training, on minibatches that are drawn from private and reference examples together.
 
     The loss is the cross-entropy with the labels of private examples and the soft labels of reference examples. A
     device whose `mask` is all false trains as in `population.train`. If the population uses `local_steps`, such a
     device even draws the same minibatches as in `population.train`.
 
     Args:
-      population: the devices, with the number of steps or passes.
-      key: device `n` draws from `fold_in(key, n)`.
-      round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
+      population: the devices. Its `local_steps` or `local_epochs` determines how long they train.
+      key: random key; device `n` uses `fold_in(key, n)`.
+      round: `[]` number of completed rounds.
+      devices: parameters and optimizer states, as one stacked `Device` for each group in `population.groups`.
       problem: a classification problem.
       targets: `[N, R, K]` soft labels of the reference examples.
       mask: `[N, R]` bool, the reference examples from which each device learns.
@@ -199,18 +207,18 @@ def train_with_pseudo_labels(
     problem: Problem,
     labels: jax.Array,
 ) -> tuple[tuple[Device, ...], Phase]:
-    """Run the local phase of a round, with as many labelled reference examples as private ones in each minibatch.
+    """Run one round of local training, on minibatches that are half private and half pseudo-labelled reference data.
 
     Private minibatches are drawn as in `population.train`. Reference examples are drawn uniformly with replacement. The
     loss is the mean cross-entropy over both kinds of examples.
 
     Args:
-      population: the devices, with the number of steps or passes.
-      key: device `n` draws from `fold_in(key, n)`.
-      round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
+      population: the devices. Its `local_steps` or `local_epochs` determines how long they train.
+      key: random key; device `n` uses `fold_in(key, n)`.
+      round: `[]` number of completed rounds.
+      devices: parameters and optimizer states, as one stacked `Device` for each group in `population.groups`.
       problem: a classification problem.
-      labels: `[N, R]` labels of the reference examples.
+      labels: `[N, R]` each device's pseudo-labels for the reference examples.
     """
     steps = population.steps_per_round(problem.private_indices.shape[1])
 
@@ -250,7 +258,7 @@ def _make_descent_step(
     examples: Callable[[jax.Array], tuple[jax.Array, jax.Array]],
     compare: Compare,
 ) -> Callable[[Device, jax.Array], tuple[Device, jax.Array]]:
-    """Make the function that takes an optimizer step on ONE device, and returns the loss before it."""
+    """Make the function that takes an optimizer step on ONE device, and also returns the loss before the step."""
 
     def step(device: Device, number: jax.Array) -> tuple[Device, jax.Array]:
         key, rows, weight = minibatch(number)
@@ -267,14 +275,14 @@ def _make_descent_step(
 def map_devices(
     population: Population, function: Callable, shared: tuple, devices: tuple[Device, ...], *arguments: jax.Array
 ) -> tuple[tuple[Device, ...], PyTree]:
-    """Map a function over all devices; return the new devices by group, and the other outputs as arrays `[N, …]`.
+    """Apply `function` to each device; return the updated `devices`, and the function's outputs stacked as `[N, …]`.
 
     Args:
       population: the devices.
       function: `(learner, shared, device, n, *arguments) → (device, outputs)` for device `n`; it must not close over a
         traced array.
       shared: values that are the same for all devices.
-      devices: a stacked `Device` for each group.
+      devices: parameters and optimizer states, as one stacked `Device` for each group in `population.groups`.
       arguments: arrays `[N, …]`, of which `function` gets the row of device `n`.
     """
     numbers = jnp.arange(population.size)

@@ -15,8 +15,8 @@ def with_sharpness_awareness(learner: Learner, radius: float) -> Learner:
     """Wrap a learner so that each step uses the gradient at `θ + ρ g / ‖g‖`, where `g` is the gradient at `θ`.
 
     This is SAM (Foret et al., ICLR 2021), which FedSAM (Caldarola, Caputo, Ciccone, ECCV 2022) and DFedSAM (Shi et al.,
-    ICML 2023) run on each device. A step takes two forward and backward passes on the same minibatch. Losses and
-    running statistics come from the first pass.
+    ICML 2023) run on each device. Each step computes two gradients on the same minibatch. The reported losses and the
+    running statistics come from the first computation, at `θ`.
 
     Args:
       learner: the learner.

@@ -16,16 +16,17 @@ def stable_step_size(
     """Estimate half the largest stable step size of SGD at initialization, for squared loss and squared divergence.
 
     `J_i` is the Jacobian of the outputs on example `i` at the initial parameters, `λ` is the largest eigenvalue of
-    `mean_i J_iᵀJ_i`, and `R² = Σ‖J_i‖⁴ / Σ‖J_i‖²`. With minibatches of `B` private and `b` reference examples, step
-    sizes are stable up to about `1 / (λ + R²/B + 4 ρ (λ + R²/b))` (Défossez and Bach, AISTATS 2015). The factor 4 is
-    needed because the targets `z` follow the soft decisions `s` by `z ← W z + ζ (s − z)`, where `W` is the mixing
-    matrix and `ζ` the consensus step size. Compared with fixed targets, this update multiplies the largest stable `ρ`
-    by `1 − ζ / (1 + λ_min(W))`, which is at least 1/4 for the usual `ζ`. For linear models, the limit on the step size
-    is exact except for `R²`; for other models, the curvature changes during training.
+    `mean_i J_iᵀJ_i`, and `R² = Σ‖J_i‖⁴ / Σ‖J_i‖²`. With minibatches of `B` private and `b` reference examples, and with
+    the distillation weight `ρ`, step sizes are stable up to about `1 / (λ + R²/B + 4 ρ (λ + R²/b))` (Défossez and Bach,
+    AISTATS 2015). The factor 4 is needed because the distillation targets `z` are not fixed. They track the soft
+    decisions `s` through the update `z ← W z + ζ (s − z)`, where `W` is the mixing matrix and `ζ` the consensus step
+    size. Compared with fixed targets, this update multiplies the largest stable `ρ` by `1 − ζ / (1 + λ_min(W))`, which
+    is at least 1/4 for the usual `ζ`. For linear models, only the terms with `R²` are approximate. For other models,
+    the limit is less reliable, because the curvature changes during training.
 
     Args:
       learner: learner of a regression model.
-      problem: problem; evenly spaced rows of its private and reference inputs are used.
+      problem: the problem. The estimate uses an evenly spaced subset of its private and reference inputs.
       distillation_weight: `ρ`.
       batch_size: `B`; 0 for all examples.
       reference_batch_size: `b`; 0 for all examples.

@@ -50,13 +50,13 @@ def supervised_learner(
 
     Args:
       model: constructor of an NNX module `[B, …] → [B, K]`, which may have layers such as `nnx.BatchNorm` and
-        `nnx.Dropout`. Training and evaluation modes are set here.
+        `nnx.Dropout`. The learner switches the module between training and evaluation mode.
       optimizer: optimizer that is applied to the gradient of this loss.
-      task: `CLASSIFICATION` or `REGRESSION`; `infer_task(problem.y)` finds it.
+      task: `CLASSIFICATION` or `REGRESSION`; `infer_task(problem.y)` returns the task that fits the data.
       distillation_weight: `ρ`, without the factor `T²` that Hinton, Vinyals, Dean (2015) advise.
       divergence: `D`, such as `task.divergence("kl")`; the squared distance by default.
-      temperature: `T`, the softmax temperature of the soft decisions, both in `predict` and in the distillation loss.
-        Only for classification.
+      temperature: `T`, the softmax temperature of the soft decisions, both in the learner's `predict` and in the
+        distillation loss. Only for classification.
       prior_adjustment: `τ` of logit adjustment. The private loss uses the outputs `f + τ log π_n`, where `π_n` are the
         class frequencies among the examples of device `n` (Menon et al., ICLR 2021, equation 10). `τ = 1` gives the
         balanced softmax of Ren et al. (NeurIPS 2020). The adjustment keeps a model from becoming biased against the
@@ -111,7 +111,7 @@ def supervised_learner(
         return restart(pure.init(key))
 
     def private_loss(batch: tuple, key: jax.Array | None = None, term: Callable | None = None) -> Callable:
-        """Make the private loss on a minibatch, with an extra term, in the form that `accumulate_gradients` takes."""
+        """Make the loss function of a private minibatch, for `accumulate_gradients`; add `term` to it if given."""
         shift: Any = 0.0
         if prior_adjustment:
             if len(batch) < 4:
@@ -237,7 +237,11 @@ def supervised_learner(
 
 
 def accumulate_gradients(loss: Callable, size: int, params: PyTree, *examples: jax.Array):
-    """Compute a sum over examples and its gradient, `size` examples at a time; also return the outputs per example."""
+    """Compute `loss` and its gradient in micro-batches of at most `size` examples, and sum the results.
+
+    `loss` returns a sum over its examples, and auxiliary outputs per example. The result is
+    `((total loss, auxiliary outputs), gradient)`.
+    """
     return sum_micro_batches(jax.value_and_grad(loss, has_aux=True), size, params, *examples)
 
 

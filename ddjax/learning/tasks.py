@@ -16,22 +16,25 @@ from ddjax.types import Problem
 
 @with_legacy_fields()
 class Task(NamedTuple):
-    """Kind of supervised learning, with a model `f(x)` that has `K` outputs.
+    """Definition of a supervised task (classification or regression), for a model `f(x)` that has `K` outputs.
 
     Attributes:
       metric: name of the measure on the test set: `accuracy` or `mse`.
-      best: `max` or `min`: which of the devices' metrics is the best.
-      worst: `min` or `max`: which of the devices' metrics is the worst.
+      best: `max` if a higher value of the metric is better, otherwise `min`.
+      worst: the opposite of `best`: `min` or `max`.
       partition: name of the default partition of examples over devices.
       loss: `(f [B, K], y [B, …]) → [B]`, the private loss.
       decision: `(f [B, K], T) → [B, K]`, the soft decisions `s` that devices send, at temperature `T`.
-      compared: `(f, T) → (first argument of a divergence, s)`. That argument is `log s` in classification, and `f` in
-        regression.
-      divergence: `(specification) → losses.Divergence`; raises `InputError` for an unknown divergence.
+      compared: function of `(f, T)` that returns a pair: the value that a divergence compares with the distillation
+        target, and `s`. The compared value is `log s` in classification, and `f` in regression.
+      divergence: function that maps a name, such as `kl`, to a `losses.Divergence`. It raises `InputError` for an
+        unknown divergence.
       start: `(K) → float`, the initial value of every entry of the distillation targets and of the stored soft
         decisions.
-      bounds: the smallest and the largest entry that a target may have; targets are clipped to these bounds.
-      measure: `(s […, B, K], y [B, …]) → […, B]`, a measure for each example; the metric is the mean over examples.
+      bounds: the smallest and the largest value that an entry of a distillation target may have. These targets are
+        clipped to these bounds.
+      measure: `(s […, B, K], y [B, …]) → […, B]`, the metric for each single example. Its mean over examples is the
+        reported metric.
       targets: `(y [M, …], K) → [M, K]`, the targets for a squared loss, as a NumPy array; labels become one-hot
         vectors.
     """
@@ -100,7 +103,7 @@ TASKS = {task.metric: task for task in (CLASSIFICATION, REGRESSION)}
 
 
 def infer_task(y: Any) -> Task:
-    """Find the task from the targets `y`: integer labels `[M]`, or floating-point regression targets `[M, K]`.
+    """Return `CLASSIFICATION` if `y` holds integer labels `[M]`, or `REGRESSION` if it holds floats `[M, K]`.
 
     Raises:
       ValueError: floating-point targets do not have two axes.

@@ -21,11 +21,11 @@ def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem)
 
     Args:
       learner: the learner.
-      weights: name → array, from `models.parameters.load_weights` or `models.by_name`.
+      weights: mapping from parameter name to array, from `models.parameters.load_weights` or `models.by_name`.
       problem: problem with the shape of the inputs.
 
     Raises:
-      InputError: the weights lack another layer, or a shape does not fit.
+      InputError: the weights lack a layer other than the last, or their shapes do not match the model's.
 
     Examples:
       >>> weights = ddjax.models.by_name(learner.init(jax.random.key(1)).params)
@@ -50,7 +50,10 @@ def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem)
 def find_unmatched_weights(
     learner: Learner, weights: Mapping[str, Any], problem: Problem
 ) -> tuple[list[str], list[str]]:
-    """List the parameters that `with_weights` initializes randomly, and the unused weights; raise the same errors."""
+    """Return the names of the parameters that `with_weights` would initialize randomly, and of the unused `weights`.
+
+    Raise `InputError` in the same cases as `with_weights`.
+    """
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
     shapes = {name: leaf.shape for name, leaf in by_name(params).items()}
     used = {id(weights[name]) for name in shapes.keys() & weights.keys()}  # a tied weight has several names
@@ -79,12 +82,12 @@ def find_unmatched_weights(
 
 
 def _differ_only_in_outputs(outputs: int, shape: tuple[int, ...], stored: tuple[int, ...]) -> bool:
-    """Return whether two shapes differ only along the output axis."""
+    """Return whether `shape` and `stored` differ along exactly one axis, on which `shape` has the size `outputs`."""
     differing = [size for size, former in zip(shape, stored, strict=False) if size != former]
     return len(shape) == len(stored) and differing == [outputs]
 
 
 def _format_first_names(names: Collection[str]) -> str:
-    """List the first three names."""
+    """Join the first three names in alphabetical order with commas, and say how many more there are."""
     listed = sorted(names)
     return ", ".join(listed[:3]) + (f" and {len(listed) - 3} more" if len(listed) > 3 else "")

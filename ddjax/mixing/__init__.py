@@ -1,7 +1,8 @@
 """Mixing: aggregation of the devices' values over a graph or at a server, compression, and Byzantine attacks.
 
-Each mixer has its own module, which contains a function of the same name, such as `ddjax.mixing.choco.choco`. The
-exception is the module `average`, which contains `weighted_average` and `row_average`.
+A mixer is a rule that combines the devices' values. Each mixer has its own module, which contains a function of the
+same name, such as `ddjax.mixing.choco.choco`. The exception is the module `average`, which contains `weighted_average`
+and `row_average`.
 """
 
 from ddjax.mixing import (

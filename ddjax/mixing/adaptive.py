@@ -16,14 +16,14 @@ def adaptive(forgetting: float = 0.05) -> Mixer:
 
     See also Sayed, Adaptation, Learning, and Optimization over Networks, 2014. For each neighbour `m`, device `n`
     tracks the squared distance between the value that it receives from `m` and its own value after the last mixing,
-    `γ²_nm ← (1 − ν) γ²_nm + ν ‖x_m − x_n^last‖²`. (The squared norm is a mean over the entries that the device has
-    mixed before.) The device distributes the weight `1 − W[n, n]` among its neighbours in proportion to `1 / γ²_nm`.
-    Neighbours with noisy or unrelated soft decisions therefore lose weight, although the rule uses no labels. Unlike in
-    the paper, the device's own weight stays at its entry `W[n, n]` of the mixing matrix. Otherwise a device would soon
-    give all weight to its own value, because this value changes little between two mixings. The weights in each row sum
-    to 1, but the weights in a column need not, so mixing does not preserve the mean over devices. If all devices are
-    honest, the rule does harm: a device ignores the neighbours that differ from it, from which it could learn the most.
-    The computation covers all pairs of devices, even if `W` is sparse.
+    `γ²_nm ← (1 − ν) γ²_nm + ν ‖x_m − x_n^last‖²`. (The squared norm is averaged over the coordinates of `x`, leaving
+    out those that the device has never mixed.) The device distributes the weight `1 − W[n, n]` among its neighbours in
+    proportion to `1 / γ²_nm`. Neighbours with noisy or unrelated soft decisions therefore lose weight, although the
+    rule uses no labels. Unlike in the paper, the device's own weight stays at its entry `W[n, n]` of the mixing matrix.
+    Otherwise a device would soon give all weight to its own value, because this value changes little between two
+    mixings. The weights in each row sum to 1, but the weights in a column need not, so mixing does not preserve the
+    mean over devices. If all devices are honest, the rule hurts learning: a device ignores the neighbours that differ
+    from it, from which it could learn the most. The computation covers all pairs of devices, even if `W` is sparse.
 
     Args:
       forgetting: `ν` in (0, 1], the weight of the newest squared distance.

@@ -25,10 +25,10 @@ def weighted_average() -> Mixer:
 
 
 def row_average() -> Mixer:
-    """Average as `weighted_average` does, with a row-stochastic matrix, whose columns need not sum to 1.
+    """Average over the neighbours as `weighted_average` does, but require only the mixing matrix's rows to sum to 1.
 
     A device to which the others give more weight counts more in the consensus value. On an undirected graph with
-    `row_uniform` weights, a device with `d` neighbours counts `d + 1` times.
+    `row_uniform` weights, a device with `d` neighbours has a weight proportional to `d + 1` in the consensus value.
 
     Examples:
       >>> star = ddjax.build_topology("star", 4, stochastic="row").network.at_round(key, 0)

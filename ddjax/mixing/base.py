@@ -15,29 +15,35 @@ from ddjax.types import Mixer, MixerState, PyTree, Traffic
 
 
 def uncompressed_mixer(mix: Callable, init: Callable = lambda x, leading: MixerState(), **truths: Any) -> Mixer:
-    """Make a mixer that sends `x` uncompressed.
+    """Make a mixer whose messages are the devices' values `x`, without compression.
 
     Args:
-      mix: `Mixer.mix`.
-      init: `Mixer.init`; by default the mixer has no state.
+      mix: function that mixes the values in one round; see `Mixer.mix`.
+      init: function that creates the mixer's state; see `Mixer.init`. By default the mixer has no state.
       truths: other attributes of the `Mixer`.
     """
     return Mixer(init, mix, lambda x, leading: Traffic({"value": stacked_bytes(x)}), **truths)
 
 
 def one_message_per_link(network: NetworkRound) -> Traffic:
-    """Count one message, which contains `x`, on every link."""
+    """Return the traffic of a round in which each link of the graph carries one message with the sender's value."""
     return Traffic({"value": network.sent.links()})
 
 
 def payload_shape(x: PyTree) -> tuple[int, ...]:
-    """Return the shape of the array that a compressor gets from one device; running statistics are left out."""
+    """Return the shape of one device's message as a compressor sees it, given the values `x` of all devices.
+
+    Running statistics, as in BatchNorm, are left out, because they are not compressed.
+    """
     leaves = jax.tree.leaves(without_statistics(x))
     return leaves[0].shape[1:] if len(leaves) == 1 else (sum(math.prod(leaf.shape[1:]) for leaf in leaves),)
 
 
 def compressed_bytes(compressor: Compressor | None, x: PyTree) -> int:
-    """Count the bytes of one device's message `x` `[N, …]` after compression; `compressor` may be `None`."""
+    """Return the size in bytes of one device's compressed message, given the values `x` `[N, …]` of all devices.
+
+    If `compressor` is `None`, return the uncompressed size.
+    """
     if not compressor:
         return stacked_bytes(x)
     statistics = stacked_bytes(x) - stacked_bytes(without_statistics(x))
@@ -45,9 +51,10 @@ def compressed_bytes(compressor: Compressor | None, x: PyTree) -> int:
 
 
 def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree) -> PyTree:
-    """Compress the message of each device with a separate key; several arrays are compressed as one vector.
+    """Compress the message of each device with a separate random key.
 
-    Running statistics, as in BatchNorm, are sent exactly, because a compression error can make a variance negative.
+    If a message has several arrays, they are concatenated and compressed as one vector. Running statistics, as in
+    BatchNorm, are sent exactly, because a compression error can make a variance negative.
     """
     lossy = without_statistics(x)
     leaves, structure = jax.tree.flatten(lossy)

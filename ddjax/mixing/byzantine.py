@@ -54,13 +54,13 @@ class AttackEntry(Entry):
     """Byzantine attack in the registry.
 
     `build` is `(share, *arguments) → attack`, where `share` is the fraction of Byzantine devices. An attack is either a
-    function `(key, honest) → value`, which returns the message of one Byzantine device, or a `PerReceiverAttack`. For
-    soft decisions, the message is then projected onto the simplex, so that no receiver can detect the attack by
-    checking that the message is a probability vector.
+    function `(key, honest) → value`, which returns the message of one Byzantine device, or a `PerReceiverAttack`. If
+    the devices exchange soft decisions, the attack's message is projected onto the simplex, so that no receiver can
+    detect the attack by checking that the message is a probability vector.
 
     Attributes:
-      certain: whether the message is instead replaced by a one-hot vector, with all mass on the class of its largest
-        entry.
+      certain: whether a soft decision from the attack is made one-hot, instead of being projected onto the simplex. All
+        mass then goes to the class with the largest value.
       relabel: `(labels [M], K) → labels`, for a data poisoning attack. The Byzantine devices then follow the algorithm,
         but train on the new labels. For such an attack, `build` returns `None`.
     """
@@ -76,19 +76,19 @@ ATTACKS: Registry[AttackEntry] = Registry("attack")
 def flip_attack(share: float) -> Attack:
     """Sign flipping: send the negative mean of the honest devices (Allen-Zhu et al., ICLR 2021).
 
-    For soft decisions, send the class that the honest devices find least probable. This is the strongest attack of
-    Roux, Zimmer, Pokutta (2024).
+    If the devices exchange soft decisions, send the one-hot vector of the class that the honest devices find least
+    probable. This is the strongest of the attacks in Roux, Zimmer, Pokutta (2024).
     """
     return lambda key, honest: -honest.mean
 
 
 def noise_attack(share: float) -> Attack:
-    """Send standard Gaussian noise; for soft decisions, send a random class for each example."""
+    """Send standard Gaussian noise; for soft decisions, send the one-hot vector of a random class per example."""
     return lambda key, honest: jax.random.normal(key, honest.mean.shape, honest.mean.dtype)
 
 
 def constant_attack(share: float) -> Attack:
-    """Send 1 in every coordinate; for soft decisions, send the first class for every example."""
+    """Send 1 in every coordinate; for soft decisions, send the one-hot vector of the first class for every example."""
     return lambda key, honest: jnp.ones_like(honest.mean)
 
 
@@ -110,7 +110,10 @@ def little_is_enough_attack(share: float) -> Attack:
 
 
 def drift_attack(share: float) -> Attack:
-    """Send the mean of the honest devices, times a factor that falls linearly from 1 to −1 over 200 messages."""
+    """Send the mean of the honest devices' values, times a factor that falls linearly from 1 to −1.
+
+    The factor reaches −1 after 200 communication rounds, and then stays there.
+    """
     return lambda key, honest: honest.mean * jnp.maximum(1 - honest.round / 100, -1)
 
 
@@ -132,7 +135,10 @@ def dissensus_attack(share: float, epsilon: float = 1.5) -> Attack:
 
 
 def adapt_to_soft_decisions(lie: Attack, certain: bool) -> Attack:
-    """Adapt an attack to soft decisions, by mapping its messages to the simplex as `AttackEntry` describes."""
+    """Wrap the attack `lie` so that its messages are valid soft decisions, that is, probability vectors.
+
+    If `certain` is true, each vector becomes one-hot at its largest entry. Otherwise it is projected onto the simplex.
+    """
 
     def to_simplex(value: jax.Array) -> jax.Array:
         if certain:
@@ -147,7 +153,8 @@ def adapt_to_soft_decisions(lie: Attack, certain: bool) -> Attack:
 def apply_attack(lie: Attack, liars: jax.Array, key: jax.Array, x: PyTree, round: jax.Array) -> PyTree:
     """Apply the attack `lie` to the messages `x` `[m, …]`; the mask `liars` `[m]` marks the Byzantine senders.
 
-    If no sender is honest, the attack uses the statistics of the Byzantine devices' own values.
+    The attack is given the mean and standard deviation of the honest senders' values. If no sender is honest, these
+    statistics are computed from the Byzantine devices' own values.
 
     Raises:
       InputError: the attack sends a different value to each receiver.
@@ -179,7 +186,10 @@ def _mix_per_receiver(
     state: MixerState,
     network: NetworkRound,
 ) -> tuple[PyTree, Traffic]:
-    """Mix once for each receiver, with the values that the attack sends to it; return the results and the traffic."""
+    """Mix under an attack that sends a different value to each receiver; return the mixed values and the traffic.
+
+    The mixer `inner` runs once for each receiver, on the values that this receiver gets.
+    """
     if jax.tree.leaves(state) or inner.traits & {"central", "relayed"}:
         raise InputError(f"this attack sends each neighbour a different value, which {inner.name} does not support")
     attack_messages = jax.tree.map(lambda leaf: attack.tell(leaf, byzantine, network.received), x)
@@ -204,8 +214,8 @@ def with_byzantine(inner: Mixer, lie: Attack, liars: jax.Array) -> Mixer:
     Args:
       inner: mixer that is attacked.
       lie: the attack, `(key, honest) → value`, as in `AttackEntry`.
-      liars: `[N]` bool, the Byzantine devices. To exclude them from evaluation, set `scored` in `Algorithm.extras` to
-        `~liars`.
+      liars: `[N]` bool, the Byzantine devices. To exclude them from evaluation, put the mask `~liars` under the name
+        `scored` in `Algorithm.extras`.
 
     Examples:
       >>> liars = jnp.array([False, True, False, False])

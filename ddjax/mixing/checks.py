@@ -16,12 +16,12 @@ def check_mixing(mixer: Mixer, network: Network, weights: str = "", lossless: st
     Args:
       mixer: the mixer, whose attributes state its requirements.
       network: `Problem.network`.
-      weights: kind of stochastic matrix that the graph must have, as in `Mixer.weights`. If empty, `mixer.weights`
-        applies.
+      weights: whether the mixing matrix must be `doubly`, `column` or `row` stochastic; `links` for no requirement. If
+        empty, `mixer.weights` applies.
       lossless: name of the algorithm if the algorithm itself needs every message to arrive; otherwise empty.
 
     Raises:
-      InputError: the graph does not meet a requirement, or an attribute of the mixer has an unknown name.
+      InputError: the graph does not meet a requirement, or `mixer.needs` or `mixer.traits` contains an unknown name.
 
     Examples:
       >>> changing = ddjax.build_topology("random_matching", 4).network
@@ -43,7 +43,9 @@ def check_mixing(mixer: Mixer, network: Network, weights: str = "", lossless: st
 
 
 def largest_step_size(mixer: Mixer, network: Network, matrices: Sequence[scipy.sparse.csr_array]) -> float:
-    """Compute the consensus step size `ζ` below which the consensus rule `gradient` is stable with this mixer.
+    """Compute the consensus step size `ζ` below which distillation is stable with this mixer.
+
+    The limit applies when the distillation targets are updated by the consensus rule named `gradient`.
 
     Args:
       mixer: the mixer.
@@ -51,7 +53,7 @@ def largest_step_size(mixer: Mixer, network: Network, matrices: Sequence[scipy.s
       matrices: mixing matrices of the graph; see `networks.largest_consensus_step_size`.
 
     Raises:
-      InputError: no limit is known.
+      InputError: no stability limit is known for this graph.
     """
     if "linear" not in mixer.traits:
         return 1.0

@@ -12,7 +12,7 @@ from ddjax.types import Mixer, MixerState, PyTree, Traffic
 
 
 def choco(compressor: Compressor, step_size: float) -> Mixer:
-    """CHOCO-Gossip (Koloskova, Stich, Jaggi, ICML 2019, algorithm 1); within `dsgd` it is CHOCO-SGD (algorithm 2).
+    """CHOCO-Gossip (Koloskova, Stich, Jaggi, ICML 2019, algorithm 1); used in `dsgd`, it gives CHOCO-SGD (algorithm 2).
 
     Every device has a public copy `x̂_n` of its value, which its neighbours also store. The device sends the compressed
     difference `Q(x_n − x̂_n)`, and the copy becomes `x̂_n ← x̂_n + Q(x_n − x̂_n)`. Then the device updates its value,

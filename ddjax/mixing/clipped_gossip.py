@@ -13,9 +13,9 @@ from ddjax.types import Mixer
 def clipped_gossip(clipped: int = 1) -> Mixer:
     """Average with clipped differences (He, Karimireddy, Jaggi 2022): `x_n ← x_n + Σ_m W[n, m] clip(x_m − x_n)`.
 
-    A difference that is longer than the radius `τ_n` is scaled to this length. The radius is the largest distance to a
-    neighbour after the `clipped` farthest neighbours are excluded. In the paper, the radius is a constant or depends on
-    unknown variances; the authors' code chooses it as this mixer does, with `clipped = 1`.
+    A difference that is longer than the radius `τ_n` is scaled down to the length `τ_n`. The radius is the largest
+    distance to a neighbour after the `clipped` farthest neighbours are excluded. In the paper, the radius is a constant
+    or depends on unknown variances; the authors' code chooses it as this mixer does, with `clipped = 1`.
 
     Args:
       clipped: number of neighbours whose differences are clipped; it should be at least the number of Byzantine

@@ -2,8 +2,8 @@
 
 `δ` is the contraction factor that CHOCO-SGD requires, `E‖compress(x) − x‖² ≤ (1 − δ) ‖x‖²` (Koloskova, Stich, Jaggi,
 ICML 2019, assumption 1). The docstring of a compressor states `δ` if it is known for every `x`. To add a compressor,
-write a function that returns a `Compressor`, and add an entry to `COMPRESSORS`. Test a bound on its error, and compare
-its bytes with a count by hand.
+write a function that returns a `Compressor`, and add an entry to `COMPRESSORS`. Also add tests that check a bound on
+its compression error, and that compare its message size with a size calculated by hand.
 """
 
 import math
@@ -93,11 +93,12 @@ def top_classes(k: int) -> Compressor:
 def top_k(part: float) -> Compressor:
     """Keep the `k` entries of largest magnitude; the others become 0.
 
-    The message contains the values and the indices of the kept entries. For a message of `P` numbers, `δ = k / P`
-    (Stich et al., NeurIPS 2018).
+    The message contains the values and the indices of the kept entries. For a message of `P` numbers, the contraction
+    factor is `δ = k / P` (Stich et al., NeurIPS 2018).
 
     Args:
-      part: the number `k` if at least 1, or the fraction `k / P` if below 1.
+      part: how many entries to keep. A value of at least 1 is the number `k`, and a value below 1 is the fraction
+        `k / P`.
     """
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
@@ -112,11 +113,13 @@ def top_k(part: float) -> Compressor:
 def random_k(part: float) -> Compressor:
     """Keep `k` uniformly drawn entries; the others become 0.
 
-    For a message of `P` numbers, `δ = k / P`, and the inequality that defines `δ` is an equality. The sender and the
-    receiver derive the choice of entries from a shared seed, so only values are sent.
+    For a message of `P` numbers, `δ = k / P`, where `δ` is the contraction factor:
+    `E‖compress(x) − x‖² = (1 − δ) ‖x‖²`. The sender and the receiver derive the choice of entries from a shared seed,
+    so only values are sent.
 
     Args:
-      part: the number `k` if at least 1, or the fraction `k / P` if below 1.
+      part: how many entries to keep. A value of at least 1 is the number `k`, and a value below 1 is the fraction
+        `k / P`.
     """
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
@@ -136,8 +139,8 @@ def random_subset(key: jax.Array, shape: tuple[int, ...], k: int) -> jax.Array:
 def top_k_mask(x: jax.Array, k: int) -> jax.Array:
     """Find the mask of the `k` largest entries of a non-negative `x` `[P]`; ties go to the lower index.
 
-    XLA's `top_k` sorts the whole array, except on CPUs. On a CPU, the time of `top_k` grows with `k`, so
-    `top_k_mask_by_bits` is faster for large `k`.
+    XLA's `top_k` is used only on a CPU and for small `k`, because its time grows with `k` on a CPU, and it sorts the
+    whole array on accelerators. In all other cases, the function calls `top_k_mask_by_bits`.
     """
     if sharding.mesh_platform() == "cpu" and k < 1000:
         _, indices = jax.lax.top_k(x, k)
@@ -146,10 +149,10 @@ def top_k_mask(x: jax.Array, k: int) -> jax.Array:
 
 
 def top_k_mask_by_bits(x: jax.Array, k: int) -> jax.Array:
-    """Find the mask that `top_k_mask` returns, by counting entries in several passes over `x`.
+    """Find the mask of the `k` largest entries of a non-negative `x` `[P]`, without sorting.
 
-    Non-negative floats have the same order as the integers that their bits represent, so the `k`-th largest entry
-    can be found bit by bit.
+    Non-negative floats have the same order as the integers that their bits represent, so the `k`-th largest entry can
+    be found bit by bit. Each step counts the entries that reach a candidate threshold.
     """
     bits = jax.lax.bitcast_convert_type(x, jnp.uint32 if x.dtype.itemsize == 4 else jnp.uint64)
     positions = jnp.arange(len(x), dtype=bits.dtype)
@@ -160,7 +163,10 @@ def top_k_mask_by_bits(x: jax.Array, k: int) -> jax.Array:
         return holds.astype(counter).sum()
 
     def largest_satisfying(width: int, holds: Callable[[jax.Array], jax.Array]) -> jax.Array:
-        """Find the largest number of `width` bits that satisfies `holds`, which is monotone and true for 0."""
+        """Find the largest `width`-bit integer for which `holds` is true.
+
+        `holds` must be true from 0 up to some integer, and false above it.
+        """
 
         def with_bit(bit_index: jax.Array, number: jax.Array) -> jax.Array:
             candidate = number | (jnp.ones((), bits.dtype) << (width - 1 - bit_index).astype(bits.dtype))
@@ -179,9 +185,10 @@ def top_k_mask_by_bits(x: jax.Array, k: int) -> jax.Array:
 def qsgd(levels: int) -> Compressor:
     """QSGD (Alistarh et al., NeurIPS 2017): send the norm, the signs, and magnitudes rounded randomly to `s` levels.
 
-    The rounding is unbiased. The decoded message is divided by `τ = 1 + min(P / s², √P / s)`, which makes the
-    compression a contraction with `δ = 1 / τ` (Koloskova, Stich, Jaggi, ICML 2019, section 3.5). A message contains the
-    norm and `⌈log₂(2s + 1)⌉` bits per entry; there is no entropy coding.
+    Here `s` is `levels`, and `P` is the number of entries. The rounding is unbiased. The decoded message is divided by
+    `τ = 1 + min(P / s², √P / s)`, which makes the compression a contraction with `δ = 1 / τ` (Koloskova, Stich, Jaggi,
+    ICML 2019, section 3.5). A message contains the norm and `⌈log₂(2s + 1)⌉` bits per entry; there is no entropy
+    coding.
     """
 
     def tau(shape: tuple[int, ...]) -> float:
@@ -203,7 +210,7 @@ def qsgd(levels: int) -> Compressor:
 def sign() -> Compressor:
     """1-bit quantization: keep the signs, and scale them by the mean magnitude (Karimireddy et al., ICML 2019).
 
-    Here `δ = ‖x‖₁² / (P ‖x‖²) ≥ 1 / P`.
+    For a message `x` of `P` numbers, the contraction factor is `δ = ‖x‖₁² / (P ‖x‖²) ≥ 1 / P`.
     """
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:

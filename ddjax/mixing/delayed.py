@@ -13,9 +13,10 @@ def delayed(inner: Mixer, delay: int) -> Mixer:
     """Let the messages of another mixer arrive late: `x_n ← W[n, n] x_n + Σ_{m≠n} W[n, m] x_m^{t − d_m}`.
 
     In each round `t`, a delay `d_m` is drawn uniformly from `0 … delay` for each device `m`. The neighbours of `m`
-    receive the value that `m` had `d_m` rounds ago, or its initial value if `t < d_m`. In distillation, the value for a
-    reference example changes only when that example is drawn, so a delayed message is often still up to date. Mixing
-    does not preserve the mean over devices. The state has `delay` copies of `x`.
+    receive the value that `m` had `d_m` rounds ago, or its initial value if `t < d_m`. In distillation, a device's
+    value for a reference example changes only in rounds whose minibatch contains that example, so a delayed message is
+    often still up to date. Mixing does not preserve the mean over devices. The mixer's state stores the last `delay`
+    values of `x`.
 
     Args:
       inner: mixer that multiplies by a matrix whose rows sum to 1, such as `weighted_average()`.

@@ -15,8 +15,8 @@ def encoded(inner: Mixer, compressor: Compressor) -> Mixer:
 
     With a weighted average, the rule becomes `x_n ← x_n + Σ_m W[n, m] (q_m − q_n)`, the compensating rule of Carli,
     Fagnani, Frasca, Zampieri (Automatica 2010). This rule preserves the mean under any compression, because the
-    compression error stays with the sender. (By contrast, `choco` sends the error in later messages.) A server's
-    messages to the devices are not compressed.
+    compression error stays with the sender. (By contrast, `choco` sends the error in later messages.) If `inner` uses a
+    server, the server's messages to the devices are not compressed.
 
     Args:
       inner: mixer whose messages are compressed.

@@ -17,9 +17,9 @@ def geometric_median() -> Mixer:
 
     The result minimizes the sum of the distances to a device's own value and to the values that it receives, each
     treated as a single vector. The geometric median tolerates any minority of Byzantine devices. It is approximated by
-    8 steps of the smoothed Weiszfeld algorithm, as in the code of He, Karimireddy, Jaggi (2022). The steps start at the
-    coordinate-wise median. The authors start at the mean or at 0, which needs many more steps if Byzantine devices send
-    large values.
+    8 steps of the smoothed Weiszfeld algorithm, as in the code of He, Karimireddy, Jaggi (2022). The iteration starts
+    at the coordinate-wise median. The cited implementations start at the mean or at 0, which needs many more steps if
+    Byzantine devices send large values.
     """
     return mixer_from_rule(_smoothed_weiszfeld, name="geometric_median", weights="links")
 

@@ -13,9 +13,10 @@ def gossip() -> Mixer:
     """Push `x` to a uniformly drawn out-neighbour; every device averages its own value and the values that it receives.
 
     Gossip learning (Hegedűs, Danner, Jelasity, DAIS 2019) merges models in this way if they have the same age, that is,
-    the same amount of training. Soft decisions always have equal ages, because all devices update the same reference
-    examples. A device merges all the messages of a round together instead of one after another. The mixer uses the
-    links of `W`, but not its weights. It preserves the mean only in expectation, and only on regular graphs.
+    the same amount of training. Soft decisions always have the same age, because in each round all devices update them
+    on the same reference examples. A device merges all the messages of a round together instead of one after another.
+    The mixer uses the links of the graph, but not the weights of the mixing matrix. It preserves the mean over devices
+    only in expectation, and only on regular graphs.
     """
 
     def mix(key: jax.Array, x: PyTree, state: MixerState, network: NetworkRound):

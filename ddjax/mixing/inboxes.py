@@ -24,7 +24,7 @@ def mixer_from_rule(rule: Callable[[jax.Array, jax.Array], jax.Array], **truths:
         0 of `values` is the device's own value, and the other rows are the values of its neighbours. `weights` contains
         the corresponding entries of the mixing matrix. A weight of 0 means that there is no such neighbour, or that its
         message is lost. Each message is flattened into one vector.
-      truths: `name`, `weights` and `needs` of the `Mixer`.
+      truths: values for the attributes `name`, `weights` and `needs` of the resulting `Mixer`.
 
     Examples:
       >>> from ddjax.mixing.inboxes import mixer_from_rule

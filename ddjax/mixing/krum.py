@@ -1,4 +1,4 @@
-"""Krum and Multi-Krum, robust aggregation rules that keep whole messages."""
+"""Krum and Multi-Krum, robust aggregation rules that select entire messages instead of single coordinates."""
 
 from functools import partial
 
@@ -33,7 +33,11 @@ def krum(byzantine: int = 1, count: int = 1) -> Mixer:
 
 
 def select_by_krum(byzantine: int, count: int, values: jax.Array, weights: jax.Array) -> jax.Array:
-    """Average the `count` rows of `values` `[d, P]` with the lowest scores; see `mixer_from_rule` for `weights`."""
+    """Average the `count` rows of `values` `[d, P]` that have the lowest Krum scores.
+
+    `byzantine` is the number of Byzantine senders to tolerate. Row 0 is the device's own value. Any other row is
+    ignored if its entry in `weights` `[d]` is 0.
+    """
     received, rank = (weights != 0).at[0].set(True), jnp.arange(len(values))
     # Differences, because in a Gram matrix one huge value would round away the distances between the others.
     distances = jax.lax.map(lambda value: jnp.square(values - value).sum(1), values)

@@ -17,11 +17,12 @@ def push_sum() -> Mixer:
     A device needs to know only its out-neighbours. It stores a numerator `u_n` and a weight `w_n`, which are mixed with
     a column-stochastic matrix; the device's value is `x_n = u_n / w_n`. Changes of `x` since the last mixing are added
     to the numerator. Within `dsgd` these changes are gradient steps, and the result is stochastic gradient push (Assran
-    et al., ICML 2019, algorithm 1). A message contains the numerator and the weight. The weight is one number for
-    parameters, and one number per reference example for soft decisions.
+    et al., ICML 2019, algorithm 1). A message contains the numerator and the weight. When parameters are mixed, the
+    weight is a single number. When soft decisions are mixed, there is one weight per reference example.
 
-    In `distillation` with the consensus rule `gradient`, a change `δ` is made after mixing. The next round therefore
-    trains on the estimate `u / w + δ` instead of `(u + δ) / w`. The mean over devices is still preserved.
+    In the algorithm `distillation` with the consensus rule `gradient`, a device adds its local update `δ` to its
+    distillation targets after mixing, not before. The next round therefore trains on the estimate `u / w + δ` instead
+    of `(u + δ) / w`. The mean over devices is still preserved.
 
     Examples:
       >>> mixer = ddjax.push_sum()

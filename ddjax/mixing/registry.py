@@ -15,7 +15,7 @@ FAULTS = ("message_loss", "churn", "participation", "training_rates")
 
 
 def with_link_rates(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Add the setting `link_rates` to the settings of an algorithm or mixer that sends over the links of a graph."""
+    """Append `link_rates` to `names`, the settings that an algorithm or mixer uses, if they include `topology`."""
     return (*names, "link_rates") if "topology" in names else names
 
 
@@ -26,11 +26,14 @@ class MixerEntry(ConfiguredEntry):
     `build` is `(*arguments, **settings) → Mixer`.
 
     Attributes:
-      contents: description of each kind of message, in which `{value}` stands for what a device mixes.
-      usual: default settings, as `usual[quantity][setting]`, where the quantity is `parameters` or `soft_decisions`.
+      contents: mapping from the name of each message type to a text that describes the message. In this text, the
+        placeholder `{value}` stands for the quantity that is mixed, such as the parameters.
+      usual: default values of settings, as `usual[quantity][setting]`. `quantity` is what the devices mix: `parameters`
+        or `soft_decisions`.
       rule: `(*arguments) → rule`, which builds an aggregation rule (see `inboxes.mixer_from_rule`) that a server can
         use in place of the mean. `None` unless the mixer has such a rule and treats all senders equally.
-      fewest: `(*arguments) →` the smallest number of devices per round with which a server can apply this rule.
+      fewest: function of `*arguments` that returns the smallest number of devices per round with which a server can
+        apply this rule.
     """
 
     uses: tuple[str, ...] = ON_GRAPH
@@ -41,7 +44,10 @@ class MixerEntry(ConfiguredEntry):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """All settings that the entry names, and `FAULTS`, because every mixer sends messages."""
+        """Names of all settings that this mixer uses.
+
+        They always include the settings for network faults, `FAULTS`, because every mixer sends messages.
+        """
         return (*with_link_rates(super().names), *FAULTS)
 
 

@@ -85,17 +85,18 @@ def server_mean(x: jax.Array, reached: jax.Array | None) -> jax.Array:
 
 
 def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Callable | None) -> Callable[..., PyTree]:
-    """Make `Population.heard`, which applies an attack and a robust aggregation rule to the messages to a server.
+    """Make the function that applies an attack and a robust aggregation rule to the messages that a server receives.
 
-    The function is `(key, round, x, reached, senders=slice(None)) → x`. Its argument `x` contains the messages `[m, …]`
-    that the devices `senders` would send if all were honest, and `reached` marks the devices that the server reaches.
-    The server then averages the result.
+    The function is stored as `Population.heard`, and has the signature
+    `(key, round, x, reached, senders=slice(None)) → x`. Its argument `x` contains the messages `[m, …]` that the
+    devices `senders` would send if all were honest, and `reached` marks the devices that the server reaches. The server
+    then averages the result.
 
     Args:
       lie: the attack, as in `byzantine.AttackEntry`.
       liars: `[N]` bool, the Byzantine devices. If `liars` or `lie` is `None`, all devices are honest.
-      rule: aggregation rule as for `inboxes.mixer_from_rule`, whose result replaces every message; `None` leaves the
-        messages unchanged.
+      rule: robust aggregation rule, with the signature that `inboxes.mixer_from_rule` describes. Every message is
+        replaced by the rule's result, so that the server's average equals this result. `None` for no rule.
     """
 
     def receive(

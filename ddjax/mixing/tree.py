@@ -18,7 +18,7 @@ _SUM, _MEAN = RELAYED + "sum", RELAYED + "mean"
 
 
 def tree(compressor: Compressor | None = None, members: np.ndarray | None = None) -> Mixer:
-    """Tree all-reduce: average exactly, with `2 (N − 1)` messages along the shortest paths to the first device.
+    """Tree all-reduce: average exactly, with `2 (N − 1)` messages along a shortest-path tree of the graph.
 
     The first device is the root of the tree. Each device adds the sums of its subtrees to its own `x`, and sends the
     result toward the root. The mean travels back on the same links. If only some devices mix, the others relay
@@ -73,13 +73,15 @@ def tree(compressor: Compressor | None = None, members: np.ndarray | None = None
 def _compressed_all_reduce(
     compressor: Compressor, key: jax.Array, x: PyTree, memory: tuple[PyTree, PyTree], paths: Relays
 ) -> tuple[PyTree, PyTree]:
-    """Return the mean as all devices know it, and the new residual of each device, both `[n, …]`.
+    """Average `x` over a tree with compressed messages and error feedback.
+
+    Return the approximate mean that the devices decode, and each device's new error-feedback residual, both `[n, …]`.
 
     Args:
       compressor: compression of one message.
       key: key of the round.
       x: values `[n, …]` of the devices.
-      memory: the last mean, and each device's residual of error feedback.
+      memory: pair of the previous round's mean and each device's error-feedback residual.
       paths: the tree.
     """
     count, keys = len(paths.order), jax.random.split(key, len(paths.order))

@@ -33,9 +33,11 @@ def trimmed_mean(trimmed: int) -> Mixer:
 
 
 def coordinate_trimmed_mean(values: jax.Array, weights: jax.Array, trimmed: int = 2**31 - 1) -> jax.Array:
-    """Average `values` `[d, P]` coordinate-wise, without the extremes; by default, the result is the median.
+    """Compute the coordinate-wise trimmed mean of the rows of `values` `[d, P]`.
 
-    `trimmed` values are dropped at each end. See `mixer_from_rule` for `weights`.
+    In each coordinate, the `trimmed` largest and the `trimmed` smallest values are dropped. The default drops as many
+    as possible, which gives the median. Row 0 is the device's own value. Any other row is ignored if its entry in
+    `weights` `[d]` is 0.
     """
     received = (weights != 0).at[0].set(True)
     count = received.sum()

@@ -44,11 +44,11 @@ def build_model(
       input_shape: shape of one example, without a batch axis.
       outputs: number `K` of classes, or of numbers to predict.
       activation: name in `ACTIVATIONS`; GELU by default, because the convergence proof needs smooth models.
-      convolution: key in `CONVOLUTIONS`; if empty, `strategies.choose_convolution_strategy` chooses one for the
-        backend.
+      convolution: implementation of convolutions, a key of `CONVOLUTIONS`. If empty,
+        `strategies.choose_convolution_strategy` chooses one for the backend.
       tokens: whether inputs are token ids, `[L]` integers.
-      view: pair `(number, views)`: the input columns are divided into `views` parts, and the model sees only the part
-        `number`, counted from 0 (see `views.OnView`).
+      view: pair `(number, views)`: the input columns are divided into `views` subsets, and the model sees only the
+        subset with the index `number`, counted from 0 (see `views.OnView`).
       adapters: specification in `ADAPTERS`, such as `lora:8`; empty for none. With adapters, the devices share a frozen
         pretrained PyTorch model, and train only the adapters.
       next_token: whether the model predicts the next token; see `ModelEntry.causal`.
@@ -108,10 +108,12 @@ def build_model(
 
 
 def resolve_convolution(requested: str = "") -> str:
-    """Return the `requested` key of `CONVOLUTIONS` or, by default, the fastest key for the current backend.
+    """Return the name of the convolution implementation to use, a key of `CONVOLUTIONS`.
+
+    This is `requested` or, if that is empty, the fastest implementation for the current backend.
 
     Raises:
-      InputError: the kernels are requested, but cannot run here.
+      InputError: the implementation named `kernels` is requested, but is not available on this machine.
     """
     platform = sharding.mesh_platform()
     strategy = requested or strategies.choose_convolution_strategy(platform)
@@ -137,7 +139,7 @@ def micro_batch_for(name: str, convolution: str = "") -> int:
 
 
 def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:
-    """Parse the number of devices for each model, as in `linear:8+mlp:4`.
+    """Parse a specification such as `linear:8+mlp:4` into pairs of a model's name and its number of devices.
 
     If there is a single name without a number, all devices have this model.
 

@@ -1,12 +1,12 @@
 """Two-dimensional convolution built from matrix multiplications, for CPUs on which `models.kernels` is not available.
 
 On a CPU, XLA runs a convolution 10 to 60 times slower than necessary if the convolution is inside a loop, or if `vmap`
-turns it into a grouped convolution; matrix multiplications keep their speed in both cases. Here, a convolution is `fold
-∘ matmul ∘ spread`. *Spread* collects the pixels in a window and stacks them as channels. *Fold*, the transpose of
-*spread*, adds each channel back to the pixel from which *spread* takes this channel. For each kernel axis, the
-convolution uses either *spread* or *fold*. Spreading along both axes is im2col. The alternative, *row-out*, spreads
-only along the columns of the kernel, computes the results of all kernel rows in one matrix multiplication, and folds
-these results along the rows. *Row-out* moves less memory than im2col if there are many input channels.
+turns it into a grouped convolution; matrix multiplications keep their speed in both cases. Here, a convolution is
+`fold ∘ matmul ∘ spread`. *Spread* collects the pixels in a window and stacks them as channels. *Fold*, the transpose of
+*spread*, adds each channel back to the pixel from which *spread* takes this channel. Each of the two spatial axes of
+the kernel is handled by either *spread* or *fold*. Spreading along both axes is im2col. The alternative, *row-out*,
+spreads only along the columns of the kernel, computes the results of all kernel rows in one matrix multiplication, and
+folds these results along the rows. *Row-out* moves less memory than im2col if there are many input channels.
 """
 
 import functools
@@ -29,7 +29,7 @@ def conv_general_dilated(
     feature groups may have any value.
 
     Raises:
-      NotImplementedError: batch groups or another layout are requested.
+      NotImplementedError: `batch_group_count` is not 1, or the images or the kernel have an unsupported axis order.
     """
     rhs = to_standard_kernel(rhs, check_layout(lhs, rhs, kwargs))
     steps = kwargs.get("rhs_dilation") or (1, 1)
@@ -54,9 +54,9 @@ def conv_general_dilated(
 
 
 def check_layout(lhs: jax.Array, rhs: jax.Array, options: Mapping[str, Any]) -> lax.ConvDimensionNumbers:
-    """Return the layout in the options of a convolution; raise `NotImplementedError` if it is not supported.
+    """Return the axis order that a convolution's `options` specify; raise `NotImplementedError` if it is unsupported.
 
-    Images have their channels last. A kernel is `[kh, kw, C, O]`, or `[O, C, kh, kw]` as in PyTorch.
+    Images must have their channels last. A kernel must be `[kh, kw, C, O]`, or `[O, C, kh, kw]` as in PyTorch.
     """
     if lhs.ndim == 4 and options.get("batch_group_count", 1) == 1:
         numbers = functools.partial(lax.conv_dimension_numbers, lhs.shape, rhs.shape)

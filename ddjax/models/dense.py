@@ -1,4 +1,4 @@
-"""Dense layer that is fast on CPUs if the layers of many devices are stacked.
+"""Dense layer that is fast on CPUs when it is vectorized over many simulated devices.
 
 Kernels have the shape `[out, in]`, and products of kernels and inputs have the shape `[out, B]`. With few outputs,
 XLA's batched matrix multiplication takes two to five times as long if the kernels have the shape `[in, out]`.
@@ -55,8 +55,8 @@ class Dense(nnx.Module):
     Attributes:
       kernel: weights `[out, in]`.
       bias: biases `[out]`.
-      squares: `[B]` dummy zeros that measure per-example gradient norms; `None` to measure nothing. If the loss is a
-        sum over examples, its gradient with respect to `squares` holds each example's squared gradient norm.
+      squares: `[B]` zeros that serve only to obtain per-example gradient norms; `None` if these are not needed. If the
+        loss is a sum over examples, its gradient with respect to `squares` holds each example's squared gradient norm.
     """
 
     applies_dense_once = True

@@ -1,4 +1,4 @@
-"""Results and trained models of a run, from its folder or from memory."""
+"""Access to the results and trained models of a run, whether they are in its output folder or still in memory."""
 
 import base64
 import dataclasses
@@ -42,16 +42,19 @@ class TrainedRun:
 
     The methods accept new examples as an array, a tensor, a list of texts, or any dataset or path that `ddjax.train`
     takes. If a dataset has a test split, only this split is read. New examples need no targets, and get the
-    preprocessing that was fitted to the training data. If the training data came from `ddjax features`, the same
-    feature extractor is applied to new examples.
+    preprocessing that was fitted to the training data. If the training data are features that the command
+    `ddjax features` extracted, the same feature extractor is applied to new examples.
 
     Args:
       folder: output folder of `ddjax train`.
-      include: the user's Python files that define architectures of the run. The copies in the run's folder are never
-        imported automatically, because a folder from someone else could then execute code.
-      say: function that is called with each note on new examples; by default, a note is a warning.
-      models: the run's `--models` with updated paths, if pretrained models have moved since the run; otherwise empty.
-      objects: models that the run got as Python objects.
+      include: the user's Python files that define the run's model architectures. The run's folder holds copies of these
+        files, but the copies are never imported automatically, because a folder from someone else could then execute
+        code.
+      say: function that is called with each message to the user, for example on how new examples were read. By default,
+        it issues a warning.
+      models: needed only if the files of pretrained models have moved since the run. Repeat the value of the run's
+        `--models` flag, with the new paths.
+      objects: the models that were passed to `ddjax.train` as Python objects instead of by name.
       contents: in-memory results of a run that has just ended, which are used instead of the folder's files.
 
     Attributes:
@@ -99,7 +102,7 @@ class TrainedRun:
 
     @functools.cached_property
     def metrics(self) -> "pd.DataFrame":
-        """`metrics.csv`: a row for each evaluation."""
+        """The table of `metrics.csv`, which has one row for each evaluation during training."""
         import pandas as pd  # slow to import
 
         if not self._contents:
@@ -109,7 +112,10 @@ class TrainedRun:
 
     @functools.cached_property
     def summary(self) -> dict[str, Any]:
-        """`summary.json`: the results of the last evaluation; raises `InputError` if a stored run is not complete."""
+        """The contents of `summary.json`: the results of the last evaluation.
+
+        Raises `InputError` if the run in the folder has not finished.
+        """
         if self._contents:
             return self._contents.summary
         try:
@@ -119,7 +125,7 @@ class TrainedRun:
 
     @functools.cached_property
     def models(self) -> "TrainedModels":
-        """Device → trained model; see `TrainedModels`."""
+        """Mapping from each device to its trained model; see `TrainedModels`."""
         return TrainedModels(
             self.path, self._config, self.examples, self._included, self._places, self._objects, self._contents
         )
@@ -136,7 +142,7 @@ class TrainedRun:
         return f"<TrainedRun: {self._headline()}>"
 
     def _repr_html_(self) -> str:
-        """Show the main columns of some evaluations, and the learning curves, in a notebook."""
+        """Return the HTML that a notebook shows: the main metrics of up to six evaluations, and the learning curves."""
         from ddjax.experiments.figures import figure_style, line_figure, run_figures  # slow to import
 
         rows = np.unique(np.linspace(0, len(self.metrics) - 1, 6).round().astype(int))
@@ -152,7 +158,10 @@ class TrainedRun:
         )
 
     def examples(self, data: Any) -> np.ndarray:
-        """Return new examples as the models take them, `[M, …]`: for example scaled, and with the channels last."""
+        """Preprocess new examples into the array `[M, …]` that the models take as input.
+
+        Preprocessing may, for instance, scale the values and move the channels to the last axis.
+        """
         return self._read(data).x
 
     def predict(self, data: Any, device: str | int = "mean") -> "pd.DataFrame":
@@ -160,19 +169,21 @@ class TrainedRun:
 
         Args:
           data: new examples.
-          device: name or number of a device; `mean` for the mean prediction of all devices; `each` for the predictions
-            of each device; or `average` for the model that has the mean parameters of all devices.
+          device: which model predicts. The name or number of a device selects that device's model. `mean` averages the
+            predictions of all devices, and `each` returns them separately. `average` uses a single model whose
+            parameters are the mean over all devices.
 
         Returns:
-          A table with a row per example or, with `each`, per example and device. The column `example` has the index of
-          the example, or the file name of an image, and `device` says which model predicted. In classification, the
-          predicted `class` and the probability of each class follow; next-token prediction gives only the probability
-          of the predicted token. In regression, `prediction` is in the unit of the training targets. If the examples
-          come from a table other than a DataFrame, its unused columns, such as an identifier, are appended. If they
-          come from a folder, `file` names the source of each row.
+          A table with one row per example or, if `device` is `each`, one row per example and device. The column
+          `example` has the index of the example, or the file name of an image, and `device` says which model predicted.
+          In classification, further columns hold the predicted `class` and the probability of each class. Next-token
+          prediction gives only the probability of the predicted token. In regression, the column `prediction` is in the
+          unit of the training targets. If the examples come from a table other than a DataFrame, the columns that the
+          model does not read, such as an identifier, are appended. If the examples come from a folder, the column
+          `file` names the file of each example.
 
         Raises:
-          InputError: the examples cannot be read, or there is no such model.
+          InputError: the examples cannot be read, or the run has no model for `device`.
         """
         import pandas as pd  # slow to import
 
@@ -207,30 +218,30 @@ class TrainedRun:
     def state_dict(self, device: str | int = "average") -> dict[str, Any]:
         """Return the trained weights of a device as a PyTorch `state_dict`, for `load_state_dict`.
 
-        The PyTorch model expects the scaled inputs that `tensor` returns, not the raw examples.
+        The PyTorch model expects the scaled inputs that the method `tensor` returns, not the raw examples.
 
         The result has every key of the model, so strict loading works. Adapters are merged into their weights, a tied
         weight appears under all its names, and frozen parameters and buffers get their values from the model's
-        constructor. If the model is defined in a Python file, that file must be in `include`. Otherwise, the result has
-        only the tensors that the run trained, each under one name.
+        constructor. If the model is defined in a Python file, pass that file to `load_run` in `include`. Without the
+        file, the result has only the tensors that the run trained, each under one name.
 
         Raises:
-          InputError: there is no such model, it has adapters but its file is not included, or its frozen parameters
-            have changed.
+          InputError: the run has no model for `device`; the model has adapters, but its Python file was not passed in
+            `include`; or its frozen parameters have changed since training.
         """
         return self.models.state_dict(device)
 
     def tensor(self, data: Any, device: str | int | None = None) -> Any:
         """Convert new examples to the scaled inputs of a PyTorch model; images are `[M, channels, height, width]`.
 
-        A model that is defined in a Python file gets the axis order that it had in training, such as
-        `[M, channels, length]` for signals. If that file is not in `include`, inputs with several axes are treated as
-        images.
+        If the model is defined in a user's Python file, the axes are ordered as they were in training, such as
+        `[M, channels, length]` for signals. If that file was not passed to `load_run` in `include`, inputs with several
+        axes are treated as images.
 
         Args:
           data: new examples.
-          device: name or number of the device whose model takes the examples, if devices differ in their models or in
-            the columns that they see.
+          device: name or number of the device whose model takes the examples. Needed only if devices differ in their
+            architectures or in the input columns that they see.
         """
         import torch  # an optional extra
 
@@ -260,9 +271,10 @@ def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> T
 
     Args:
       folder: output folder of `ddjax train`, or `output_dir` of `ddjax.train`.
-      include: the user's Python files that define architectures of the run.
-      models: the class or function that `ddjax.train` got as a model, or a list of them. If pretrained models have
-        moved since the run, pass the run's setting `models` with their new paths instead.
+      include: the user's Python files that define the run's model architectures.
+      models: needed in two cases. If models were passed to `ddjax.train` as classes or functions, pass the same class
+        or function, or a list of them. If the files of pretrained models have moved since the run, repeat the value of
+        the run's `models` setting, with the new paths.
 
     Raises:
       InputError: the folder holds no run, or a file in `include` differs from the file that was used in training.
@@ -296,7 +308,7 @@ class RunCollector(Callback):
         self._objects = objects
 
     def on_end(self, run: RunState) -> None:
-        """Copy the results and the models to the host."""
+        """Copy the results and the trained models to host memory, and store them in `self.run`."""
         selection = select_models(run.experiment, run.evaluation.score)
         models = collect_models(run.experiment, run.snapshot.state, selection)
         records_as_stored = json.dumps(
@@ -306,7 +318,10 @@ class RunCollector(Callback):
         self.run = TrainedRun(run.folder, objects=self._objects, contents=Contents(config, summary, run.rows, models))
 
     def on_interrupt(self, run: RunState) -> None:
-        """Evaluate the round that an interrupted run has reached, so that the scores match the kept models."""
+        """Keep the results and the models of an interrupted run.
+
+        The models are first evaluated in their current state, so that the reported metrics belong to these models.
+        """
         if run.summary:  # an error after the last round, which reaches the caller
             return
         experiment, reference = run.experiment, reference_bytes(run.experiment)

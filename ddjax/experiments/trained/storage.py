@@ -33,13 +33,15 @@ class Trained(NamedTuple):
     """Trained models of one architecture.
 
     Attributes:
-      model: name in `MODELS`.
-      view: `(i, k)` if the features are split into `k` parts and the models see part `i`.
-      devices: numbers of the `n` devices whose models these are; empty for the one model that a server has.
-      owners: data owners of these devices (of all devices for a server's model); empty if the owners have no names.
-      included: whether the architecture comes from a user's file, without which no model can be built.
-      params: name → array `[n, …]`, as in `models.by_name`.
-      schema: what the inputs and outputs mean (see `describe_schema`); `None` in files of earlier versions.
+      model: name of the architecture in the registry `MODELS`.
+      view: `(i, k)` if the input features are split into `k` subsets and these models see only subset `i`.
+      devices: indices of the `n` devices that own these models; empty if this is a server's global model.
+      owners: for each of these devices, the names of the data owners (such as people or sites) whose examples it holds.
+        A server's model lists the names for all devices. Empty if the dataset names no owners.
+      included: whether the architecture is defined in a user's Python file, which is then needed to rebuild the models.
+      params: mapping from each parameter's name to its stacked values `[n, …]`, with names as in `models.by_name`.
+      schema: description of the models' inputs and outputs (see `describe_schema`); `None` if an earlier version of
+        ddjax wrote the file.
     """
 
     model: str
@@ -52,7 +54,10 @@ class Trained(NamedTuple):
 
 
 class Contents(NamedTuple):
-    """What the folder of a run would hold: `config.json`, `summary.json`, the rows of `metrics.csv`, and the models."""
+    """In-memory equivalent of a run's output folder.
+
+    It holds the contents of `config.json` and `summary.json`, the rows of `metrics.csv`, and the trained models.
+    """
 
     config: dict[str, Any]
     summary: dict[str, Any]
@@ -64,7 +69,7 @@ class Selection(NamedTuple):
     """Devices whose trained models are saved.
 
     Attributes:
-      devices: numbers of these devices; only 0 if all devices share a server's model.
+      devices: indices of these devices. If all devices share a server's model, the only index is 0.
       trained: number of models that the run trains; 0 if the algorithm's state has no parameters, as with a closed-form
         solution.
       megabytes: total size of all trained models.
@@ -75,7 +80,7 @@ class Selection(NamedTuple):
     megabytes: float
 
     def facts(self) -> dict[str, Any]:
-        """Return the entries for `summary.json`."""
+        """Return the numbers of saved and of trained models, and the trained models' total MB, for `summary.json`."""
         return {"kept": len(self.devices), "trained": self.trained, "megabytes": round(self.megabytes, 3)}
 
     def __str__(self) -> str:
@@ -87,11 +92,14 @@ class Selection(NamedTuple):
 
 
 def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Selection:
-    """Select the devices whose models are saved: all of them or, if space is too limited, every k-th device.
+    """Select the devices whose models are saved: all of them, or every k-th device.
+
+    Every k-th device is selected if all models together would exceed the size limit `--model_megabytes`.
 
     Args:
       experiment: the experiment.
-      score: `[N]` last scores; a device without a score is Byzantine, and does not keep its model.
+      score: `[N]` each device's test metric at the last evaluation. NaN marks a Byzantine device, whose model is not
+        saved.
     """
     limit, state = experiment.settings.model_megabytes, experiment.simulation.shapes.state
     if not (stacked := jax.eval_shape(_stacked_parameters, state)):
@@ -108,7 +116,10 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Se
 
 
 def _stacked_parameters(state: Any) -> list[dict[str, jax.Array]]:
-    """Return name → parameters `[n, …]` for each group of devices, or for a server, in the state of an algorithm."""
+    """Extract the model parameters from an algorithm's `state`, as dictionaries from name to array `[n, …]`.
+
+    There is one dictionary for each group of `n` devices with the same architecture, or one for a server's model.
+    """
     if hasattr(state, "devices"):
         groups = [devices.params for devices in state.devices]
     else:
@@ -121,7 +132,7 @@ def _count_models(params: dict[str, Any]) -> int:
 
 
 def collect_models(experiment: Experiment, state: Any, selection: Selection) -> list[Trained]:
-    """Copy the selected models to the host; all processes call this function."""
+    """Copy the selected models to host memory. In a multi-process run, every process must call this function."""
     settings, owners, server = experiment.settings, records.device_owners(experiment), not hasattr(state, "devices")
     models, start = [], 0
     for group, params in zip(device_groups(settings), _stacked_parameters(state), strict=False):
@@ -166,7 +177,7 @@ def save_models(folder: Path, models: Sequence[Trained], include: Sequence[str])
 
 
 def _sort_safetensors_header(content: bytes) -> bytes:
-    """Sort the header of a .safetensors file, whose metadata otherwise come in another order each time."""
+    """Sort the header of a .safetensors file, so that the order of its metadata is the same on every save."""
     start = 8 + int.from_bytes(content[:8], "little")
     header = json.dumps(json.loads(content[8:start]), sort_keys=True, ensure_ascii=False).encode()
     header += b" " * (-len(header) % 8)
@@ -174,7 +185,10 @@ def _sort_safetensors_header(content: bytes) -> bytes:
 
 
 def remove_models(folder: Path) -> None:
-    """Remove the saved parameters of a resumed run; its Python files stay, because `--include` may name them."""
+    """Delete the saved model parameters from a run's folder, for example when the run is resumed.
+
+    The saved copies of the user's Python files stay, because `--include` may point to them.
+    """
     for path in (folder / _FOLDER).glob("*.safetensors"):
         path.unlink()
 
@@ -183,7 +197,7 @@ def load_models(folder: Path) -> list[Trained]:
     """Read the models of a run, in the order of the devices.
 
     Raises:
-      InputError: the run has kept no models, or a file is damaged.
+      InputError: a model file is damaged.
     """
     models = []
     for path in (folder / _FOLDER).glob("*.safetensors"):
