@@ -27,7 +27,10 @@ _PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
 
 
 def is_pretrained(name: str) -> bool:
-    """Return whether a model is named as on the hub, such as `facebook/dinov2-small`, or by the path of its folder."""
+    """Return whether `name` denotes a pretrained model, which is the case if it contains a slash.
+
+    Such a name is either a Hugging Face Hub name, like `facebook/dinov2-small`, or the path of a model's folder.
+    """
     return "/" in name
 
 
@@ -52,7 +55,10 @@ def _report_load_errors(name: str) -> Iterator[None]:
 
 
 def load_pretrained(name: str) -> "Pretrained":
-    """Load a pretrained model from its origin (see `hub_files.find_origin`), once per process."""
+    """Load the pretrained model `name`, or return it from a cache if this process has already loaded it.
+
+    `hub_files.find_origin` determines the location and the version of the model.
+    """
     return _load_once(name, find_origin(name))
 
 
@@ -88,17 +94,18 @@ def load_language_model(name: str) -> Any:
 
 
 class Pretrained:
-    """Pretrained model that turns texts, images or audio into features, as its authors recommend.
+    """Pretrained model that computes features of texts, images or audio in the way that its authors recommend.
 
     - Texts: tokens are pooled as the sentence-transformers configuration specifies, or else averaged. Each text gets
       the prompt prefix that the model expects.
-    - Images: the features are the model's pooled output if it has one, and otherwise its first token.
+    - Images: the features are the model's pooled output if it has one, and otherwise the last hidden state of its first
+      token.
     - Audio: the encoder's outputs are averaged over the duration of the clip. A model with a limited window, such as
       Whisper, processes a longer audio clip window by window.
 
     Args:
       name: name of a model on the hub, or path of a folder that `save_pretrained` has written.
-      kind: what the examples are: `texts`, `images` or `sounds` (audio); empty for the kind that the model takes.
+      kind: what the examples are: `texts`, `images` or `sounds` (audio); if empty, it is inferred from the model.
 
     Attributes:
       network: the PyTorch module, in evaluation mode.
@@ -108,7 +115,8 @@ class Pretrained:
       origin: location, revision and digests of the files that were loaded.
 
     Raises:
-      InputError: the model cannot be loaded, takes no examples of this kind, or has changed since the run began.
+      InputError: the model cannot be loaded, does not accept this `kind` of example, or its files have changed since
+        the run began.
     """
 
     def __init__(self, name: str, kind: str = ""):
@@ -180,7 +188,7 @@ class Pretrained:
 
     @property
     def width(self) -> int:
-        """Number `D` of features."""
+        """Dimension `D` of the feature vector that the model computes for one example."""
         if self.kind == "images":
             return self._image_width
         config = self.network.config
@@ -188,7 +196,7 @@ class Pretrained:
 
     @property
     def vocabulary(self) -> tuple[str, ...]:
-        """Texts of all tokens."""
+        """The text of each token in the model's vocabulary, in the order of the tokenizer's ids."""
         return tuple(self.tokenizer.batch_decode([[token] for token in range(self.network.config.vocab_size)]))
 
     def token_ids(self, texts: Sequence[str], longest: int, ends: bool = False) -> np.ndarray:
@@ -204,12 +212,12 @@ class Pretrained:
         return array
 
     def count_truncated(self, texts: Sequence[str]) -> int:
-        """Count the texts that have more tokens than the model reads."""
+        """Count the texts that are truncated because they exceed the model's maximum number of tokens."""
         ids = self._tokenize(texts, truncation=True, max_length=self.longest + 1)["input_ids"]
         return sum(len(text) > self.longest for text in ids)
 
     def features(self, examples: Sequence[Any], sample_rate: int = 0) -> np.ndarray:
-        """Compute the features of a few examples.
+        """Compute the features of one batch of `B` examples.
 
         Args:
           examples: `B` texts, images `[H, W, C]` uint8 with one or three channels, or audio clips `[S]` from −1 to 1.
@@ -247,7 +255,7 @@ class Pretrained:
         return self.processor(rgb_images, return_tensors="pt")
 
     def pooled(self, **inputs: Any) -> Any:
-        """Compute one vector for each text or image, `[B, D]`, from the tensors that the model takes."""
+        """Run the model on its input tensors, and pool the outputs into one vector per text or image, `[B, D]`."""
         if self._joint:
             return self._joint(**inputs).pooler_output
         outputs = self.network(**inputs)
@@ -262,7 +270,7 @@ class Pretrained:
         return (hidden * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1)
 
     def _of_sounds(self, clips: Sequence[np.ndarray], sample_rate: int, device: Any) -> Any:
-        """Compute the features of audio clips, without the trailing silence that datasets add as padding."""
+        """Compute the features of audio clips, ignoring the trailing silence that datasets add as padding."""
         import torch
         from scipy import signal  # slow to import
 

@@ -12,16 +12,17 @@ from ddjax.errors import InputError, missing_file_error
 
 
 class Origin(NamedTuple):
-    """Location and version of a pretrained model, as a run records them.
+    """Location and version of a pretrained model, which a run records so that it can load the same model again.
 
     Attributes:
       place: absolute path of the model's folder, or its name on the hub.
       revision: commit on the hub; empty for a folder, or for the newest commit.
-      digests: pairs of a file name and its digest, for the configuration, the tokenizer and the preprocessing; empty if
-        they are not known.
-      prefix: text that precedes each input text; `None` for the prefix that the model asks for.
-      legacy: whether the run began before ddjax recorded origins. Fine-tuning then scaled colors by the mean and the
-        standard deviation of the image processor alone, and the trained models depend on that.
+      digests: `(file name, hash)` pairs for the files of the model's configuration, tokenizer and preprocessing; empty
+        if the hashes are not known.
+      prefix: text that precedes each input text; `None` to use the model's default prefix.
+      legacy: whether the run was started by an older ddjax version, which did not record this information. Those
+        versions normalized colors for fine-tuning with only the image processor's mean and standard deviation. Models
+        trained that way need the same normalization.
     """
 
     place: str
@@ -45,12 +46,16 @@ def pin_origins(origins: Mapping[str, Origin]) -> Iterator[None]:
 
 
 def find_origin(name: str) -> Origin:
-    """Return the origin that `pin_origins` set for `name`, or else the folder or Hub model that `name` denotes."""
+    """Return the location and version from which to load the pretrained model `name`.
+
+    If an enclosing `pin_origins` block has an origin for `name`, that origin is returned. Otherwise `name` is read as
+    the path of a folder or as a name on the Hugging Face Hub.
+    """
     return _pinned.get({}).get(name) or Origin(resolve_place(name))
 
 
 def resolve_place(name: str) -> str:
-    """Return the absolute path if a name denotes a folder, and otherwise the name."""
+    """Return the absolute path of `name` if it denotes a folder; otherwise return `name` unchanged."""
     path = Path(name).expanduser()
     is_folder = path.is_dir() or name.startswith((".", "/", "~")) or name.count("/") > 1
     return str(path.resolve()) if is_folder else name
@@ -85,7 +90,10 @@ class ModelFiles:
             raise missing_file_error(name)
 
     def load(self, loader: Any, **options: Any) -> Any:
-        """Call `from_pretrained` of a class of `transformers`, without executing code that comes with the model."""
+        """Load the model or its preprocessor with `loader.from_pretrained`; `loader` is a `transformers` class.
+
+        Python code that comes with the model is never executed.
+        """
         try:
             return loader.from_pretrained(
                 self._origin.place, revision=self.revision or None, trust_remote_code=False, **options
@@ -102,7 +110,7 @@ class ModelFiles:
         """Read a JSON file of the model; return `default` if the model has none.
 
         Raises:
-          InputError: the file is not in the cache, and the hub cannot be asked whether it exists.
+          InputError: the file is not in the cache, and the hub cannot be reached to find out whether the file exists.
         """
         self._names.add(file)
         path, recorded = self._folder / file, dict(self._origin.digests)
@@ -112,10 +120,12 @@ class ModelFiles:
         return json.loads(path.read_bytes()) if path.is_file() else default
 
     def verify(self, files: Iterable[str]) -> tuple[tuple[str, str], ...]:
-        """Return the digests of `files` and of the files read so far, skipping those that do not exist.
+        """Check that the model's files are unchanged, and return their `(file name, hash)` pairs.
+
+        The check covers `files` and the files that this object has read so far. Files that do not exist are skipped.
 
         Raises:
-          InputError: the digests differ from those recorded in the origin.
+          InputError: the hashes differ from those recorded in the model's `Origin`.
         """
         if self._origin.revision and self._origin.digests:  # a commit never changes
             return self._origin.digests

@@ -14,7 +14,7 @@ from ddjax.types import working_dtype
 
 
 def require_numeric(x: jax.Array) -> jax.Array:
-    """Check that the inputs `x` are numbers, as some models require, and return `x`.
+    """Check that the inputs `x` are numeric features and not token ids, and return `x`.
 
     Raises:
       InputError: the inputs are token ids, which are categories, not quantities.
@@ -71,7 +71,7 @@ def make_conv(
     use_bias: bool = True,
     padding: str = "SAME",
 ):
-    """Make a convolution with square kernels, whose parameters have the working precision."""
+    """Make a convolution layer with `size`×`size` kernels, whose parameters have the dtype `working_dtype()`."""
     return nnx.Conv(
         in_features,
         out_features,
@@ -85,16 +85,16 @@ def make_conv(
 
 
 def average_pool(x: jax.Array) -> jax.Array:
-    """Average over blocks of 2×2 pixels, and drop a last row or column that fills no block.
+    """Average over blocks of 2×2 pixels; if the height or width is odd, the last row or column is dropped.
 
-    Averages, unlike maxima, are smooth functions, as the theory requires.
+    Unlike max pooling, average pooling is smooth, as convergence proofs require of the model.
     """
     b, h, w, c = x.shape
     return x[:, : h // 2 * 2, : w // 2 * 2].reshape(b, h // 2, 2, w // 2, 2, c).mean((2, 4))
 
 
 def max_pool(x: jax.Array) -> jax.Array:
-    """Return the maxima of blocks of 2×2 pixels, without a last row or column that fills no block."""
+    """Max-pool over blocks of 2×2 pixels; if the height or width is odd, the last row or column is dropped."""
     return kernels.max_pool(_block_maxima, x, (2, 2), (2, 2))
 
 
@@ -108,7 +108,10 @@ def _block_maxima(x: jax.Array) -> jax.Array:
 
 
 def with_channels(x: jax.Array) -> jax.Array:
-    """Return images `[B, height, width, channels]`; add an axis of one channel if needed; refuse token ids."""
+    """Return the images `x` as `[B, height, width, channels]`, adding a channel axis of length 1 if they have none.
+
+    Raise `InputError` if `x` holds token ids.
+    """
     return require_numeric(x)[..., None] if x.ndim == 3 else require_numeric(x)
 
 
@@ -127,7 +130,8 @@ def normalize_groups(
 ) -> jax.Array:
     """Normalize each group of channels of each example `[B, …, C]`, then scale and shift each channel.
 
-    The sums over pixels are computed first, because they vectorize, unlike the sums over the channels of a group.
+    The statistics are summed over the pixels first, and then over the channels of a group. This order is faster,
+    because only the sums over pixels can be vectorized.
     """
     axes = tuple(range(1, x.ndim - 1))
 

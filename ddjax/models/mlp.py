@@ -65,7 +65,10 @@ class DeepMLP(nnx.Module):
 
 @functools.cache
 def mlp_entry(name: str) -> ModelEntry | None:
-    """Make the entry of an MLP whose name lists its widths, such as `mlp_32_16`; `None` for other names."""
+    """Make the model registry entry for an MLP whose name lists its hidden widths, such as `mlp_32_16`.
+
+    Return `None` if `name` does not follow this pattern.
+    """
     if not re.fullmatch(r"mlp(_[1-9]\d{0,4}){1,5}", name):
         return None
     widths = tuple(map(int, name.split("_")[1:]))

@@ -36,7 +36,7 @@ def is_torch(source: Any) -> bool:
 
 
 class NetworkEntry(ModelEntry):
-    """Entry for a model that a user wrote (see `module_entry`)."""
+    """Entry in the model registry for a model that a user wrote (see `module_entry`)."""
 
     # The methods of a dataclass would read `convolutional`, and so construct models that nobody has named.
     __hash__ = object.__hash__
@@ -49,7 +49,7 @@ class NetworkEntry(ModelEntry):
 
     @property
     def source(self) -> "Source":
-        """Constructor of the model."""
+        """The `Source` that constructs the model."""
         return cast(functools.partial, self.build).args[0]
 
     @property
@@ -66,9 +66,9 @@ class _Layout(NamedTuple):
     """Input layout in which a model expects one example.
 
     Attributes:
-      shape: shape in PyTorch, which begins with the channels if it has several axes.
-      image: whether ddjax holds the channels on the last axis.
-      tokens: whether the example has token ids.
+      shape: shape of one example in PyTorch. If there are several axes, the first one holds the channels.
+      image: whether the example is an image, which ddjax stores with the channels on the last axis.
+      tokens: whether the example consists of token ids.
     """
 
     shape: tuple[int, ...]
@@ -149,10 +149,12 @@ class Source:
 
 @functools.cache
 def _channel_arguments(source: Source, input_shape: tuple[int, ...], layout: _Layout, outputs: int) -> dict[str, int]:
-    """Return the arguments that tell a constructor the number of input channels, or of columns in a table.
+    """Return the keyword arguments that pass the number of input channels to the constructor of a model.
 
-    If the model accepts the inputs with a different value of `num_channels` or `n_channels`, that argument is a layer
-    width, and is not set.
+    For tabular data, the number of columns takes the place of the number of channels. The names `num_channels` and
+    `n_channels` are ambiguous, because some models use them for the width of a hidden layer. If the model still accepts
+    the inputs when such an argument differs from the number of input channels, the argument is taken to be a width and
+    is left out of the result.
     """
     names = [name for name in _CHANNELS if name in source.parameters and not layout.tokens]
     arguments = {name: layout.shape[0] for name in names if len(layout.shape) > 1 or source._requires(name)}
@@ -181,14 +183,17 @@ def _takes_inputs(
 
 
 def _signature_parameters(source: Any) -> dict[str, inspect.Parameter]:
-    """Return the parameters of a function or of a class's `__init__`; a Flax class's own signature hides them."""
+    """Return the parameters in the signature of a function, or of a class's `__init__`.
+
+    `__init__` is inspected directly, because the signature of a Flax class does not show its parameters.
+    """
     if isinstance(source, type):
         return dict([*inspect.signature(source.__init__).parameters.items()][1:])  # type: ignore[misc]
     return dict(inspect.signature(source).parameters)
 
 
 def required_arguments(parameters: Mapping[str, inspect.Parameter]) -> Iterator[str]:
-    """Yield the names of the arguments that a user must give."""
+    """Yield the names of the constructor arguments that have no default and that ddjax cannot fill in."""
     for name, parameter in parameters.items():
         variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         if parameter.default is parameter.empty and name not in _FILLED and not variadic:
@@ -196,17 +201,17 @@ def required_arguments(parameters: Mapping[str, inspect.Parameter]) -> Iterator[
 
 
 def module_entry(source: Any, name: str = "", causal: Callable | None = None) -> ModelEntry:
-    """Make the entry of a model that a user wrote.
+    """Make the model registry entry for a model that a user wrote.
 
     Args:
       source: a PyTorch or Flax NNX module class, a function that returns such a module, or a PyTorch module whose
         parameters initialize all devices. ddjax fills in these constructor arguments if they exist: the number of
         classes (`num_classes`, `n_classes`), the number of input channels (`in_channels`, `in_chans`, `num_channels`,
         `n_channels`) and random keys (`rngs`). All other arguments need defaults. If `num_channels` or `n_channels`
-        turns out to be a layer width, it keeps its default.
+        turns out to set the width of a hidden layer and not the number of input channels, it keeps its default.
       name: name of the model; by default that of the class or function.
       causal: constructor for next-token prediction (see `ModelEntry.causal`). By default, `source` is used, and its
-        module must map `[B, L]` to `[B, L, K]`.
+        module must map token ids `[B, L]` to logits `[B, L, K]`.
     """
     name = name or getattr(source, "__name__", type(source).__name__)
     build = functools.partial(_build_module, Source(source, name))
@@ -216,7 +221,7 @@ def module_entry(source: Any, name: str = "", causal: Callable | None = None) ->
 
 @functools.cache
 def _language_model(name: str, pretrained: Pretrained) -> Source:
-    """Load a model from the Hub with its own last layer, once per process."""
+    """Load a pretrained language model together with its own head for next-token prediction, once per process."""
     from ddjax.models.pytorch.fine_tuned import LanguageModel
 
     return Source(LanguageModel(load_language_model(name)), name)
@@ -224,7 +229,10 @@ def _language_model(name: str, pretrained: Pretrained) -> Source:
 
 @functools.cache
 def _pretrained_entry(name: str, pretrained: Pretrained) -> ModelEntry:
-    """Make the entry of a model from the Hub with a new last layer."""
+    """Make the model registry entry for a pretrained model.
+
+    The model gets a new linear head, except in next-token prediction, where it keeps its own head.
+    """
 
     def build(num_classes: int) -> Any:
         from ddjax.models.pytorch.fine_tuned import FineTuned
@@ -241,7 +249,10 @@ def _pretrained_entry(name: str, pretrained: Pretrained) -> ModelEntry:
 
 
 def _find_unregistered_entry(name: str) -> ModelEntry:
-    """Return the entry of a pretrained model or of an MLP such as `mlp_32_16`; raise `InputError` for other names."""
+    """Return a `ModelEntry` for a name that is not in the model registry.
+
+    The name must denote a pretrained model or an MLP such as `mlp_32_16`; otherwise `InputError` is raised.
+    """
     if entry := _pretrained_entry(name, load_pretrained(name)) if is_pretrained(name) else mlp_entry(name):
         return entry
     raise InputError(
@@ -254,7 +265,11 @@ MODELS.find = _find_unregistered_entry
 
 
 def add_networks(module: ModuleType) -> None:
-    """Register the models that a file defines: classes of modules, and functions without required arguments."""
+    """Register the models that the Python module `module` defines.
+
+    Each public PyTorch or Flax NNX module class counts as a model. So does each public function that needs no arguments
+    from the user.
+    """
     present = {entry.name: entry for entry in MODELS.additions()}
     for name, value in [*vars(module).items()]:
         if getattr(value, "__module__", None) != module.__name__ or name.startswith("_"):
@@ -272,10 +287,11 @@ def add_networks(module: ModuleType) -> None:
 def module_features(
     name: str, kind: str, input_shape: tuple[int, ...], outputs: int
 ) -> Callable[[Sequence[Any]], np.ndarray]:
-    """Return a function that computes features `[B, D]` with a PyTorch model from an `--include` file.
+    """Return a function that computes features `[B, D]` with a user's PyTorch model.
 
-    The model gets texts as a list, images `[B, C, H, W]` from 0 to 1, audio clips `[B, S]` from −1 to 1, token ids
-    `[B, L]`, or rows of numbers `[B, P]`. It returns a tensor `[B, …]`.
+    The model must be defined in a Python file that was passed to `--include`. The model gets texts as a list, images
+    `[B, C, H, W]` from 0 to 1, audio clips `[B, S]` from −1 to 1, token ids `[B, L]`, or rows of numbers `[B, P]`. It
+    returns a tensor `[B, …]`.
 
     Args:
       name: name of the model in `MODELS`.
@@ -284,7 +300,7 @@ def module_features(
       outputs: number of classes, which the constructor gets if it has such an argument.
 
     Raises:
-      InputError: the name is unknown or does not name such a PyTorch model, or the model fails.
+      InputError: the name is unknown or does not denote a user's PyTorch model, or the model fails.
     """
     entry = MODELS[name]
     model: Any = entry.source.construct(input_shape, outputs) if isinstance(entry, NetworkEntry) else None
@@ -339,7 +355,7 @@ def check_embeddings(name: str, largest: int, length: int, outputs: int, adapter
       largest: largest token id of the data.
       length: number `L` of tokens of an example.
       outputs: number `K` of outputs.
-      adapters: as in `build_model`.
+      adapters: which adapters, such as LoRA, to add to the model, as in `build_model`.
       causal: whether the model predicts next tokens.
     """
     entry = MODELS[name]

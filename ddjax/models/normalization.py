@@ -23,7 +23,8 @@ def weighted_examples(weight: jax.Array | None) -> Iterator[list[None]]:
     """Make `batch_norm` weight the examples of a minibatch by `weight` `[B]`, which is 0 for padding.
 
     The weights apply to models that are called, or traced, inside the `with` statement. `None` gives all examples the
-    same weight. The `with` statement returns a list, which stays empty if no layer reads the weights.
+    same weight. The context manager yields a list that gains an element whenever a layer reads the weights, so the
+    caller can tell whether the model uses them.
     """
     readers: list[None] = []
     token = _WEIGHTS.set((weight, readers))
@@ -58,15 +59,17 @@ def batch_norm(
       momentum: weight of this minibatch in the running statistics, as in PyTorch. Flax's `momentum` is 1 minus this
         number.
       epsilon: number that is added to the variance of the minibatch.
-      correction: degrees-of-freedom correction for the running variance: 1 in PyTorch, 0 in Flax. A channel with at
-        most `correction` values keeps its running variance. A channel without any value also keeps its running mean.
-      where: additional weights that broadcast to `x`; they multiply the weights of `weighted_examples`.
+      correction: degrees-of-freedom correction for the running variance: 1 in PyTorch, 0 in Flax. If the minibatch has
+        at most `correction` values for a channel, that channel's running variance is not updated. If it has none, the
+        running mean is not updated either.
+      where: additional weights that broadcast to `x`; they multiply the example weights that an enclosing
+        `weighted_examples` block has set.
 
     Returns:
       The normalized `x`, the new running mean and the new running variance.
 
     Raises:
-      InputError: examples have weights, but `x` does not have one row per example.
+      InputError: `weighted_examples` has set example weights, but `x` does not have one row per example.
 
     Examples:
       >>> from ddjax.models.normalization import batch_norm, weighted_examples
@@ -117,7 +120,7 @@ def normalize_channels(
 ) -> jax.Array:
     """Compute `(x − mean) / √(variance + epsilon) · scale + bias` for each channel; arguments as in `batch_norm`.
 
-    Compressed messages and Byzantine devices can make a running variance negative; it then counts as 0.
+    Compressed messages and Byzantine devices can make a running variance negative; a negative variance is treated as 0.
     """
     shape = [1] * x.ndim
     shape[axis] = -1
@@ -130,7 +133,11 @@ def normalize_channels(
 
 
 def weight_of_values(x: jax.Array, where: jax.Array | None) -> jax.Array | None:
-    """Return weights that broadcast to `x`; `None` if all are equal."""
+    """Return the weight of each element of `x` in the batch statistics, as an array that broadcasts to `x`.
+
+    The result is the product of `where` and the example weights set by `weighted_examples`. It is `None` if neither is
+    given.
+    """
     weight, readers = _WEIGHTS.get((None, []))
     readers.append(None)
     if weight is None:
@@ -145,12 +152,15 @@ def weight_of_values(x: jax.Array, where: jax.Array | None) -> jax.Array | None:
 
 
 class BatchNorm(nnx.BatchNorm):
-    """Flax's BatchNorm, changed to use the example weights of `weighted_examples`."""
+    """Flax's BatchNorm, changed to weight the examples of a minibatch as set by `weighted_examples`."""
 
     def __call__(
         self, x: jax.Array, use_running_average: bool | None = None, *, mask: jax.Array | None = None
     ) -> jax.Array:
-        """Normalize `x` `[B, …]`, either with the running statistics or with batch statistics that update them."""
+        """Normalize `x` `[B, …]` with either the running statistics or the statistics of this minibatch.
+
+        In the second case, the running statistics are updated.
+        """
         scale, bias = (None if part is None else part[...] for part in (self.scale, self.bias))
         options: dict[str, Any] = {"axis": self.axis, "epsilon": self.epsilon}
         if self.use_running_average if use_running_average is None else use_running_average:

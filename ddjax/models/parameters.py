@@ -1,4 +1,4 @@
-"""Names of a model's parameters, and files of weights."""
+"""Access to a model's parameters by name, and reading of weights from `.safetensors` files."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,10 +16,11 @@ _WRAPPERS = ("module.", "_orig_mod.")
 
 
 def by_name(params: PyTree) -> dict[str, Any]:
-    """Return name → leaf, for the parameters of one device or of stacked devices.
+    """Flatten `params` into a dict that maps the name of each parameter to its array.
 
-    A name is the path of the parameter in its model, joined by dots, as in `blocks.0.first.kernel`. For a model that
-    was converted from PyTorch, it is the name in `state_dict`.
+    `params` may belong to one device, or to several devices stacked along the first axis. A name is the path of the
+    parameter in its model, joined by dots, as in `blocks.0.first.kernel`. For a model that was converted from PyTorch,
+    it is the name in `state_dict`.
 
     Examples:
       >>> from ddjax.models import by_name
@@ -45,11 +46,11 @@ def _parameter_name(path: tuple) -> str:
 
 
 def load_weights(path: str) -> dict[str, np.ndarray]:
-    """Read name → array from a `.safetensors` file.
+    """Read a `.safetensors` file into a dict that maps the name of each weight to its array.
 
     PyTorch's counts of minibatches (`num_batches_tracked`) are left out, because no prediction depends on them. The
-    file may also be the server's model that a ddjax run has saved. A tied weight, which `safetensors.torch.save_model`
-    stores only once, is returned under each of its names.
+    file may also be one in which a ddjax run has saved its server model. A tied weight, which
+    `safetensors.torch.save_model` stores only once, is returned under each of its names.
 
     Raises:
       InputError: the file is missing, is not a `.safetensors` file, or holds the models of several devices.

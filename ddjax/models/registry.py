@@ -15,20 +15,21 @@ Activation = Callable[[jax.Array], jax.Array]
 
 @dataclasses.dataclass(frozen=True)
 class ModelEntry(Entry):
-    """Entry for a model architecture.
+    """Description of one model architecture, as stored in the model registry.
 
-    `build` is `(input_shape, outputs, activation, rngs) → nnx.Module`. The module maps inputs `[B, …]` to logits or
-    predicted numbers `[B, K]`.
+    The constructor `build` has the signature `(input_shape, outputs, activation, rngs) → nnx.Module`. The module maps
+    inputs `[B, …]` to logits or predicted numbers `[B, K]`.
 
     Attributes:
       check: function of `input_shape` that raises `InputError` for inputs that the model cannot take.
-      convolutional: whether the model has convolutions; ddjax chooses different execution strategies for such a model.
+      convolutional: whether the model has convolutions; ddjax takes this into account when it chooses how to execute
+        the model.
       tokens: whether the model takes integer token ids instead of numbers.
       on_tokens: function that replaces `build` if the inputs are token ids, for a model that takes both token ids and
         numbers; `None` for other models.
       causal: function that replaces `build` if the model predicts next tokens. The module then also has the method
         `at_each_token`, `[B, L] → [B, L, K]`, which predicts the next token at each position. `None` for a model that
-        is not causal.
+        cannot predict next tokens.
     """
 
     check: Callable[[tuple[int, ...]], object] = tuple
@@ -51,7 +52,7 @@ ADAPTERS: Registry[Entry] = Registry("adapter")
 
 
 def _by_feature(function: Activation) -> Activation:
-    """Apply an elementwise function to the transpose of a matrix `[B, features]`.
+    """Wrap an activation so that it is applied to the transpose of a matrix `[B, features]`, then transposed back.
 
     `Dense` layers work in the layout `[features, B]`. Keeping this layout saves XLA a transpose between two layers.
     """

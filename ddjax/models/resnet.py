@@ -28,7 +28,7 @@ def _batch_norm(features: int, rngs: nnx.Rngs) -> nnx.Module:
 
 
 class _Block(nnx.Module):
-    """Two normalized 3×3 convolutions, and a shortcut (He et al. 2016).
+    """Residual block: two 3×3 convolutions, each followed by normalization, and a shortcut (He et al. 2016).
 
     If the output and the input differ in shape, the shortcut is a 1×1 convolution, which may be normalized, too.
     """
@@ -63,9 +63,9 @@ class _Block(nnx.Module):
 class ResNet(nnx.Module):
     """Residual network: a 3×3 convolution, stages of blocks, mean pooling and a dense layer.
 
-    Each stage after the first halves the sides of the image. With `blocks` blocks in each of three stages, the depth is
-    2 + 6 · `blocks`; the paper on distributed distillation uses a depth of 14. `resnet18` has four stages and is the
-    usual variant for 32×32 images, which omits the initial 7×7 convolution and max pooling.
+    Each stage after the first halves the height and width of the feature maps. With `blocks` blocks in each of three
+    stages, the depth is 2 + 6 · `blocks`; the paper on distributed distillation uses a depth of 14. `resnet18` has four
+    stages and is the usual variant for 32×32 images, which omits the initial 7×7 convolution and max pooling.
     """
 
     def __init__(

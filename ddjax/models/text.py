@@ -31,10 +31,10 @@ class _Tokens(nnx.Module):
 
 
 class EmbeddingBag(nnx.Module):
-    """Linear layer, applied to the sum of the token embeddings divided by the square root of the number of tokens.
+    """Bag-of-tokens model: a linear layer applied to pooled token embeddings.
 
-    The order of the tokens does not matter, as in the model of Joulin et al. (EACL 2017), which uses the mean of the
-    embeddings.
+    Pooling sums the embeddings of a text, and divides the sum by the square root of the number of tokens. The order of
+    the tokens does not matter, as in the model of Joulin et al. (EACL 2017), which uses the mean of the embeddings.
     """
 
     def __init__(self, input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs):
@@ -100,7 +100,7 @@ class CausalTransformer(Transformer):
         self.out: Any = nnx.Linear(_WIDTH, outputs, param_dtype=working_dtype(), rngs=rngs)  # faster with many outputs
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Map token ids `[B, L]` to outputs `[B, K]` for the token after the text."""
+        """Map token ids `[B, L]` to logits `[B, K]` that predict the token following the end of each text."""
         features, mask = self._features(x)
         last = mask - jnp.pad(mask[:, 1:], ((0, 0), (0, 1), (0, 0)))
         return self.out((features * last).sum(1))

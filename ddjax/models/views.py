@@ -24,10 +24,10 @@ class OnView(nnx.Module):
 
 
 def view_range(input_shape: tuple[int, ...], number: int, views: int) -> tuple[int, int]:
-    """Return the first column of the view `number`, and the first column after this view.
+    """Return the start and the exclusive end of the range of input columns that forms the view `number`.
 
-    There are `views` views, numbered from 0. They are disjoint and cover all columns. The widths of any two views
-    differ by at most one column.
+    A view is the part of the input that a model sees. The columns are split into `views` disjoint views, numbered from
+    0, which together cover all columns. The widths of any two views differ by at most one column.
 
     Raises:
       InputError: there are more views than columns.
@@ -45,7 +45,7 @@ def view_range(input_shape: tuple[int, ...], number: int, views: int) -> tuple[i
 
 
 def view_shape(input_shape: tuple[int, ...], number: int, views: int) -> tuple[int, ...]:
-    """Return the shape of one example in a view."""
+    """Return the shape of an example after it is cut to the range of columns that `view_range` gives."""
     begin, end = view_range(input_shape, number, views)
     axis = _view_axis(input_shape)
     return (*input_shape[:axis], end - begin, *input_shape[axis + 1 :])

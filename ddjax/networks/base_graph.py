@@ -40,10 +40,11 @@ def base_graph(devices: int, k: int) -> list[scipy.sparse.csr_array]:
 
 
 def hyper_hypercube(nodes: Sequence[int], k: int) -> list[Links]:
-    """Build the rounds of `H_k`, one per factor of the number of nodes.
+    """Build the k-peer hyper-hypercube `H_k` on `nodes`, as one list of links per round.
 
-    Nodes are numbered with one digit per factor. In the round of a factor, nodes whose numbers differ only in the digit
-    of that factor average their values. The number of nodes must have no prime factor above `k + 1`.
+    The number of nodes is written as a product of factors of at most `k + 1`, so it must have no larger prime factor.
+    Each node gets a mixed-radix index with one digit per factor. There is one round per digit, in which the nodes whose
+    indices differ only in that digit average their values.
     """
     rounds, stride = [], 1
     for factor in _fewest_factors(len(nodes), k + 1) or ():
@@ -59,11 +60,11 @@ def hyper_hypercube(nodes: Sequence[int], k: int) -> list[Links]:
 def simple_base(nodes: Sequence[int], k: int) -> list[Links]:
     """Build the rounds of the simple base-(k + 1) graph on any number of nodes.
 
-    Write the number of nodes in base `k + 1`. Each nonzero digit, starting with the most significant, defines a part of
-    the nodes. The part of a digit `a` at position `p` has `a` sections of `(k + 1)^p` nodes. First, the nodes of each
-    part average their values. Then each part in turn links every node of the later parts to one node in each of its own
-    sections, so that the mean over each section is the overall mean. Finally, the nodes of each section average their
-    values.
+    Write the number of nodes in base `k + 1`. Each nonzero digit, starting with the most significant, defines a subset
+    of the nodes, called a part. For a digit `a` at position `p`, the part consists of `a` sections, each with
+    `(k + 1)^p` nodes. First, the nodes of each part average their values. Then each part in turn links every node of
+    the later parts to one node in each of its own sections, so that the mean over each section is the overall mean.
+    Finally, the nodes of each section average their values.
     """
     if _fewest_factors(len(nodes), k + 1) is not None:
         return hyper_hypercube(nodes, k)
@@ -107,7 +108,11 @@ def _partition_nodes(nodes: Sequence[int], k: int) -> tuple[list[Sequence[int]],
 
 
 def _link_later_parts(parts: Sequence[Sequence[int]], sections: list[Sequence[int]], k: int) -> Links:
-    """Link each node of the later parts to a node in each section of the first part; idle nodes average in groups."""
+    """Build the round of `simple_base` in which the first subset of nodes, `parts[0]`, averages with the others.
+
+    `sections` is a partition of `parts[0]`. Each node of `parts[1:]` is linked to one node in each section. The nodes
+    of `parts[0]` that get no such link average among themselves, in groups of at most `k + 1`.
+    """
     share = len(parts[0]) / sum(map(len, parts)) / len(sections)
     receivers = [node for part in reversed(parts[1:]) for node in part]
     links = [(node, section[-1 - place], share) for section in sections for place, node in enumerate(receivers)]
@@ -129,7 +134,10 @@ def _disjoint_union(graphs: Sequence[list[Links]]) -> list[Links]:
 
 @functools.cache
 def _fewest_factors(number: int, largest: int) -> tuple[int, ...] | None:
-    """Split a number into the fewest factors of at most `largest`, in ascending order; `None` if that is impossible."""
+    """Factorize `number` into as few factors as possible, none of which exceeds `largest`.
+
+    Return the factors in ascending order, or `None` if there is no such factorization.
+    """
     if number == 1:
         return ()
     products = [

@@ -21,7 +21,8 @@ class Cycle(Network):
     """Topology that repeats a fixed sequence of mixing matrices.
 
     Attributes:
-      matrices: the `T` matrices of the cycle, stacked in a `Dense` or a `Links`.
+      matrices: the `T` matrices of the cycle, stacked along the first axis of one `Dense` or `Links` (sparse) mixing
+        matrix.
       length: length `T` of the cycle.
     """
 
@@ -41,7 +42,7 @@ class Cycle(Network):
         return NetworkRound(matrix, matrix)
 
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:
-        """Return the matrices of the cycle on the host."""
+        """Return the mixing matrices of all rounds of the cycle as SciPy sparse arrays."""
         return self.matrices.sample_matrices()
 
     def sent_by_device(self, counts: np.ndarray) -> np.ndarray:
@@ -86,7 +87,7 @@ class Relabeled(Network):
         return NetworkRound(matrix, matrix)
 
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:
-        """Return the matrix before it is permuted, on the host."""
+        """Return the unpermuted mixing matrix as a SciPy sparse array, in a list of length 1."""
         return Dense(self.weights).sample_matrices()
 
 
@@ -96,8 +97,8 @@ class Relabeled(Network):
 class ErdosRenyi(Network):
     """Erdős-Rényi graph that is resampled in each round, with Metropolis-Hastings weights.
 
-    Each link exists with probability `p`. The weights depend on the degrees of neighbours; messages that announce
-    degrees are not counted as traffic.
+    Each link exists with probability `p`. To compute its weights, a device needs the degrees of its neighbours. The
+    messages that would carry these degrees are not counted as traffic.
 
     Attributes:
       probability: probability `p` of a link.
@@ -129,17 +130,18 @@ class ErdosRenyi(Network):
         return NetworkRound(matrix, matrix)
 
     def sample_matrices(self, seed: int = 0) -> list[scipy.sparse.csr_array]:
-        """Draw a few matrices for an estimate of the spectral gap, and return them on the host."""
+        """Draw a few mixing matrices as SciPy sparse arrays, from which the spectral gap can be estimated."""
         draws = int(np.clip(2**22 // self.devices**2, 4, 64))  # at most 32 MiB
         keys = jax.random.split(jax.random.key(seed), draws)
         return [scipy.sparse.csr_array(matrix) for matrix in np.asarray(jax.lax.map(self.draw, keys), np.float64)]
 
 
 def as_network(network: Any) -> Network:
-    """Convert a topology or mixing matrix to a `Network` of JAX arrays in the working precision.
+    """Convert a topology or mixing matrix to a `Network` whose JAX arrays have the simulation's float precision.
 
     Args:
-      network: a `Network`, a mixing matrix `[N, N]`, or the matrices `[T, N, N]` of a cycle.
+      network: a `Network`, a mixing matrix `[N, N]`, or a sequence `[T, N, N]` of mixing matrices that repeats every
+        `T` rounds.
 
     Raises:
       InputError: if `network` has another type or shape.

@@ -1,4 +1,7 @@
-"""Validation of topologies: the mixing matrix must be stochastic and connected, and suit the algorithm and mixer."""
+"""Validation of topologies: the mixing matrix must be stochastic and the graph connected.
+
+The topology must also meet the requirements of the algorithm and of the mixer (the rule for averaging with neighbours).
+"""
 
 import numpy as np
 import scipy.sparse
@@ -15,14 +18,17 @@ _REMEDIES = {
 
 
 def check_network(network: Network, stochastic: str = "doubly", *, fixed: str = "", lossless: str = "") -> None:
-    """Check that a topology is stochastic and connected, and that it suits the algorithm and the mixer.
+    """Check that a topology is connected, has a stochastic mixing matrix, and suits the algorithm and its mixer.
+
+    The mixer is the rule by which devices average with their neighbours.
 
     Args:
       network: topology, as in `Problem.network`.
-      stochastic: which sums of the matrix must be 1: `row`, `column`, both (`doubly`) or neither (`links`).
+      stochastic: which sums of the mixing matrix must be 1: `row` (each row), `column` (each column), `doubly` (both)
+        or `links` (no requirement).
       fixed: name of the algorithm or mixer that needs the same graph in every round; empty if there is none.
-      lossless: name of the algorithm or mixer that needs every message to arrive; empty if there is none. Message loss
-        is still accepted if mixing preserves the mean.
+      lossless: name of the algorithm or mixer that needs every message to arrive; empty if there is none. Even if a
+        name is given, a topology that loses messages passes the check if its mixing preserves the mean over devices.
 
     Raises:
       InputError: if the topology fails a check; the message says what is wrong, and where.
@@ -47,7 +53,10 @@ def check_network(network: Network, stochastic: str = "doubly", *, fixed: str = 
 
 
 def check_stochastic(matrix: scipy.sparse.csr_array, stochastic: str) -> None:
-    """Raise `InputError` if weights are negative or not finite, or if a sum that should be 1 is not."""
+    """Raise `InputError` if a weight is negative or not finite, or if a row or column fails to sum to 1.
+
+    `stochastic` says which sums are checked: `row`, `column`, `doubly` (both) or `links` (none).
+    """
     if stochastic not in STOCHASTIC:
         raise unknown_name_error("requirement on the mixing matrix", stochastic, STOCHASTIC)
     if not np.isfinite(matrix.data).all() or matrix.data.min(initial=0) < 0:

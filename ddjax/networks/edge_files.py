@@ -26,8 +26,9 @@ def read_edges(path: str, devices: int, directed: bool) -> nx.Graph:
     A header line with two column names or with the number of devices is skipped too. The file may also be a NetworkX
     adjacency list or a METIS file.
 
-    Devices are numbered from 0, unless the file mentions a device with the number `devices` and no device 0; then they
-    are numbered from 1. `graph.graph["note"]` holds a note for the user about the numbering and about dropped links.
+    The file may number the devices from 0 or from 1. Numbering from 1 is assumed if the file contains the number
+    `devices` but not 0. The attribute `graph["note"]` of the result holds a message that tells the user if devices were
+    renumbered or links were dropped.
 
     Raises:
       InputError: if the file cannot be read, a line is not a link between two of the devices, or the file has no links.

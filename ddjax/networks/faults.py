@@ -16,7 +16,10 @@ _RATES = 4  # number of the random stream of a run from which rates are drawn
 
 
 class FaultyRound(NetworkRound):
-    """`NetworkRound` in which the server may not reach all devices; `reached` is an additional pytree leaf."""
+    """Communication graph of one round, in which the server may not reach all devices.
+
+    It extends `NetworkRound` by the mask `reached`, which is an additional pytree leaf.
+    """
 
     _reached: jax.Array
 
@@ -28,7 +31,7 @@ class FaultyRound(NetworkRound):
 
     @property
     def reached(self) -> jax.Array:
-        """The devices that a server reaches, and that reach it, `[N]` bool."""
+        """Boolean mask `[N]` of the devices that can exchange messages with the server in this round."""
         return self._reached
 
 
@@ -48,24 +51,25 @@ class Faulty(Network):
 
     A receiver adds the weight of each message that it misses to its own weight, so rows of `W` still sum to 1. As links
     fail in both directions, a symmetric matrix stays doubly stochastic, and mixing preserves the mean. On a directed
-    graph, lost messages change the mean. `by_sender` is for column-stochastic matrices, as in push-sum: a sender that
-    gets no acknowledgement takes the weight back, so columns still sum to 1, and no mass is lost.
+    graph, lost messages change the mean. Set `by_sender` for column-stochastic matrices, as in push-sum. The sender of
+    a lost message then adds that message's weight to its own weight, so columns still sum to 1, and no mass is lost.
 
     Attributes:
       inner: the topology without faults.
       message_loss: probability with which a link fails in a round, in [0, 1].
-      churn: mean lengths, in rounds and at least 1, of the periods in which a device is online and offline; the lengths
-        are geometrically distributed. `None` if all devices are always online.
-      participation: fraction in (0, 1] of the devices that are sampled in each round, rounded down to at least one
-        device. A device is *present* if it is both sampled and online.
+      churn: the mean number of rounds for which a device stays online, and the mean number for which it stays offline.
+        Both must be at least 1. The lengths of these periods are geometrically distributed. `None` if all devices are
+        always online.
+      participation: fraction in (0, 1] of the devices that are sampled in each round. The number of devices is rounded
+        down, but is at least 1. A device is *present* if it is both sampled and online.
       by_sender: whether the sender of a lost message keeps its weight.
-      present: `[N]` bool, the devices that are present in this round, which `Simulation` draws; `None` for all.
+      present: `[N]` bool, the devices that are present in this round; `None` if all are. `Simulation` draws this mask.
       training_rates: `[N]` probability that a present device trains in a round. A device that does not train still
         sends and mixes. `None` if all devices train.
       link_rates: for each link between two devices, the probability that it is used in a round, equal in both
         directions. A link that is not used carries no message. `None` if all links are used. With both `training_rates`
         and `link_rates`, D-SGD becomes sporadic D-SGD (Zehtabi et al., ICLR 2025).
-      training: `[N]` bool, the devices that take steps in this round, which `Simulation` draws; `None` for all.
+      training: `[N]` bool, the devices that train in this round; `None` if all do. `Simulation` draws this mask.
 
     Examples:
       >>> import jax
@@ -114,7 +118,11 @@ class Faulty(Network):
         return self.by_sender or all_symmetric(self.sample_matrices())
 
     def at_round(self, key: jax.Array, round: jax.Array) -> NetworkRound:
-        """Return this round's links between present devices (`sent`), and those that do not fail (`received`)."""
+        """Return this round's communication graph with the faults applied.
+
+        Its matrix `sent` has only the links between devices that are both sampled and online. Its matrix `received`
+        also lacks the links that fail in this round.
+        """
         sent, received = self.inner.at_round(key, round)
         works, reached = self.arrivals(key, round)
         receivers, senders = sent.pairs()
@@ -135,7 +143,7 @@ class Faulty(Network):
     def arrivals(self, key: jax.Array, round: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Draw which links work in a round: a mask over the links between devices, and a mask `[N]` for server links.
 
-        A draw depends on the two ends of a link and on `key`, but not on the graph.
+        Whether a link works depends only on `key` and on the link's two endpoints, not on the rest of the graph.
         """
         receivers, senders = self.inner.at_round(key, round).sent.pairs()
         works = jax.vmap(lambda key: jax.random.bernoulli(key, 1 - self.message_loss))
@@ -143,7 +151,7 @@ class Faulty(Network):
         return works(_link_keys(key, receivers, senders)).reshape(receivers.shape), works(servers)
 
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:
-        """Return the matrices of the topology without faults."""
+        """Return the mixing matrices of the underlying fault-free topology, as SciPy sparse arrays."""
         return self.inner.sample_matrices()
 
     def sent_by_device(self, counts: np.ndarray) -> np.ndarray:
@@ -160,15 +168,16 @@ class Faulty(Network):
 
 
 def _link_keys(key: jax.Array, receivers: jax.Array, senders: jax.Array) -> jax.Array:
-    """Make a flat array with a key for each link; the key depends on the two endpoints, but not on the direction."""
+    """Derive a random key for each link, as a flat array; both directions of a link get the same key."""
     first, last = jnp.minimum(receivers, senders).ravel(), jnp.maximum(receivers, senders).ravel()
     return jax.vmap(lambda first, last: jax.random.fold_in(jax.random.fold_in(key, first), last))(first, last)
 
 
 def draw_rates(network: Network, alpha: float, beta: float, seed: int = 0, by_link: bool = False) -> np.ndarray:
-    """Draw a probability for each device, `[N]`, or for each link if `by_link` is set, from a Beta distribution.
+    """Draw the probabilities with which devices train or links are used, from Beta(`alpha`, `beta`).
 
-    Each probability depends only on the seed and on the device (or the two ends of the link), not on the graph.
+    The result has one probability per device, `[N]`, or one per link if `by_link` is true. Each probability depends
+    only on the seed and on the device (or the two ends of the link), not on the graph.
 
     Raises:
       InputError: a parameter of the distribution is not positive.

@@ -57,7 +57,8 @@ def star(n: int, seed: int) -> nx.Graph:
 def exponential(n: int, seed: int) -> nx.Graph:
     """Link each device `i` to every `i ± 2^j`.
 
-    This graph is undirected. The graph of Assran et al. 2019 and Ying et al. 2021 is `directed_exponential`.
+    This graph is undirected. For the directed graph of Assran et al. 2019 and Ying et al. 2021, use
+    `directed_exponential`.
     """
     return circulant(n, powers_of_two(n), directed=False)
 
@@ -73,7 +74,7 @@ def directed_exponential(n: int, seed: int) -> nx.Graph:
 
 
 def torus(n: int, seed: int) -> nx.Graph:
-    """Make the periodic grid of `n` devices that is nearest to a square."""
+    """Arrange `n` devices in a two-dimensional grid that wraps around, with sides as close to equal as possible."""
     rows = max((d for d in range(1, math.isqrt(n) + 1) if n % d == 0), default=1)
     if rows < 2:
         raise InputError(f"torus needs a number of devices that is a product of two numbers above 1, got {n}")

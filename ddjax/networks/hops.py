@@ -14,7 +14,11 @@ from ddjax.stacked import expand_like
 
 
 def find_hops(receivers: np.ndarray, senders: np.ndarray, devices: int) -> tuple[tuple[int, ...], np.ndarray | None]:
-    """Find the hops of a circulant graph, and the indices of its links by receiver and hop; see `links.Links`."""
+    """Find the hops of a circulant graph: the `H` offsets `h` such that each device `n` receives from `n + h`.
+
+    Also return an array `[N, H]` with the index of the link for each receiver and hop. If the graph is not circulant,
+    return `((), None)`.
+    """
     hop = (senders - receivers + devices // 2) % devices - devices // 2
     hops, counts = np.unique(hop, return_counts=True)
     if not len(hops) or (counts != devices).any():
@@ -23,7 +27,11 @@ def find_hops(receivers: np.ndarray, senders: np.ndarray, devices: int) -> tuple
 
 
 def hops_if_sparse(matrix: scipy.sparse.csr_array) -> tuple[int, ...]:
-    """Return the hops of a circulant graph if a sum over them is faster than a dense matmul, as measured on a CPU."""
+    """Return the offsets `h` of a sparse circulant graph, in which each device `n` receives from the devices `n + h`.
+
+    Return an empty tuple if the graph is not circulant, or if it has more than `N / 8` offsets. Beyond that number, a
+    dense matrix multiplication was measured to be faster on a CPU than a sum of shifted arrays.
+    """
     links, devices = matrix.tocoo(), matrix.shape[0]
     linked = links.row != links.col
     hops, _ = find_hops(links.row[linked], links.col[linked], devices)
@@ -31,19 +39,22 @@ def hops_if_sparse(matrix: scipy.sparse.csr_array) -> tuple[int, ...]:
 
 
 def circulant_product(hops: tuple[int, ...], diagonal: jax.Array, weights: jax.Array, x: jax.Array) -> jax.Array:
-    """Multiply a mixing matrix by `x`.
+    """Compute `W x` for the mixing matrix `W` of a circulant graph.
 
     Args:
-      hops: the `H` offsets `h`, with `|h| ≤ N/2`.
+      hops: the `H` offsets `h` such that each device `n` receives from device `n + h`, with `|h| ≤ N/2`.
       diagonal: `[N]` weights that devices give themselves.
       weights: `[N, H]` weights that device `n` gives to the devices `n + h`.
-      x: `[N, …]`.
+      x: `[N, …]` values of the devices.
     """
     devices, shards = len(x), sharding.shard_count()
     before, after = max(0, *(-hop for hop in hops)), max(0, *hops)
 
     def hop_sum(extended: jax.Array, x: jax.Array, diagonal: jax.Array, weights: jax.Array) -> jax.Array:
-        """Compute `diagonal · x` plus one weighted, shifted slice of `extended` (`x` with halo rows) per hop."""
+        """Compute `diagonal · x` plus, for each offset in `hops`, a weighted copy of `x` shifted by that offset.
+
+        The shifted copies are slices of `extended`, which is `x` with the neighbouring rows added at both ends.
+        """
         total = expand_like(diagonal, x) * x
         for hop, weight in zip(hops, weights.T, strict=True):
             total = total + expand_like(weight, x) * extended[before + hop : before + hop + len(x)]

@@ -28,25 +28,26 @@ _UNROLLED = 32
 class Links(MixingMatrix):
     """Sparse mixing matrix: a list of `E` directed links, sorted by receiver, then sender; see `from_matrices`.
 
-    A multiplication sums the values that each device receives, slot by slot (slot `j` contains the `j`-th link to each
-    device), so its cost grows with the number of links. Devices are grouped by in-degree, so that a hub (as in a star)
-    does not add padding for all devices; a regular graph has one group.
+    A multiplication adds up the first incoming link of every device, then the second, and so on, so its cost grows with
+    the number of links. Devices with similar in-degrees form a group, and their lists of links are padded to the same
+    length. Thus one hub, as in a star, does not force long lists on all devices. A regular graph has one group.
 
     Attributes:
-      own: `[N]` weights that devices give themselves; `[T, N]` for a stacked cycle.
-      weights: `[E]` weights of the links. For a cycle of `T` graphs, the shape is `[T, E]` over the union of their
-        links, and a link has weight 0 in the rounds that lack it.
+      own: `[N]` weights that devices give themselves; `[T, N]` for a topology that cycles through `T` graphs.
+      weights: `[E]` weights of the links. For a cycle of `T` graphs, the shape is `[T, E]`, where `E` counts the links
+        that occur in any of the graphs. A link has weight 0 in the graphs that lack it.
       senders: `[E]` int32, the sender of each link.
       receivers: `[E]` int32, the receiver of each link.
       by_sender: `[E]` int32, the permutation that sorts the links by sender, then receiver.
-      slots: for each group of `n` devices, the indices of their at most `d` incoming links, `[n, d]` int32, padded with
-        `E`.
+      slots: one int32 array `[n, d]` for each group of `n` devices. Each row lists the indices of one device's incoming
+        links, padded to length `d` with the value `E`.
       place: `[N]` int32, position of each device in the concatenated groups; `None` if there is only one group.
-      by_hop: `[N, H]` int32; for each device `n` and each hop `h`, the index of the link from device `n + h` to
-        device `n`; `None` if the graph is not circulant.
+      by_hop: `[N, H]` int32; for each device `n` and each offset `h` in `hops`, the index of the link from device
+        `n + h` to device `n`; `None` if the graph is not circulant.
       hops: for a circulant graph, the `H` offsets `h` such that every device `n` receives from device `n + h` (mod
         `N`), where `|h| ≤ N/2`; otherwise empty.
-      form: execution strategy for multiplications, as in `strategies.choose_mixing_strategy`; empty for the fastest.
+      form: how to multiply by the matrix: `dense`, `gather` or `shift`. If empty, `strategies.choose_mixing_strategy`
+        chooses the fastest way.
     """
 
     own: Any
@@ -71,7 +72,7 @@ class Links(MixingMatrix):
         return self.own
 
     def product_with(self, leaf: jax.Array) -> jax.Array:
-        """Multiply `W` by an array `[N, …]`, with the execution strategy that `picked` names."""
+        """Compute `W · leaf` for an array `[N, …]`, using the execution strategy that the method `picked` returns."""
         if (form := self.picked(leaf)) == "dense":
             return Dense(self.dense()).product_with(leaf)
         if form == "gather":
@@ -79,11 +80,17 @@ class Links(MixingMatrix):
         return self.shift(leaf)
 
     def shift(self, x: jax.Array) -> jax.Array:
-        """Multiply `W` of a circulant graph, such as a ring, by `x` `[N, …]`, as a sum of shifted copies of `x`."""
+        """Compute `W x` for `x` `[N, …]` as a weighted sum of shifted copies of `x`.
+
+        The graph must be circulant, as a ring is.
+        """
         return hop_product(self.hops, self.own, self.weights[self.by_hop], x)
 
     def picked(self, leaf: Any) -> str:
-        """Return the execution strategy for multiplying by an array like `leaf`, `[N, …]`, on the current mesh."""
+        """Return how to compute `W · leaf` on the current JAX device mesh: `dense`, `gather` or `shift`.
+
+        Of `leaf` `[N, …]`, only the shape and the dtype matter.
+        """
         return self.form or strategies.choose_mixing_strategy(
             sharding.mesh_platform(),
             self.devices,
@@ -95,7 +102,7 @@ class Links(MixingMatrix):
         )
 
     def multiply(self, x: jax.Array) -> jax.Array:
-        """Multiply `W` by `x` `[N, …]`, which contains the columns of one shard."""
+        """Compute `W x` within one shard: `x` `[N, …]` has the rows of all devices, but only this shard's columns."""
 
         def sum_neighbours(slots: jax.Array) -> jax.Array:
             senders = jnp.take(self.senders, slots, mode="clip")  # padding reads any sender, with weight 0
@@ -117,7 +124,7 @@ class Links(MixingMatrix):
         return expand_like(self.own, x) * x + sums
 
     def links(self) -> jax.Array:
-        """Mark the links whose weight is not 0, `[E]` int32."""
+        """Return an int32 mask `[E]` of the links whose weight is not 0."""
         return (self.weights != 0).astype(jnp.int32)
 
     def endpoints(self, count: int) -> tuple[jax.Array, jax.Array]:
@@ -125,7 +132,7 @@ class Links(MixingMatrix):
         return self.receivers, self.senders
 
     def pushes(self, targets: jax.Array) -> jax.Array:
-        """Mark the links from a device to its target, `[E]` int32."""
+        """Return an int32 mask `[E]` of the links that lead from a device `n` to the device `targets[n]`."""
         return (self.receivers == targets[self.senders]).astype(jnp.int32)
 
     def push_targets(self, key: jax.Array) -> jax.Array:
@@ -139,7 +146,7 @@ class Links(MixingMatrix):
         return jnp.where(degree > 0, target, self.devices)
 
     def reaches(self, targets: jax.Array) -> jax.Array:
-        """Mark the devices that have a link to their target, `[N]` bool."""
+        """Return a Boolean mask `[N]` of the devices `n` that have a link to the device `targets[n]`."""
         return jax.ops.segment_sum(self.links() * self.pushes(targets), self.senders, self.devices) > 0
 
     def _sums(self, weights: jax.Array) -> jax.Array:
@@ -147,7 +154,7 @@ class Links(MixingMatrix):
 
     @renamed_parameters(own="diagonal")
     def weighted(self, diagonal: jax.Array, weights: jax.Array) -> "Links":
-        """Replace the weights, and divide each row by its sum."""
+        """Return a matrix with the given `diagonal` and link `weights`, with each row divided by its sum."""
         total = diagonal + self._sums(weights)
         return dataclasses.replace(self, own=diagonal / total, weights=weights / total[self.receivers])
 
@@ -180,12 +187,12 @@ class Links(MixingMatrix):
         return groups
 
     def take(self, turn: jax.Array) -> "Links":
-        """Take matrix number `turn` of a stacked cycle."""
+        """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
         diagonal, weights = jnp.asarray(self.own), jnp.asarray(self.weights)
         return dataclasses.replace(self, own=diagonal[turn], weights=weights[turn])
 
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:
-        """Return the matrix, or the matrices of the cycle, on the host."""
+        """Return the mixing matrix, or all stacked matrices of a time-varying topology, as a list of SciPy arrays."""
         diagonal, weights = np.atleast_2d(np.asarray(self.own, np.float64), np.asarray(self.weights, np.float64))
         indices = np.arange(self.devices)
         places = np.append(self.receivers, indices), np.append(self.senders, indices)
@@ -215,11 +222,12 @@ class Links(MixingMatrix):
 
 
 def from_matrices(*matrices: Any, form: str = "") -> Links:
-    """Convert a mixing matrix, or the matrices of a cycle, to the sparse format `Links`.
+    """Convert a mixing matrix, or a periodic sequence of mixing matrices, to the sparse format `Links`.
 
     Args:
-      *matrices: arrays or sparse arrays `[N, N]`; several for a cycle.
-      form: execution strategy for multiplications, as in `Links`.
+      *matrices: arrays or sparse arrays `[N, N]`; if there are several, the topology cycles through them, one per
+        round.
+      form: how to multiply by the matrix: `dense`, `gather` or `shift`; empty to choose the fastest way.
 
     Returns:
       `Links` that hold NumPy arrays, with weights in float64.
@@ -271,7 +279,10 @@ def from_matrices(*matrices: Any, form: str = "") -> Links:
 
 
 def _group_link_slots(receivers: np.ndarray, devices: int) -> tuple[tuple[np.ndarray, ...], np.ndarray | None]:
-    """List the links of each device, in groups of devices that have similar numbers of links; see `Links`."""
+    """Group the devices by in-degree, and list the indices of each device's incoming links.
+
+    Return the values for the attributes `slots` and `place` of `Links`.
+    """
     degree = np.bincount(receivers, minlength=devices)
     first = np.cumsum(degree) - degree
     size = np.ceil(np.log2(np.maximum(degree, 1)) / 2)  # by powers of four: few groups compile and run faster

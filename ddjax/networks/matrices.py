@@ -20,7 +20,7 @@ class Dense(MixingMatrix):
     """Mixing matrix stored as an array.
 
     Attributes:
-      weights: `[N, N]`; `[T, N, N]` for a stacked cycle.
+      weights: the matrix `[N, N]`, or `[T, N, N]` for a topology that cycles through `T` matrices.
       hops: the offsets `h` of a sparse circulant graph, in which every device `n` receives only from the devices
         `n + h`; empty for other graphs.
     """
@@ -35,11 +35,11 @@ class Dense(MixingMatrix):
 
     @property
     def own_weights(self) -> jax.Array:
-        """Diagonal `[N]`."""
+        """Diagonal `[N]`: the weights that devices give themselves."""
         return jnp.diag(self.weights)
 
     def product_with(self, leaf: jax.Array) -> jax.Array:
-        """Multiply `W` by an array `[N, …]`, with the execution strategy that `picked` names."""
+        """Compute `W · leaf` for an array `[N, …]`, using the execution strategy in the property `picked`."""
         if self.picked == "dense":
             return super().product_with(leaf)
         receivers = jnp.arange(self.devices)
@@ -48,16 +48,19 @@ class Dense(MixingMatrix):
 
     @property
     def picked(self) -> str:
-        """Execution strategy on the current mesh: `dense` or `shift`, as in `strategies.choose_mixing_strategy`."""
+        """How products with `W` are computed on the current JAX device mesh.
+
+        `dense` means a matrix multiplication, and `shift` means a weighted sum of shifted copies of the operand.
+        """
         return "shift" if self.hops and sharding.mesh_platform() == "cpu" else "dense"
 
     def multiply(self, x: jax.Array) -> jax.Array:
-        """Multiply `W` by `x` `[N, …]` on one shard."""
+        """Compute `W x` within one shard: `x` `[N, …]` has the rows of all devices, but only this shard's columns."""
         # A multiplication in reduced precision would not preserve the mean.
         return jnp.tensordot(self.weights, x, 1, precision=jax.lax.Precision.HIGHEST)
 
     def links(self) -> jax.Array:
-        """Mark the entries off the diagonal that are not 0, `[N, N]` int32."""
+        """Return an int32 mask `[N, N]` of the links, which are the nonzero entries of `W` off the diagonal."""
         return ((self.weights != 0) & ~jnp.eye(self.devices, dtype=bool)).astype(jnp.int32)
 
     def endpoints(self, count: int) -> tuple[jax.Array, jax.Array]:
@@ -66,7 +69,7 @@ class Dense(MixingMatrix):
         return receivers.astype(jnp.int32), senders.astype(jnp.int32)
 
     def pushes(self, targets: jax.Array) -> jax.Array:
-        """Mark the entries from a device to its target, `[N, N]` int32."""
+        """Return an int32 mask `[N, N]` that is 1 at `[targets[n], n]`, the link on which device `n` sends."""
         return jax.nn.one_hot(targets, self.devices, axis=0, dtype=jnp.int32)
 
     def push_targets(self, key: jax.Array) -> jax.Array:
@@ -78,12 +81,12 @@ class Dense(MixingMatrix):
         return jnp.where(degree > 0, target, self.devices)
 
     def reaches(self, targets: jax.Array) -> jax.Array:
-        """Mark the devices that have a link to their target, `[N]` bool."""
+        """Return a Boolean mask `[N]` of the devices `n` that have a link to the device `targets[n]`."""
         return (self.links() * self.pushes(targets)).sum(0) > 0
 
     @renamed_parameters(own="diagonal")
     def weighted(self, diagonal: jax.Array, weights: jax.Array) -> "Dense":
-        """Replace the weights, and divide each row by its sum."""
+        """Return a matrix with the given `diagonal` and link `weights`, with each row divided by its sum."""
         rows = weights + jnp.diag(diagonal)
         return Dense(rows / rows.sum(1, keepdims=True))
 
@@ -94,14 +97,14 @@ class Dense(MixingMatrix):
         return Dense(self.weights - lost_weights + jnp.diag(lost_weights.sum(0 if by_sender else 1)))
 
     def dense(self) -> jax.Array:
-        """Return the array `[N, N]`."""
+        """Return the mixing matrix as an array `[N, N]`."""
         return self.weights
 
     def take(self, turn: jax.Array) -> "Dense":
-        """Take matrix number `turn` of a stacked cycle."""
+        """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
         return Dense(self.weights[turn])
 
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:
-        """Return the matrix, or the matrices of the cycle, on the host."""
+        """Return the mixing matrix, or all stacked matrices of a time-varying topology, as a list of SciPy arrays."""
         stack = np.asarray(self.weights, np.float64).reshape(-1, self.devices, self.devices)
         return [scipy.sparse.csr_array(matrix) for matrix in stack]

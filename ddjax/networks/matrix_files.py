@@ -15,12 +15,12 @@ _LINK = re.compile(r"""\s*(\d{1,10})[\s,;]+(\d{1,10})[\s,;]+(?:\{'weight':\s*)?(
 
 
 def read_matrices(path: str, devices: int) -> list[scipy.sparse.csr_array]:
-    """Read a mixing matrix `[N, N]` from a file, or the matrices `[T, N, N]` of a cycle from a `.npy` file.
+    """Read a mixing matrix `[N, N]` from a file, or a periodic sequence of them, `[T, N, N]`, from a `.npy` file.
 
-    A text file has a line for each row of the matrix, or a line `n m weight` for each link: the weight that device `n`
-    gives to what it receives from device `m`. Devices are numbered from 0. If no link is listed in both directions,
-    each weight applies to both directions. If no device has a weight for itself, the diagonal is filled so that each
-    row sums to 1.
+    A text file has a line for each row of the matrix, or a line `n m weight` for each link. In the second format,
+    `weight` is the weight that device `n` gives to what it receives from device `m`. Devices are numbered from 0. If no
+    link is listed in both directions, each weight applies to both directions. If no device has a weight for itself, the
+    diagonal is filled so that each row sums to 1.
 
     Args:
       path: path of the file.
@@ -58,9 +58,10 @@ def read_matrices(path: str, devices: int) -> list[scipy.sparse.csr_array]:
 
 
 def _is_dense_matrix(lines: list[tuple[int, str]], devices: int) -> bool:
-    """Return whether lines are the rows of a matrix, and not links.
+    """Return whether the `lines` of a file are the rows of a matrix, as opposed to links `n m weight`.
 
-    Three lines with three numbers may be either. They are rows if each line sums to 1, or if all numbers are 0 or 1.
+    Three lines of three numbers each fit both formats. They are taken as rows if each line sums to 1, or if all numbers
+    are 0 or 1.
     """
     rows = [_parse_numbers(line) for _, line in lines]
     if len(rows) != devices or any(len(row) != devices for row in rows):
@@ -86,7 +87,7 @@ def _parse_numbers(line: str) -> list[float]:
 
 
 def _parse_dense_rows(path: str, lines: list[tuple[int, str]], devices: int) -> np.ndarray:
-    """Read the rows of a matrix, without the header and the index that pandas writes."""
+    """Parse `lines` as the rows of a matrix, skipping the header row and index column if pandas has written them."""
     rows: list[list[float]] = []
     for number, line in lines:
         rows.append(_parse_numbers(line))
@@ -102,7 +103,7 @@ def _parse_dense_rows(path: str, lines: list[tuple[int, str]], devices: int) -> 
 
 
 def _parse_weighted_links(path: str, lines: list[tuple[int, str]], devices: int) -> scipy.sparse.csr_array:
-    """Make a matrix from links with weights."""
+    """Parse lines of the form `n m weight` into a sparse mixing matrix, with `W[n, m] = weight`."""
     weights: dict[tuple[int, int], float] = {}
     for number, line in lines:
         n, m, weight = _LINK.findall(line)[0]

@@ -20,8 +20,9 @@ class NetworkRound(NamedTuple):
     """Communication graph of one round.
 
     Attributes:
-      sent: matrix along whose links messages are sent and counted.
-      received: matrix of the messages that arrive; the same object as `sent` if no message is lost.
+      sent: mixing matrix of the links on which messages are sent. These messages count as traffic even if they are
+        lost.
+      received: mixing matrix of the links on which messages arrive; the same object as `sent` if no message is lost.
     """
 
     sent: "MixingMatrix"
@@ -29,7 +30,7 @@ class NetworkRound(NamedTuple):
 
     @property
     def reached(self) -> jax.Array | None:
-        """The devices that a server reaches, and that reach it, `[N]` bool; `None` if it reaches all devices."""
+        """Boolean mask `[N]` of the devices that can exchange messages with the server; `None` if all devices can."""
         return None
 
     def delivered(self, pushed: jax.Array) -> jax.Array:
@@ -37,19 +38,25 @@ class NetworkRound(NamedTuple):
         return pushed if self.sent is self.received else pushed * self.received.links()
 
     def arriving(self, targets: jax.Array) -> jax.Array:
-        """Return the device `[N]` to which each device sends, with `N` (no target) where the message is lost."""
+        """Return `targets` `[N]`, the device to which each device sends, with lost messages marked.
+
+        Where a message is lost, its target is replaced by `N`, which means "no target".
+        """
         if self.sent is self.received:
             return targets
         return jax.numpy.where(self.received.reaches(targets), targets, self.received.devices)
 
 
 class Inboxes(NamedTuple):
-    """Senders and weights of the values that a group of `n` devices mix: at most `d` each, the device's own first.
+    """For each of `n` devices, the senders and the weights of the values that the device averages.
+
+    Each device has at most `d` values, and the first one is its own.
 
     Attributes:
-      devices: `[n]` numbers of these devices.
+      devices: `[n]` indices of these devices.
       senders: `[n, d]` senders of the values; column 0 is `devices`.
-      weights: `[n, d]` weights of the values. A weight of 0 marks a missing value, except in column 0.
+      weights: `[n, d]` weights of the values. Outside column 0, a weight of 0 means that no value was received in this
+        position.
     """
 
     devices: jax.Array
@@ -65,7 +72,7 @@ class Network(abc.ABC):
       draws: whether the graph of a round is drawn at random.
       loses_messages: whether a message that was sent may be lost.
       keeps_mean: whether mixing preserves the mean over devices even if messages are lost.
-      training: the devices that take steps in this round, `[N]` bool; `None` for all.
+      training: Boolean mask `[N]` of the devices that train in this round; `None` if all do.
       training_rates: probabilities with which devices train, as in `Faulty`; `None` if all train in every round.
     """
 
@@ -87,9 +94,10 @@ class Network(abc.ABC):
 
     @abc.abstractmethod
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:
-        """Return float64 matrices `[N, N]` on the host: the mixing matrix, the matrices of a cycle, or a few samples.
+        """Return mixing matrices `[N, N]` that represent the topology, as SciPy sparse arrays in float64.
 
-        If messages may be lost, these are the matrices of the messages that are sent.
+        A static topology returns its one matrix, a periodic topology all its matrices, and a random one a few samples.
+        The matrices do not reflect message loss.
         """
 
     def sent_by_device(self, counts: np.ndarray) -> np.ndarray:
@@ -111,7 +119,7 @@ class MixingMatrix(Network):
 
     @abc.abstractmethod
     def multiply(self, x: jax.Array) -> jax.Array:
-        """Multiply `W` by `x` `[N, …]`, which contains the columns of one shard."""
+        """Compute `W x` within one shard: `x` `[N, …]` has the rows of all devices, but only this shard's columns."""
 
     @property
     @abc.abstractmethod
@@ -140,11 +148,11 @@ class MixingMatrix(Network):
 
     @abc.abstractmethod
     def reaches(self, targets: jax.Array) -> jax.Array:
-        """Mark the devices that have a link to their target, `[N]` bool."""
+        """Return a Boolean mask `[N]` of the devices `n` that have a link to the device `targets[n]`."""
 
     @abc.abstractmethod
     def weighted(self, diagonal: jax.Array, weights: jax.Array) -> "MixingMatrix":
-        """Return the matrix with this `diagonal` `[N]` and `weights` on the links, each row divided by its sum."""
+        """Return a matrix with the given `diagonal` `[N]` and per-link `weights`, with each row divided by its sum."""
 
     @abc.abstractmethod
     def thinned(self, mask: jax.Array, by_sender: bool = False) -> "MixingMatrix":
@@ -171,7 +179,7 @@ class MixingMatrix(Network):
 
     @abc.abstractmethod
     def take(self, turn: jax.Array) -> "MixingMatrix":
-        """Take matrix number `turn` of a stacked cycle."""
+        """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
 
     def product(self, x: PyTree) -> PyTree:
         """Multiply `W` by every leaf `[N, …]` of a pytree."""

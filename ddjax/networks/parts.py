@@ -18,7 +18,7 @@ def induced_subgraph(network: NetworkRound, members: np.ndarray, stochastic: str
 
     Args:
       network: graph of one round.
-      members: `[n]` numbers of the devices to keep.
+      members: `[n]` indices of the devices to keep.
       stochastic: `column` if the matrices are column-stochastic; then the weight of a removed link goes to its sender.
         With any other value, the weight goes to the receiver.
 
@@ -51,7 +51,10 @@ def induced_subgraph(network: NetworkRound, members: np.ndarray, stochastic: str
 
 
 def traffic_in_full_graph(messages: Traffic, members: np.ndarray, matrix: MixingMatrix) -> Traffic:
-    """Map the message counts of the subgraph of `members` to the full graph, whose mixing matrix is `matrix`."""
+    """Convert message counts on the subgraph of the devices `members` into message counts on the full graph.
+
+    `matrix` is the mixing matrix of the full graph. Devices and links outside the subgraph get the count 0.
+    """
 
     def extend(counts: jax.Array) -> jax.Array:
         full_counts = jnp.zeros([matrix.devices] * counts.ndim, counts.dtype)

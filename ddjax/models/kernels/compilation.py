@@ -1,4 +1,4 @@
-"""Compilation of the CPU kernels at their first use, for the instructions of this CPU."""
+"""Compilation of the C++ CPU kernels when they are first used, targeting the instruction set of this machine."""
 
 import ctypes
 import functools
@@ -24,12 +24,13 @@ _TIMEOUT = 120  # seconds; compiling takes about ten
 
 @functools.cache
 def load_kernels() -> str:
-    """Register the kernels with XLA, after compiling them if the user's cache folder lacks them.
+    """Register the kernels with XLA, compiling them first if they are not in the user's cache folder.
 
     The compiler is `$CXX`, or else `c++`.
 
     Returns:
-      An empty string on success; otherwise the reason why the kernels are unavailable, worded to follow "because".
+      An empty string on success; otherwise a clause that completes the sentence "The kernels are unavailable because
+        …".
     """
     try:
         with tempfile.TemporaryDirectory(dir=(cache := cache_folder())) as work:
@@ -65,7 +66,10 @@ def _compile_kernels(compiler: list[str], path: Path) -> Path:
 
 
 def _digest_build() -> str:
-    """Hash the sources, XLA version, compiler and CPU features, as the nodes of a cluster may share a cache folder."""
+    """Return a hash that identifies a build of the kernels by its sources, XLA version, compiler and CPU features.
+
+    The CPU features are included because different machines of a cluster may share one cache folder.
+    """
     information = Path("/proc/cpuinfo")
     text = information.read_text() if information.exists() else platform.node()
     features = re.findall(r"^(?:flags|Features)\s*:(.*)", text, re.MULTILINE)[:1] or [platform.node()]

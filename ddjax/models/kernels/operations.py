@@ -32,20 +32,26 @@ def allow_kernels(allowed: bool) -> Iterator[None]:
 
 
 def explain_unavailable() -> str:
-    """Return why the kernels cannot run here, worded to follow "because"; an empty string if they can run."""
+    """Return the reason why the C++ CPU kernels cannot run on this machine, or an empty string if they can run.
+
+    The reason is a clause that can follow the word "because" in a message.
+    """
     if sharding.mesh_platform() != "cpu" or working_dtype() != jnp.float32:
         return "the kernels are for float32 on CPUs"
     return load_kernels()
 
 
 def kernels_accept(*arrays: jax.Array) -> bool:
-    """Return whether the kernels are available here, and take these arrays: float32, with four axes, on a CPU."""
+    """Return whether the C++ CPU kernels can process these arrays.
+
+    The kernels must be available and allowed (see `allow_kernels`), and each array must be float32 with four axes.
+    """
     fit = all(x.dtype == jnp.float32 and x.ndim == 4 and x.size and x.size < _MAX_SIZE * len(x) for x in arrays)
     return fit and _ALLOWED.get() and not explain_unavailable()
 
 
 class _Axis(NamedTuple):
-    """Window that slides along an axis of an image, as `Axis` in `direct.h`."""
+    """Geometry of a sliding window along one axis of an image; it mirrors the C++ type `Axis` in `direct.h`."""
 
     input: int
     output: int
@@ -71,12 +77,15 @@ def _call_kernel(name: str, geometry: Sequence[int], shape: Sequence[int], *oper
 
 
 def _accelerate(plain: Callable, forward: Callable, backward: Callable) -> Callable:
-    """Combine fast forward and backward passes into one function; higher derivatives come from `plain`.
+    """Make a differentiable function from fast implementations of its forward and backward passes.
+
+    Second and higher derivatives are computed by differentiating `plain`.
 
     Args:
-      plain: `(*arrays) → y` in plain JAX.
+      plain: the function `(*arrays) → y`, written in plain JAX.
       forward: faster implementation of `plain`.
-      backward: `(dy, *arrays) → gradients of the arrays`.
+      backward: function `(dy, *arrays) → gradients with respect to the arrays`, where `dy` is the gradient with respect
+        to `y`.
     """
 
     def with_derivatives(fast: Callable, reference: Callable) -> Callable:
@@ -200,10 +209,17 @@ _fast_affine = _accelerate(_plain_affine, _plain_affine, _affine_gradient)
 
 
 def image_moments(x: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Compute the means and variances `[B, 1, 1, C]` of images `[B, H, W, C]` that the kernels accept."""
+    """Compute the mean and the variance over the pixels of each image and channel, each `[B, 1, 1, C]`.
+
+    `x` holds images `[B, H, W, C]`, for which `kernels_accept(x)` must be true.
+    """
     return _fast_moments(x)
 
 
 def shift_and_scale(x: jax.Array, center: Any, factor: jax.Array, bias: Any) -> jax.Array:
-    """Compute `(x − center) · factor + bias` for images that the kernels accept; `factor` is `[B or 1, 1, 1, C]`."""
+    """Compute `(x − center) · factor + bias` with the C++ CPU kernels.
+
+    `x` holds images `[B, H, W, C]`, for which `kernels_accept(x)` must be true. `factor` has the shape `[B, 1, 1, C]`
+    or `[1, 1, 1, C]`.
+    """
     return _fast_affine(x, jnp.broadcast_to(center, factor.shape), factor, jnp.broadcast_to(bias, factor.shape))

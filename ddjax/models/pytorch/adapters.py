@@ -28,15 +28,16 @@ def with_lora(
 ) -> nn.Module:
     """Add low-rank matrices to the pretrained layers of a model, as the package `peft` does.
 
-    LoRA (Hu et al., ICLR 2022) adds `8 / rank · B A x` to the output of a linear layer. The adapted layers are `peft`'s
-    defaults for this architecture. If there are no defaults, they are all linear layers, convolutions and projections
-    of `nn.MultiheadAttention`. Layers that share a weight share its adapter. Layers that the constructor initializes at
-    random, such as the last one, have no pretrained values and are trained in full.
+    LoRA (Hu et al., ICLR 2022) adds `8 / rank · B A x` to the output of a linear layer. Adapters are added to the
+    layers that `peft` selects by default for this architecture. If `peft` has no default for it, they are added to
+    every linear layer, every convolution and every projection of an `nn.MultiheadAttention`. Layers that share a weight
+    share its adapter. Layers that the constructor initializes at random, such as the last one, have no pretrained
+    values and are trained in full.
 
     Args:
       module: the model; it is not modified.
       is_drawn: function that tells whether the model's constructor initialized a tensor at random.
-      rank: number of rows of `A`.
+      rank: rank of the update `B A`, which is the number of rows of `A`.
       legacy: whether to adapt only linear layers and 2-d convolutions, using `peft` for all of them. Runs saved by
         earlier versions need this behaviour, although some of their adapters have no effect or cannot be merged.
 
@@ -105,7 +106,10 @@ def with_lora(
 
 
 def _find_holders(module: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
-    """Map each parameter's id to the `(layer, attribute)` pairs that hold it; a layer is listed once per parent."""
+    """Map the `id` of each parameter to the `(layer, attribute name)` pairs that hold the parameter.
+
+    A layer that is a child of several modules is listed once for each of them.
+    """
     holders = collections.defaultdict(list)
     children = [child for parent in module.modules() for child in parent._modules.values() if child is not None]
     for layer in (module, *children):
@@ -126,7 +130,10 @@ def _with_adapted_weight(kind: type) -> type:
 
 
 class _LowRankUpdate(nn.Module):
-    """Parametrization that adds a low-rank matrix to a weight `[outputs, …]`; `A` and `B` start as in `peft`."""
+    """Parametrization that adds the low-rank LoRA update `B A` to a weight `[outputs, …]`.
+
+    `A` and `B` are initialized as in the package `peft`.
+    """
 
     def __init__(self, weight: torch.Tensor, rank: int):
         super().__init__()

@@ -1,4 +1,7 @@
-"""Cache of verified PyTorch conversions. It lies in JAX's compilation cache, and is trusted to the same degree."""
+"""Disk cache of PyTorch modules that have been converted to JAX and verified.
+
+The files are kept in the folder of JAX's compilation cache. As with JAX's own files there, their content is trusted.
+"""
 
 import contextlib
 import functools
@@ -20,7 +23,11 @@ from ddjax.models.pytorch.values import OPERATIONS
 
 
 def find_cache_file(*key: Any) -> Path | None:
-    """Return the cache file for a `key` of plain Python values; `None` unless JAX has a local compilation cache."""
+    """Return the path of the file that caches the PyTorch conversion identified by `key`.
+
+    `key` consists of plain Python values. Return `None` unless JAX's compilation cache is enabled and in a local
+    folder.
+    """
     config: Any = jax.config
     folder = config.jax_compilation_cache_dir
     if not folder or "://" in folder or not config.jax_enable_compilation_cache:
@@ -33,14 +40,14 @@ def find_cache_file(*key: Any) -> Path | None:
 
 @functools.cache
 def _digest_converter() -> str:
-    """Digest the sources of the converter, and of the layers that converted programs call."""
+    """Hash the source code of the PyTorch-to-JAX converter, and of the ddjax layers that converted models call."""
     sources = sorted(Path(__file__).parents[1].rglob("*.py"))
     return hashlib.sha256(b"".join(path.read_bytes() for path in sources)).hexdigest()
 
 
 class _Writer(pickle.Pickler):
     def persistent_id(self, value: Any) -> str | None:
-        """Store an operation by its name, because most operations are closures."""
+        """Pickle a JAX operation as its name, because most operations are closures, which cannot be pickled."""
         names = (name for name, function in OPERATIONS.items() if function is value)
         return next(names, None) if callable(value) else None
 
@@ -52,7 +59,7 @@ class _Reader(pickle.Unpickler):
 
 
 def load_programs(path: Path) -> tuple[Graph, Graph] | None:
-    """Return the programs for training and for evaluation; `None` if the file is missing or damaged."""
+    """Load a converted module's training and evaluation graphs; return `None` if the file is missing or damaged."""
     try:
         content = path.read_bytes()
     except OSError:
@@ -62,7 +69,10 @@ def load_programs(path: Path) -> tuple[Graph, Graph] | None:
 
 
 def store_programs(path: Path, training: Graph, evaluation: Graph) -> None:
-    """Store programs if possible; other processes see the whole file or none."""
+    """Write a converted module's training and evaluation graphs to the cache file `path`, ignoring failures.
+
+    The write is atomic, so other processes never see a partial file.
+    """
     data = io.BytesIO()
     # An `AttributeError` means a step that is a local function.
     with contextlib.suppress(OSError, pickle.PicklingError, AttributeError):

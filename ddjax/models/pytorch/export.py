@@ -1,4 +1,4 @@
-"""Conversion of PyTorch modules into programs for JAX."""
+"""Conversion of PyTorch modules into graphs of operations that JAX can run."""
 
 import contextlib
 import dataclasses
@@ -38,10 +38,13 @@ _LIBRARIES = (str(Path(torch.__file__).parent), str(Path(__file__).parent), cont
 
 
 class ShapeError(InputError):
-    """A module fails on inputs of one shape, or returns the wrong output shape; another input shape may work.
+    """Error raised if a PyTorch module fails on inputs of a given shape, or returns an output of the wrong shape.
+
+    The module may still work with another input shape.
 
     Attributes:
-      progress: how far the call got: whether the number of axes was right, and how many layers accepted their inputs.
+      progress: how far the forward pass got, as a pair: whether the input had the right number of axes, and how many
+        layers accepted their inputs.
     """
 
     progress: tuple[bool, float] = (True, math.inf)
@@ -57,23 +60,24 @@ def convert_module(
     causal: bool = False,
     image: bool = True,
 ) -> Network:
-    """Convert the module that `make` constructs, and compare the result with PyTorch (see `verify_conversion`).
+    """Convert the PyTorch module that `make` constructs to JAX, and check that both compute the same results.
 
-    The constructor always runs. The export and the comparison are skipped if the cache holds a verified conversion of a
-    module with the same fingerprints (see `fingerprint_module`).
+    `make` is always called. The export with `torch.export` and the check (`verify_conversion`) are skipped if the disk
+    cache holds a verified conversion of a module that computes the same function (see `fingerprint_module`).
 
     Args:
-      make: constructor.
+      make: function without arguments that constructs the module.
       name: name of the model in error messages.
       shape: shape of one example as PyTorch expects it, such as `[C, H, W]`.
       outputs: number `K` of outputs.
-      tokens: whether an example has token ids.
-      adapt: function that adds adapters to the module, as `adapters.with_lora` does; `None` for none.
+      tokens: whether an example consists of token ids.
+      adapt: function that adds adapters to the module, as `adapters.with_lora` does; `None` to add no adapters.
       causal: whether the module predicts the next token at each position, with outputs `[B, L, K]` instead of `[B, K]`.
       image: whether examples with several axes are images, which ddjax holds with their channels last.
 
     Raises:
-      ShapeError: the module does not suit the data; the message names the line.
+      ShapeError: the module fails on inputs of this shape, or returns the wrong output shape; the message names the
+        failing line of the user's code, if there is one.
       InputError: an operation has no JAX implementation, or the result differs from PyTorch's.
     """
     dtype = torch.int64 if tokens else torch.float32
@@ -135,7 +139,10 @@ def convert_module(
 def _export_graphs(
     module: torch.nn.Module, example: torch.Tensor, name: str, outputs: int, causal: bool, one_mode: bool
 ) -> tuple[Graph, Graph]:
-    """Return the programs for training and for evaluation; `one_mode` says that the module does the same in both."""
+    """Export a PyTorch module as two graphs of JAX operations: one for training mode and one for evaluation mode.
+
+    If `one_mode` is true, the module computes the same in both modes, and is exported only once.
+    """
     trained = _export_program(module, True, example, name)
     tested = trained if one_mode else _export_program(module, False, example, name)
     updated = {spec.target for spec in trained.graph_signature.output_specs if spec.kind.name == "BUFFER_MUTATION"}
@@ -146,24 +153,29 @@ def _export_graphs(
 
 
 def _find_aliases(module: torch.nn.Module, statistics: Iterable[str]) -> dict[str, str]:
-    """Map the names of parameters and statistics to one name per tensor, because layers may share a parameter."""
+    """Map each name of a parameter or running statistic to the canonical name of its tensor.
+
+    A parameter that several layers share has several names, which all map to the same canonical name.
+    """
     names = {id(tensor): name for name, tensor in module.named_parameters()}
     aliases = {alias: names[id(tensor)] for alias, tensor in module.named_parameters(remove_duplicate=False)}
     return aliases | {name: name for name in statistics}
 
 
 class _Diagnosis(TorchFunctionMode):
-    """Records how far a call gets, and explains embedding errors, for which PyTorch reports neither id nor size.
+    """Records how far a forward pass gets before it fails, and explains errors in embedding lookups.
+
+    For an id that is out of range, PyTorch's own error reports neither the id nor the size of the embedding table.
 
     Attributes:
-      layers: number of layers with weights that have taken their inputs.
+      layers: number of layers with weights that have run without an error.
       axes_fit: whether the first of these layers got as many axes as it needs.
     """
 
     layers, axes_fit = 0, True
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run a function of PyTorch."""
+        """Run a PyTorch function, validate its ids if it is an embedding lookup, and count it if it is a layer."""
         if function is torch.nn.functional.embedding:
             ids, rows = args[0], len(args[1])
             advice = "if the integers of a .npz are token ids, add the array vocabulary_size to it"
@@ -184,7 +196,10 @@ class _Diagnosis(TorchFunctionMode):
 
 
 def call_module(module: torch.nn.Module, x: torch.Tensor, name: str) -> list[Any]:
-    """Return all outputs of a module in evaluation mode, without modifying it; raise `ShapeError` if it fails."""
+    """Call a module on `x` in evaluation mode, and return all its outputs; raise `ShapeError` if the call fails.
+
+    The module is not modified.
+    """
     buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
     diagnosis = _Diagnosis()
     try:
@@ -207,7 +222,10 @@ def _draw_lazy_parameters(module: torch.nn.Module, example: torch.Tensor, name: 
 def _export_program(
     module: torch.nn.Module, training: bool, example: torch.Tensor, name: str, dynamic: bool = True
 ) -> torch.export.ExportedProgram:
-    """Export a module as a graph, and let PyTorch decompose the operations that ddjax lacks, where it can."""
+    """Export a module with `torch.export`.
+
+    Where possible, PyTorch decomposes the operations that ddjax does not implement into simpler ones.
+    """
     shapes = ({0: torch.export.Dim.AUTO},) if dynamic else None
     replaced = torch.export.default_decompositions()
     for operation in [*replaced]:
@@ -236,7 +254,7 @@ def _without_messages() -> Iterator[None]:
 
 
 def _explain_failure(error: Exception, name: str, example: torch.Tensor) -> str:
-    """Say why a module cannot be called or traced, and in which line of the user's code."""
+    """Return a message that says why a module cannot be called or traced, and at which line of the user's code."""
     stack = traceback.extract_tb(error.__traceback__)
     frames = [frame for frame in stack if not frame.filename.startswith(_LIBRARIES)]
     where = f"{Path(frames[-1].filename).name}, line {frames[-1].lineno}" if frames else f"model {name!r}"
@@ -254,7 +272,10 @@ def _explain_failure(error: Exception, name: str, example: torch.Tensor) -> str:
 
 
 def _select_output(shapes: list[Any], name: str, outputs: int, causal: bool) -> list[int]:
-    """Return the positions of the outputs that have the required shape; raise `ShapeError` if there is none."""
+    """Return the indices of those `shapes` that match `[B, outputs]`, or `[B, L, outputs]` if `causal` is true.
+
+    Raise `ShapeError` if no shape matches.
+    """
     if fitting := [n for n, shape in enumerate(shapes) if shape and len(shape) == 2 + causal and shape[-1] == outputs]:
         return fitting
     returned = ", ".join(str(["B", *shape[1:]]).replace("'", "") for shape in shapes if shape) or "no batch"
@@ -273,7 +294,7 @@ def _find_ancestors(nodes: Iterable[torch.fx.Node]) -> set[torch.fx.Node]:
 
 
 def _find_descendants(sources: Iterable[torch.fx.Node], nodes: list[torch.fx.Node]) -> set[torch.fx.Node]:
-    """Return `sources`, and those of the ordered `nodes` that depend on them."""
+    """Return `sources` together with all `nodes` that depend on them; `nodes` must be in execution order."""
     reached = {*sources}
     for node in nodes:
         if reached.intersection(node.all_input_nodes):
@@ -289,7 +310,11 @@ def _translate_program(
     causal: bool,
     evaluated: set[str] | None = None,
 ) -> Graph:
-    """Translate a program; if several outputs fit, keep the one that uses exactly the `evaluated` parameters."""
+    """Translate a program exported by PyTorch into a `Graph` of JAX operations.
+
+    Several outputs may have the shape of the logits, as in a model with auxiliary heads. In that case, keep the output
+    that depends on exactly the parameters named in `evaluated`, which are those that evaluation mode uses.
+    """
     signature, nodes = program.graph_signature, list(program.graph.nodes)
     numbers = {node: Value(number) for number, node in enumerate(nodes)}
     targets = signature.inputs_to_parameters | signature.inputs_to_buffers | signature.inputs_to_lifted_tensor_constants
@@ -337,7 +362,10 @@ def _translate_program(
 
 
 def _batch_sizes(program: torch.export.ExportedProgram, size: Any) -> range:
-    """Return the batch sizes for which a program is valid; tracing `len(x)` or a size comparison limits them."""
+    """Return the batch sizes for which an exported program is valid.
+
+    The range is restricted if the module called `len(x)` or compared the batch size with a number while it was traced.
+    """
     if str(size).isdecimal():
         return range(int(size), int(size) + 1)
     bounds = program.range_constraints[size.node.expr]
@@ -347,7 +375,11 @@ def _batch_sizes(program: torch.export.ExportedProgram, size: Any) -> range:
 def _translate_nodes(
     calls: list[torch.fx.Node], numbers: dict[torch.fx.Node, Value], batched: set[torch.fx.Node]
 ) -> list[Step]:
-    """Translate a program's operations to steps; a custom `backward` is folded into its `autograd.Function`'s step."""
+    """Translate the nodes `calls` of an exported PyTorch graph into a list of `Step`s that JAX can run.
+
+    The operations in the `backward` of an `autograd.Function` are not listed separately. They become the gradient rule
+    of that function's step.
+    """
     steps: dict[torch.fx.Node, Step] = {}
     deferred: set[torch.fx.Node] = set()
     for node in calls:

@@ -16,11 +16,11 @@ class FineTuned(nn.Module):
     Args:
       pretrained: model for texts or images.
       outputs: number `K` of outputs.
-      legacy: whether to scale colors by the image processor's mean and standard deviation alone (see
-        `hub_files.Origin`).
+      legacy: whether to normalize colors with only the image processor's mean and standard deviation, as older ddjax
+        versions did (see `hub_files.Origin`).
 
     Raises:
-      InputError: the image processor does more to colors than to reorder, shift and scale the channels.
+      InputError: the image processor changes colors in a way other than reordering, shifting and scaling the channels.
     """
 
     colours: torch.Tensor  # mean and deviation of each channel, [2, 3, 1, 1]
@@ -34,7 +34,10 @@ class FineTuned(nn.Module):
             self.register_buffer("colours", colours[..., None, None])
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Map token ids `[B, L]` of `Pretrained.token_ids`, or pixels `[B, C, H, W]` from 0 to 1, to `[B, K]`."""
+        """Map token ids `[B, L]` or images `[B, C, H, W]` to outputs `[B, K]`.
+
+        Token ids must come from `Pretrained.token_ids`, and pixel values must lie between 0 and 1.
+        """
         if self._pretrained.kind == "texts":
             padding = self._pretrained.tokenizer.pad_token_id
             inputs = {"input_ids": torch.where(x > 0, x - 1, padding), "attention_mask": (x > 0).long()}
@@ -43,7 +46,7 @@ class FineTuned(nn.Module):
         return self.out(self._pretrained.pooled(**inputs))
 
     def _normalized(self, x: torch.Tensor) -> torch.Tensor:
-        """Resize whole images to the size that the model expects, and normalize their colours as its processor does."""
+        """Resize images to the model's input size without cropping, and normalize them as its image processor does."""
         x = functional.interpolate(x.expand(-1, 3, -1, -1), self._edges, mode="bicubic", antialias=True)
         if self._order != [0, 1, 2]:
             x = torch.stack([x[:, channel] for channel in self._order], 1)
@@ -54,8 +57,9 @@ def _measure_processor(processor: Any, legacy: bool) -> tuple[list[int], torch.T
     """Measure what an image processor does, by applying it to single-color images.
 
     Returns:
-      The input channel of each output channel; the mean and the deviation `[2, 3]` by which the processor standardizes
-        the output channels, for pixels from 0 to 1; and the height and width of its outputs.
+      Three values. The first lists, for each output channel, the input channel from which it comes. The second,
+        `[2, 3]`, holds the mean and the standard deviation with which the processor standardizes each output channel,
+        for pixel values from 0 to 1. The third is the height and width of the processed images.
     """
     from PIL import Image
 
@@ -96,5 +100,5 @@ class LanguageModel(nn.Module):
         self.network = network
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Map token ids `[B, L]` of `Pretrained.token_ids` to `[B, L, K]`; padding must be on the right."""
+        """Map token ids `[B, L]` from `Pretrained.token_ids` to logits `[B, L, K]`; padding must be on the right."""
         return self.network(input_ids=torch.clamp(x - 1, min=0), use_cache=False).logits

@@ -1,10 +1,11 @@
-"""Fingerprints of what a PyTorch module computes.
+"""Fingerprints: hashes that identify the computation of a PyTorch module.
 
 Source files cannot identify a module, which may also depend on arguments, global variables, files and the environment.
-A fingerprint is therefore taken from a real call. It covers each PyTorch function that the call reaches, the arguments
-and their origin, and the values of all tensors other than parameters. The module may behave differently for other batch
-sizes, so the fingerprint also covers arithmetic and comparisons on sizes, the bytecode of the calling functions, and
-the plain values (such as numbers and strings) among their global variables and the layers' attributes.
+A fingerprint is therefore computed from an actual forward pass. It covers each PyTorch function that is called, the
+arguments of that function and which earlier calls produced them, and the values of all tensors other than parameters.
+The module may behave differently for other batch sizes, so the fingerprint also covers arithmetic and comparisons on
+sizes, the bytecode of the calling functions, and the plain values (such as numbers and strings) among their global
+variables and the layers' attributes.
 """
 
 import hashlib
@@ -31,11 +32,11 @@ _TORCH = str(Path(torch.__file__).parent)
 
 
 class _OpaqueError(Exception):
-    """A call does something that a fingerprint cannot cover."""
+    """Error raised if a forward pass does something that the hash of the module's computation cannot capture."""
 
 
 class _Size(int):
-    """Integer that logs the operations applied to it: a tensor size, or a number computed from tensor sizes."""
+    """Integer that is, or is computed from, a tensor size; each operation on it is added to a module's fingerprint."""
 
     log: "_CallLog"
     number: int
@@ -58,12 +59,12 @@ for _name in ("eq", "ne", "lt", "le", "gt", "ge", "neg", "abs", "bool", "int", "
 
 
 class _CallLog(TorchFunctionMode):
-    """Digests the calls of PyTorch's functions.
+    """Hashes all calls of PyTorch functions that a module makes during a forward pass.
 
     Attributes:
-      digest: digest of all that was added.
-      opaque: whether the call did something that the digest cannot cover. This is a flag, because the module's code
-        could catch an exception.
+      digest: running hash of everything that has been passed to `add`.
+      opaque: whether the forward pass did something that the hash cannot capture. A flag is used instead of an
+        exception, because the module's code could catch an exception.
     """
 
     def __init__(self) -> None:
@@ -73,7 +74,7 @@ class _CallLog(TorchFunctionMode):
         self._sizes, self._codes = 0, set[types.CodeType]()
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run a function of PyTorch."""
+        """Add a call of a PyTorch function to the hash, and run the function."""
         owner = function.__self__ if function.__name__ in ("__get__", "__set__") else function
         owner = getattr(owner, "fget", owner)
         origin = getattr(owner, "__objclass__", owner).__module__ or "torch"
@@ -89,12 +90,15 @@ class _CallLog(TorchFunctionMode):
         return self.watch(result) if owner.__name__ in _SIZE_QUERIES else result
 
     def declare(self, tensor: torch.Tensor) -> None:
-        """Add a tensor without its values, because they are an input or follow from earlier calls."""
+        """Add a tensor's identity, shape and dtype to the hash, but not its values.
+
+        The values are not needed, because the tensor is an input or the result of calls that are already hashed.
+        """
         self._tensors.setdefault(id(tensor), (len(self._tensors), tensor))
         self.add(tensor)
 
     def watch(self, value: Any) -> Any:
-        """Make a `_Size` of an integer, or of each integer of a shape."""
+        """Wrap an integer, or each integer of a shape, in a `_Size`, so that later operations on it are hashed."""
         if isinstance(value, tuple):
             return type(value)(map(self.watch, value))
         if not isinstance(value, int) or isinstance(value, bool):
@@ -136,7 +140,7 @@ class _CallLog(TorchFunctionMode):
         return "constant", str(value.dtype), self._describe(value.numpy(force=True))
 
     def _add_callers(self) -> None:
-        """Add the lines of the module's code that led to a call, and the bytecode of their functions."""
+        """Hash the call stack of the current PyTorch call: the line and the bytecode of each caller outside PyTorch."""
         frame = inspect.currentframe()
         while frame and (code := frame.f_code) is not fingerprint_module.__code__:
             if not code.co_filename.startswith(_TORCH):
@@ -153,11 +157,13 @@ def _plain_items(values: dict) -> dict:
 
 
 def fingerprint_module(module: torch.nn.Module, training: bool, example: torch.Tensor) -> str | None:
-    """Hash what a module computes in one mode, independently of its parameter values, without modifying the module.
+    """Hash the computation that a module performs on `example`, in training or in evaluation mode.
+
+    The hash does not depend on the values of the parameters. The module is not modified.
 
     Returns:
-      The digest; `None` if the call fails, reads the values of a tensor in Python, or has a backward pass of its own, a
-        hook on gradients or a custom operator.
+      The hash, or `None` if the computation cannot be hashed. That is the case if the forward pass fails, if it reads
+        the values of a tensor in Python, or if it uses a custom backward pass, a gradient hook or a custom operator.
     """
     log, parameters = _CallLog(), dict(module.named_parameters())
     tables = [(table, dict(table)) for part in module.modules() for table in (part._parameters, part._buffers)]

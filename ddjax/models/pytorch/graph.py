@@ -1,4 +1,4 @@
-"""Programs of converted models, and the Flax module that runs them."""
+"""Graphs of JAX operations converted from PyTorch models, and the Flax module that runs these graphs."""
 
 import dataclasses
 import functools
@@ -21,18 +21,20 @@ from ddjax.types import working_dtype
 
 
 class Graph(NamedTuple):
-    """Program of a converted module in training or evaluation mode: a list of steps on numbered values.
+    """Forward pass of a PyTorch module in either training or evaluation mode, as a list of JAX operations.
+
+    Every value in the computation (input, parameter, constant or intermediate result) is identified by a number.
 
     Attributes:
-      names: number of a value → name of a parameter or statistic in PyTorch's `state_dict`.
-      constants: number of a value → array.
+      names: maps the number of each parameter or running statistic to its name in PyTorch's `state_dict`.
+      constants: maps the number of each constant to its array.
       input: number of the value that holds the examples.
       steps: the operations, in order.
-      output: the value that is the output.
-      updates: name of a running statistic → the value that replaces it.
+      output: reference to the value that the graph returns.
+      updates: maps the name of each running statistic to a reference to its updated value.
       position: index of the output among everything that the module returns.
-      batch_sizes: the numbers of examples for which the program is valid.
-      layers: names of the submodules that take part.
+      batch_sizes: the batch sizes for which this graph is valid.
+      layers: names of the submodules that the forward pass calls.
     """
 
     names: dict[int, str]
@@ -46,14 +48,14 @@ class Graph(NamedTuple):
     layers: frozenset[str] = frozenset()
 
     def run(self, state: Mapping[str, jax.Array], x: Any, tools: Tools) -> tuple[jax.Array, dict[str, jax.Array]]:
-        """Return the output and the new statistics."""
+        """Run the graph on inputs `x`, and return its output and the updated running statistics."""
         values = self.compute_values(state, x, tools)
         return to_torch_order(values[self.output.number]), {
             n: to_torch_order(values[v.number]) for n, v in self.updates.items()
         }
 
     def compute_values(self, state: Mapping[str, jax.Array], x: Any, tools: Tools) -> dict[int, Any]:
-        """Return the inputs and the results of all steps, by their numbers."""
+        """Run the graph, and return a dict from the number of each input or intermediate result to its value."""
         values: dict[int, Any] = {number: state[name] for number, name in self.names.items()}
         values |= {number: to_working_dtype(constant) for number, constant in self.constants.items()}
         values[self.input] = x
@@ -64,20 +66,22 @@ class Graph(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, eq=False)  # a Flax module compares its static parts
 class Network:
-    """Converted PyTorch module.
+    """PyTorch module converted to JAX: its initialization, its graphs of operations and its frozen parameters.
 
     Attributes:
-      start: random initialization of its parameters and statistics.
-      statistics: names of the tensors that are not trained.
-      training: program for training.
-      evaluation: program for evaluation.
-      frozen: name → parameter that is not trained, such as a pretrained one. All devices share it.
+      start: recorded procedure that initializes the parameters and running statistics at random.
+      statistics: names of the tensors that belong to a device's model but get no gradient, such as running statistics.
+      training: graph of the forward pass in training mode.
+      evaluation: graph of the forward pass in evaluation mode.
+      frozen: the parameters that never change, such as pretrained ones, by name. All devices share them.
       draws: whether training draws random numbers, as in Dropout.
-      shape: shape in which the module takes an example that is not an image, such as `[C, L]`; `None` for images.
-      export_again: `(training, B) → Graph`, for modules whose program depends on the batch size, as with `len(x)`.
+      shape: shape to which each example is reshaped for the module, such as `[C, L]`; `None` if the examples are
+        images.
+      export_again: function `(training, B) → Graph` that exports the module for another batch size `B`. It is needed if
+        the graph depends on the batch size, for example because the module calls `len(x)`.
       check_token_ids: function of token ids `[B, L]` that raises `InputError` if an id is out of range for an
         embedding.
-      layers: name of each submodule → names of its class and of the base classes.
+      layers: maps the name of each submodule to the names of its class and base classes.
     """
 
     start: Start
@@ -92,7 +96,7 @@ class Network:
     layers: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
 
     def select_graph(self, trains: bool, batch_size: int) -> Graph:
-        """Return the program for training or for evaluation on `batch_size` examples."""
+        """Return a graph that is valid for `batch_size`: for training if `trains` is true, otherwise for evaluation."""
         graph = self.training if trains else self.evaluation
         return (
             graph if batch_size in graph.batch_sizes or not self.export_again else self.export_again(trains, batch_size)
@@ -105,7 +109,10 @@ class Network:
         return x if x.ndim < 3 else ChannelsLast(x[..., None] if x.ndim == 3 else x)
 
     def run(self, trains: bool, state: Mapping[str, jax.Array], x: jax.Array, tools: Tools) -> tuple:
-        """Run the program for training or for evaluation, as `Graph.run` does."""
+        """Run the training graph if `trains` is true, otherwise the evaluation graph.
+
+        Return the output and the updated running statistics.
+        """
         graph = self.select_graph(trains, len(x))
         return graph.run({**state, **_shared_frozen_parameters(self, working_dtype())}, self.arrange_inputs(x), tools)
 
@@ -119,7 +126,11 @@ class Network:
         return checksum.hexdigest() if self.frozen else ""
 
     def examined(self, example: jax.ShapeDtypeStruct) -> "Network":
-        """Trace both programs, to reject any that cannot run and to find out whether training uses randomness."""
+        """Trace the training and evaluation graphs, and return a copy of this object with `draws` set.
+
+        `draws` says whether training uses random numbers. Raise `InputError` if a graph cannot run, or if evaluation
+        uses random numbers.
+        """
         state = jax.eval_shape(self.start.draw, jax.eval_shape(jax.random.key, 0))
         keys: list[jax.Array] = []
 
@@ -137,17 +148,17 @@ class Network:
 
 @functools.lru_cache(maxsize=8)
 def _shared_frozen_parameters(network: Network, dtype: np.dtype) -> dict[str, jax.Array]:
-    """Return the frozen parameters; all programs share the same arrays, so they are stored only once."""
+    """Return the frozen parameters as JAX arrays; the result is cached, so that memory holds only one copy."""
     with jax.ensure_compile_time_eval():
         return {name: jnp.asarray(array, dtype) for name, array in network.frozen.items()}
 
 
 class _Part(nnx.Module):
-    """Submodule that holds parameters."""
+    """Container for the parameters of one PyTorch submodule, so that they keep their PyTorch names in Flax."""
 
 
 class TorchModule(nnx.Module):
-    """Converted model: maps inputs `[B, …]` to outputs `[B, K]`.
+    """Flax module that runs a model converted from PyTorch. It maps inputs `[B, …]` to outputs `[B, K]`.
 
     The parameters have the same names and shapes as in PyTorch. Images have channels last, as everywhere in ddjax.
     """
@@ -197,10 +208,10 @@ class CausalTorchModule(TorchModule):
     """Converted model that maps token ids `[B, L]` to next-token outputs `[B, L, K]`, one per position."""
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        """Map token ids `[B, L]` to outputs `[B, K]` for the token after the text."""
+        """Map token ids `[B, L]` to logits `[B, K]` that predict the token following the end of each text."""
         last = jnp.maximum((x > 0).sum(1) - 1, 0)
         return jnp.take_along_axis(self.at_each_token(x), last[:, None, None], 1)[:, 0]
 
     def at_each_token(self, x: jax.Array) -> jax.Array:
-        """Map token ids `[B, L]` to outputs `[B, L, K]`."""
+        """Map token ids `[B, L]` to logits `[B, L, K]` that predict the next token at each position."""
         return super().__call__(x)

@@ -26,18 +26,18 @@ from ddjax.models.pytorch.values import (
 
 
 class Tools(NamedTuple):
-    """What some operations need besides their arguments.
+    """Convolution function and source of randomness, for the converted PyTorch operations that need them.
 
     Attributes:
       convolve: function with the arguments of `lax.conv_general_dilated`.
-      key: function that returns a new key at each call.
+      key: function that returns a new random key at each call.
     """
 
     convolve: Callable[..., jax.Array]
     key: Callable[[], jax.Array]
 
     def uniform(self, shape: Sequence[int], low: float = 0, high: float = 1) -> jax.Array:
-        """Draw numbers between `low` and `high`."""
+        """Draw numbers uniformly between `low` and `high`."""
         return jax.random.uniform(self.key(), shape, float, low, high)
 
     def normal(self, shape: Sequence[int]) -> jax.Array:
@@ -50,7 +50,10 @@ class Tools(NamedTuple):
 
 
 def with_channels_last(function: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
-    """Make `Tools.convolve` from a function like `lax.conv_general_dilated`."""
+    """Adapt a function like `lax.conv_general_dilated` for use as `Tools.convolve`.
+
+    The returned function takes channels-last inputs, and kernels in PyTorch's layout.
+    """
 
     def convolve(x: jax.Array, weight: jax.Array, strides: Sequence[int], pads: Sequence, **options: Any) -> jax.Array:
         options |= {"dimension_numbers": TORCH_LAYOUT}
@@ -60,9 +63,10 @@ def with_channels_last(function: Callable[..., jax.Array]) -> Callable[..., jax.
 
 
 def _call_layer(function: Callable, arrays: Sequence[jax.Array | None], *arguments: Any, **options: Any) -> Any:
-    """Call `function(*arrays, *arguments, **options)` under `jax.jit`, if a program is being traced.
+    """Call `function(*arrays, *arguments, **options)`, wrapped in `jax.jit` if any of `arrays` is a JAX tracer.
 
-    JAX then traces, differentiates and vectorizes the function once for all layers and programs with these shapes.
+    With `jax.jit`, JAX traces, differentiates and vectorizes the function only once, and reuses the result for all
+    layers that have the same shapes.
     """
     if not any(isinstance(array, jax.core.Tracer) for array in arrays):
         return function(*arrays, *arguments, **options)
@@ -79,7 +83,7 @@ WITH_TOOLS: set[Callable] = set()  # operations that take `Tools` first
 
 
 def with_tools(function: Callable) -> Callable:
-    """Mark an operation that takes `Tools` first."""
+    """Mark `function` as an operation whose first argument is a `Tools` object, which `Step.run` then supplies."""
     WITH_TOOLS.add(function)
     return function
 
@@ -127,7 +131,7 @@ def _convolution(
 
 
 def resample_axis(x: jax.Array, axis: int, matrix: np.ndarray) -> jax.Array:
-    """Multiply an axis by a matrix `[new, old]`."""
+    """Resample one axis of `x` from length `old` to length `new`, by multiplying it with `matrix` `[new, old]`."""
     return jnp.moveaxis(jnp.tensordot(x, jnp.asarray(matrix, x.dtype), (axis, 1)), -1, axis)
 
 
@@ -279,7 +283,7 @@ def _masked_softmax(scores: jax.Array) -> jax.Array:
 @register_operation("dropout")
 @with_tools
 def dropout(tools: Tools, value: Any, rate: float, train: bool) -> Any:
-    """Set numbers to 0 with the probability `rate`, and scale the others."""
+    """Apply dropout if `train` is true: zero each element with probability `rate`, and scale up the others."""
     if not train or rate == 0:
         return value
     x = value.array if isinstance(value, ChannelsLast) else value

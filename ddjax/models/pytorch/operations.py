@@ -31,7 +31,7 @@ def _divide(a: Any, b: Any, rounding_mode: str | None = None) -> Any:
 
 
 def _clamp(x: jax.Array, low: Any = None, high: Any = None) -> jax.Array:
-    """Clamp with the slope 1 at the bounds, as in PyTorch; `jnp.clip` has the slope ½ there."""
+    """Clamp `x` so that the derivative is 1 at the bounds, as in PyTorch; with `jnp.clip`, it would be ½ there."""
     x = x if low is None else jnp.where(x < low, low, x)
     return x if high is None else jnp.where(x > high, high, x)
 
@@ -45,12 +45,12 @@ def _hardsigmoid(x: jax.Array) -> jax.Array:
 
 
 def _abs(x: jax.Array) -> jax.Array:
-    """Compute the absolute value with the slope 0 at 0, as in PyTorch."""
+    """Compute the absolute value, with its derivative at 0 defined as 0, as in PyTorch."""
     return jnp.where(x == 0, 0, jnp.abs(x))
 
 
 def _safe_root(x: jax.Array, order: float = 2) -> jax.Array:
-    """Compute a root with the slope 0 at 0, as PyTorch does in norms and standard deviations."""
+    """Compute the `order`-th root, with its derivative at 0 defined as 0, as in PyTorch's norms and `std`."""
     positive = jnp.where(x == 0, 1, x)
     return jnp.where(x == 0, 0, jnp.sqrt(positive) if order == 2 else positive ** (1 / order))
 
@@ -261,7 +261,7 @@ def _embedding_bag(
     closed: bool = False,
     padding: int = -1,
 ) -> tuple:
-    """Sum or average the embeddings of each bag, which begins at its offset in `ids`."""
+    """Sum or average the embeddings in each bag, as `nn.EmbeddingBag` does; bag `i` starts at `ids[offsets[i]]`."""
     if mode == 2 or closed:
         raise NotImplementedError("an EmbeddingBag with mode='max' or include_last_offset; use nn.Embedding")
     bags, present = jnp.searchsorted(offsets, jnp.arange(len(ids)), "right") - 1, (ids != padding)[:, None]

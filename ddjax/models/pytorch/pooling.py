@@ -27,7 +27,10 @@ def first_maximum(x: jax.Array, axis: int, keepdims: bool = False) -> jax.Array:
 def _pad_to_windows(
     x: jax.Array, axis: int, reach: int, stride: int, padding: int, ceil: bool, fill: float
 ) -> tuple[jax.Array, int]:
-    """Pad or cut an axis so that it ends with the last window; also return the number of windows."""
+    """Pad or crop an axis of `x` so that it ends where the last pooling window ends.
+
+    Return the new array and the number of windows.
+    """
     extent = x.shape[axis]
     num_windows = (extent + 2 * padding - reach + (stride - 1) * ceil) // stride + 1
     if ceil and (num_windows - 1) * stride >= extent + padding:  # the last window would cover only padding
@@ -129,7 +132,10 @@ def _adaptive_max_pool(x: jax.Array, sizes: Any) -> jax.Array:
 
 
 def _make_pool_operation(pool: Callable[..., jax.Array], axes: int, with_indices: bool) -> Callable:
-    """Wrap a function that pools arrays `[B, …, C]` as a PyTorch operation, whose input may lack the channel axis."""
+    """Wrap a function that pools arrays `[B, …, C]` so that it can serve as a PyTorch pooling operation.
+
+    The wrapper also accepts inputs with one axis fewer, as PyTorch does.
+    """
 
     def apply(value: Any, *arguments: Any) -> Any:
         if value.ndim == axes + 2:

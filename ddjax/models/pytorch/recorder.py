@@ -21,8 +21,8 @@ _OVERWRITING = {"copy.default", "zero.default", "fill.Scalar", "fill.Tensor", "u
 class Recorder(TorchDispatchMode):
     """Records how a constructor computes tensors from random numbers.
 
-    A tensor is a view of a storage. An operation is recorded if it draws random numbers, or if it reads or writes a
-    storage that depends on random numbers.
+    In PyTorch, each tensor is a view of a block of memory, called its storage. An operation is recorded if it draws
+    random numbers, or if it reads or writes a storage that depends on random numbers.
     """
 
     @classmethod
@@ -94,7 +94,7 @@ class Recorder(TorchDispatchMode):
         return self._region(tensor) if self._storage(tensor) in self.drawn else copy_tensor(tensor)
 
     def _remember(self, tensor: torch.Tensor) -> None:
-        """Record the current values of a storage before an operation overwrites part of it."""
+        """Record the current contents of the memory behind `tensor`, before an operation overwrites part of it."""
         flat = tensor.as_strided((self.sizes[self._storage(tensor)],), (1,), 0)
         region = self._region(flat)
         self.steps.append(Step(OPERATIONS["copy.default"], [region, copy_tensor(flat)], {}, [region], "copy.default"))

@@ -42,7 +42,10 @@ def _run_layers(
     batch_first: bool,
     present: jax.Array | None = None,
 ) -> tuple[jax.Array, ...]:
-    """Run a recurrent layer; where `present` `[L, B]` is false, the state is unchanged and the output is 0."""
+    """Run all stacked layers of an RNN, GRU or LSTM over the sequences `x`.
+
+    `present` `[L, B]` is false at padded positions. There, the hidden state is unchanged and the output is 0.
+    """
     x = jnp.swapaxes(to_torch_order(x), 0, 1) if batch_first else to_torch_order(x)
     starts = to_torch_order(start if isinstance(start, list) else [start])
     directions, size = 1 + bidirectional, 4 if biased else 2

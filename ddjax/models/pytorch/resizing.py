@@ -17,7 +17,10 @@ def _resize_bicubic(value: Any, sizes: Any, *unused: Any) -> Any:
 
 
 def _bicubic_weights(old: int, new: int) -> np.ndarray:
-    """Return the weights `[new, old]` of cubic convolution with a = −0.5 (Keys 1981), widened when downsampling."""
+    """Return the matrix `[new, old]` that resizes an axis from `old` to `new` pixels by bicubic interpolation.
+
+    The kernel is that of Keys (1981) with a = −0.5. When downsampling, it is widened to prevent aliasing.
+    """
     scale = old / new
     distance = np.abs(np.arange(old) + 0.5 - (np.arange(new)[:, None] + 0.5) * scale) / max(scale, 1)
     near, far = (1.5 * distance - 2.5) * distance**2 + 1, ((-0.5 * distance + 2.5) * distance - 4) * distance + 2

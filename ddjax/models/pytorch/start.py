@@ -20,10 +20,10 @@ class Start:
     """Recorded initialization of a module's parameters.
 
     Attributes:
-      sizes: number of elements in each storage, keyed by the storage's number.
+      sizes: number of elements in each storage (the memory behind a PyTorch tensor), keyed by the storage's id.
       steps: the operations whose results depend on random numbers, in order.
-      tensors: for each name, the `Region` that holds the tensor. A tensor that is not random, such as a pretrained
-        weight, is given as an array instead.
+      tensors: maps the name of each tensor to its `Region`, which is its location in a storage. A tensor that is not
+        random, such as a pretrained weight, is given as an array instead.
     """
 
     sizes: dict[int, int]

@@ -1,4 +1,4 @@
-"""Trained parameters as the `state_dict` of the PyTorch model from which they were converted."""
+"""Conversion of trained parameters back into the `state_dict` of the original PyTorch model."""
 
 from collections.abc import Mapping
 from typing import Any, cast
@@ -23,12 +23,12 @@ def construct_network(name: str, input_shape: tuple[int, ...], outputs: int, nex
 
 
 def complete_state_dict(network: torch.nn.Module, trained: Mapping[str, np.ndarray]) -> dict[str, Any]:
-    """Return a new `state_dict` for a model, with all its keys.
+    """Return a complete `state_dict` for `network`, in which the `trained` tensors replace the original ones.
 
     Args:
       network: model without adapters, which supplies frozen parameters and constant buffers. It is not modified.
-      trained: name → trained parameter or statistic. A tied weight occurs under one of its names. Adapters are merged
-        into the weights that they adapt.
+      trained: the trained parameters and running statistics, by name. A tied weight appears under only one of its
+        names. Adapters are merged into the weights that they adapt.
 
     Raises:
       InputError: an adapter cannot be merged.

@@ -1,4 +1,4 @@
-"""Recorded operations of PyTorch."""
+"""Representation of recorded PyTorch operations, so that JAX can replay them."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -14,13 +14,16 @@ from ddjax.models.pytorch.values import ChannelsLast, to_torch_order
 
 
 class Value(NamedTuple):
-    """Reference to an input or to the result of a step, by its number in the program."""
+    """Reference to an input or intermediate result of a `Graph`, by the number that the graph assigns to it."""
 
     number: int
 
 
 class Region(NamedTuple):
-    """Location of a tensor that a constructor creates: storage number, offset, shape and strides."""
+    """Location of a tensor in PyTorch's memory: the id of its storage, and its offset, shape and strides there.
+
+    Regions identify the tensors that a module's constructor creates.
+    """
 
     storage: int
     start: int
@@ -39,7 +42,11 @@ class Region(NamedTuple):
 
 
 class Step(NamedTuple):
-    """Recorded call whose tensors are references (`Value` or `Region`); `line` locates it in the user's code."""
+    """One recorded PyTorch operation, which JAX can replay.
+
+    Its tensor arguments are stored as references (`Value` or `Region`). `line` locates the operation in the user's
+    code.
+    """
 
     function: Callable
     arguments: list[Any]
@@ -48,7 +55,7 @@ class Step(NamedTuple):
     line: str
 
     def run(self, find: Callable[[Any], Any], tools: Tools) -> Any:
-        """Apply the function; `find` looks up the array for a `Value` or `Region`."""
+        """Run the recorded operation; `find` is a function that returns the array for a `Value` or `Region`."""
         extra = (tools,) if self.function in WITH_TOOLS else ()
         try:
             return self.function(
@@ -66,13 +73,16 @@ def with_custom_gradient(
     gradients: list[Value],
     saved: list[Value],
 ) -> Callable:
-    """Make the operation of an `autograd.Function`: `(outputs, inputs, values of saved) → outputs`.
+    """Make a JAX function that applies the custom backward pass of a PyTorch `autograd.Function`.
+
+    The function takes the outputs of the forward pass, its inputs, and the values to which `saved` refers. It returns
+    the outputs unchanged, but its gradient with respect to the inputs is computed by `backward`.
 
     Args:
-      backward: steps that compute `gradients`.
-      cotangents: references under which the steps read the gradients with respect to the outputs.
+      backward: recorded operations of the backward pass, which compute `gradients`.
+      cotangents: references to the gradients with respect to the outputs, which `backward` reads.
       gradients: references to the gradients with respect to the inputs.
-      saved: references to the values of the forward pass that the steps read.
+      saved: references to the values of the forward pass that `backward` reads.
     """
 
     def apply(outputs: list[Any], inputs: list[Any], values: list[Any]) -> list[jax.Array]:
@@ -109,7 +119,10 @@ def substitute_values(tree: Any, find: Callable[[Any], Any]) -> Any:
 
 
 def to_working_dtype(constant: np.ndarray) -> jax.Array:
-    """Return a constant array in the working dtype; one whose entries are all equal is stored as a scalar."""
+    """Convert a constant to a JAX array, casting floating-point values to the precision that the simulation uses.
+
+    If all elements are equal, the array is built by broadcasting one scalar, so that only this scalar is stored.
+    """
     dtype = float if np.issubdtype(constant.dtype, np.floating) else jax.dtypes.canonicalize_dtype(constant.dtype)
     if constant.size and (constant == (first := constant.flat[0])).all():
         return jnp.full(constant.shape, first, dtype)

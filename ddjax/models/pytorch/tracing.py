@@ -22,7 +22,10 @@ _FUNCTION_BASE: Any = torch.autograd.Function.__mro__[1]
 
 @contextlib.contextmanager
 def in_mode(module: torch.nn.Module, training: bool) -> Iterator[None]:
-    """Put a module into training or evaluation mode, then restore its attributes, as the user may still need it."""
+    """Put a module into training or evaluation mode for the duration of a `with` block.
+
+    The module's attributes are restored afterwards, because the user may still need the module.
+    """
     attributes = {part: dict(vars(part)) for part in module.modules()}
     try:
         module.train(training)
@@ -43,7 +46,7 @@ def changes_first_argument(function: Callable, options: dict[str, Any]) -> bool:
 
 @torch.library.custom_op("ddjax::cotangent", mutates_args=())
 def _cotangent(output: torch.Tensor) -> torch.Tensor:
-    """Mark the gradient with respect to `output` in the traced graph."""
+    """Return a placeholder that stands for the gradient with respect to `output` in the traced graph."""
     return torch.zeros_like(output)
 
 
@@ -54,7 +57,11 @@ def _custom_gradient(
     inputs: list[torch.Tensor],
     gradients: list[torch.Tensor],
 ) -> list[torch.Tensor]:
-    """Mark in the traced graph that the `cotangents` of `outputs` give the `gradients` of `inputs`."""
+    """Record a custom backward pass as a node of the traced graph, and return copies of `outputs`.
+
+    `cotangents` stand for the gradients with respect to `outputs`. From them, the backward pass has computed
+    `gradients`, the gradients with respect to `inputs`.
+    """
     return [output.clone() for output in outputs]
 
 
@@ -64,7 +71,7 @@ COTANGENT, CUSTOM_GRADIENT = torch.ops.ddjax.cotangent.default, torch.ops.ddjax.
 
 
 class _Context(torch.autograd.function.FunctionCtx):
-    """First argument of the methods of an `autograd.Function`."""
+    """Stand-in for the `ctx` argument that `forward` and `backward` of an `autograd.Function` receive."""
 
     def __init__(self, arguments: tuple):
         self.needs_input_grad = tuple(getattr(argument, "requires_grad", False) for argument in arguments)
@@ -72,14 +79,14 @@ class _Context(torch.autograd.function.FunctionCtx):
 
     @property
     def saved_tensors(self) -> tuple:
-        """Tensors of `save_for_backward`."""
+        """The tensors that were passed to `save_for_backward`."""
         return self.to_save
 
     saved_variables = saved_tensors
 
 
 def _trace_function(function: Any, *arguments: Any) -> Any:
-    """Replace `apply` of an `autograd.Function` by calls of both its `forward` and its `backward`."""
+    """Stand in for `apply` of an `autograd.Function`, calling `forward` and `backward` so that both are traced."""
     if function.__module__.startswith("torch._library"):  # wraps an operation such as `_custom_gradient`
         return super(_FUNCTION_BASE, function).apply(*arguments)
     context = _Context(arguments)
@@ -114,7 +121,7 @@ class _DetachWithoutGradients(TorchFunctionMode):
     """Detaches the tensors that are read under `torch.no_grad()` or through `Tensor.data`."""
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run a function of PyTorch."""
+        """Run a PyTorch function, detaching the tensors through which no gradient may flow."""
         kwargs = kwargs or {}
         if function == torch.Tensor.data.__get__:  # type: ignore[attr-defined]
             return args[0].detach()
@@ -143,7 +150,10 @@ def _recurrent(
     batch_first: bool,
     present: torch.Tensor | None,
 ) -> list[torch.Tensor]:
-    """Represent a recurrent layer's outputs and last states as one node; PyTorch would trace it token by token."""
+    """Stand for a whole recurrent layer as one node of the traced graph, which PyTorch would otherwise unroll.
+
+    The node returns the layer's outputs and its final hidden states.
+    """
     raise NotImplementedError
 
 
@@ -154,10 +164,14 @@ def _recurrent_shapes(kind: str, x: torch.Tensor, start: list[torch.Tensor], *ar
 
 
 class _KeepPadding(TorchFunctionMode):
-    """Lets a `PackedSequence` hold the padded batch `[L, B, …]`, and a mask `[L, B]` in place of its `batch_sizes`."""
+    """Keeps sequences padded when a module packs them, so that tensor shapes do not depend on the data.
+
+    The resulting `PackedSequence` holds the padded batch `[L, B, …]` as its data, and a mask `[L, B]` in place of its
+    `batch_sizes`.
+    """
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run a function of PyTorch."""
+        """Run a PyTorch function, but keep sequences padded if the function would pack them."""
         if function is torch._pack_padded_sequence:
             x, lengths, batch_first = args
             x = x.transpose(0, 1) if batch_first else x
@@ -171,7 +185,10 @@ class _KeepPadding(TorchFunctionMode):
 
 
 def _recurrent_forward(layer: Any, input: Any, hx: Any = None) -> tuple:
-    """Replace `forward` of an RNN, GRU or LSTM, whose input may be a `PackedSequence` of `_KeepPadding`."""
+    """Stand in for `forward` of an RNN, GRU or LSTM, so that the layer is traced as a single node.
+
+    `input` may be a `PackedSequence` that holds a padded batch and a mask (see `_KeepPadding`).
+    """
     packed = isinstance(input, PackedSequence)
     x, present, order, inverse = input if packed else (input, None, None, None)
     if x.ndim != 3 or layer.proj_size:
@@ -190,7 +207,10 @@ def _recurrent_forward(layer: Any, input: Any, hx: Any = None) -> tuple:
 
 
 def make_traceable(module: torch.nn.Module) -> None:
-    """Replace the methods `forward` of a module for `torch.export`; call this inside `in_mode`, which restores them."""
+    """Replace `forward` of a module and of its recurrent layers with versions that `torch.export` can trace.
+
+    Call this inside a `with in_mode(…)` block, which restores the original methods at its end.
+    """
     for part in module.modules():
         if type(part).forward in (torch.nn.RNN.forward, torch.nn.GRU.forward, torch.nn.LSTM.forward):
             part.forward = functools.partial(_recurrent_forward, part)

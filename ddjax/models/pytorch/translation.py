@@ -10,13 +10,19 @@ _UNUSED = {"device", "layout", "memory_format", "pin_memory", "non_blocking", "g
 
 
 def name_of(operation: Any) -> str:
-    """Return the name of an operation in `OPERATIONS`; an in-place operation has its out-of-place name."""
+    """Return the key under which the table `OPERATIONS` lists a PyTorch operation.
+
+    An in-place operation, such as `add_`, has the same key as its out-of-place version.
+    """
     name, _, overload = str(operation).removeprefix("aten.").partition(".")
     return f"{name.removesuffix('_')}.{overload or 'default'}"
 
 
 def translate_argument(value: Any, place: Callable[[Any], Any]) -> Any:
-    """Translate an argument of an operation; `place` translates tensors and nodes."""
+    """Convert an argument of a PyTorch operation for use in JAX.
+
+    Each tensor or graph node in the argument is converted by calling `place` on it.
+    """
     if isinstance(value, torch.fx.Node | torch.Tensor):
         return place(value)
     if isinstance(value, list | tuple):
@@ -27,7 +33,7 @@ def translate_argument(value: Any, place: Callable[[Any], Any]) -> Any:
 
 
 def options_of(options: dict[str, Any], place: Callable[[Any], Any]) -> dict[str, Any]:
-    """Translate the keyword arguments of an operation, without those that mean nothing in JAX."""
+    """Convert the keyword arguments of a PyTorch operation for JAX, dropping those that have no meaning in JAX."""
     return {name: translate_argument(value, place) for name, value in options.items() if name not in _UNUSED}
 
 

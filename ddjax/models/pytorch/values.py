@@ -1,8 +1,9 @@
-"""Values of PyTorch's operations, and the table of these operations.
+"""The table of JAX implementations of PyTorch operations, and the array layouts that they work on.
 
-`OPERATIONS` maps PyTorch's name of an operation to a function with PyTorch's arguments. A *value* is either an array
-with PyTorch's order of axes or a `ChannelsLast`. The latter exists because ddjax's convolutions need channels last, and
-transposing around each operation would cost more than the operation. A `dtype` argument is `float`, `int` or `bool`.
+`OPERATIONS` maps PyTorch's name of an operation to a JAX function that takes the same arguments. A *value* is either an
+array with PyTorch's order of axes, or a `ChannelsLast`, which stores the channels on the last axis. `ChannelsLast`
+exists because ddjax's convolutions need channels last, and transposing before and after each operation would cost more
+than the operation itself. A `dtype` argument is `float`, `int` or `bool`.
 """
 
 import functools
@@ -16,7 +17,7 @@ OPERATIONS: dict[str, Callable] = {}
 
 
 class ChannelsLast(NamedTuple):
-    """Value `[B, C, …]` of PyTorch that is stored as an array `[B, …, C]`."""
+    """Tensor that has the shape `[B, C, …]` in PyTorch, but is stored as a channels-last array `[B, …, C]`."""
 
     array: jax.Array
 
@@ -33,7 +34,10 @@ class ChannelsLast(NamedTuple):
 
 
 def to_torch_order(value: Any) -> Any:
-    """Return a value in PyTorch's order of axes, and other arguments as they are."""
+    """Convert a `ChannelsLast` to an array `[B, C, …]`, which is PyTorch's order of axes.
+
+    Lists and tuples are converted element by element. Anything else is returned unchanged.
+    """
     if isinstance(value, ChannelsLast):
         return jnp.moveaxis(value.array, -1, 1)
     if isinstance(value, list | tuple):
@@ -42,17 +46,17 @@ def to_torch_order(value: Any) -> Any:
 
 
 def channels_last(value: Any) -> jax.Array:
-    """Return the array `[B, …, C]` of a value."""
+    """Return a channels-last array `[B, …, C]`, given either a `ChannelsLast` or an array `[B, C, …]`."""
     return value.array if isinstance(value, ChannelsLast) else jnp.moveaxis(value, 1, -1)
 
 
 def wrap_channels_last(array: jax.Array) -> Any:
-    """Make a value from an array `[B, …, C]`."""
+    """Wrap an array `[B, …, C]` in `ChannelsLast`; an array with at most two axes is returned unchanged."""
     return ChannelsLast(array) if array.ndim > 2 else array
 
 
 def register_operation(*names: str) -> Callable[[Callable], Callable]:
-    """Add a function to `OPERATIONS` under PyTorch's names."""
+    """Return a decorator that registers a JAX function in `OPERATIONS` for the PyTorch operations `names`."""
 
     def add(function: Callable) -> Callable:
         for name in names:
@@ -63,7 +67,7 @@ def register_operation(*names: str) -> Callable[[Callable], Callable]:
 
 
 def in_order(function: Callable) -> Callable:
-    """Wrap a function so that it receives its arguments in PyTorch's order of axes."""
+    """Wrap a function so that `ChannelsLast` arguments reach it as arrays `[B, C, …]`, in PyTorch's order of axes."""
     return functools.wraps(function)(lambda *values, **options: function(*map(to_torch_order, values), **options))
 
 
@@ -99,7 +103,10 @@ def axis_of(value: Any, axis: int) -> int:
 
 
 def lift_along_axis(function: Callable) -> Callable:
-    """Wrap a rank-preserving function `(array, axis, …)` so that it accepts and returns `ChannelsLast` values."""
+    """Wrap a function `(array, axis, …)` so that it accepts and returns `ChannelsLast` values.
+
+    The function must not change the number of axes.
+    """
 
     @functools.wraps(function)
     def apply(value: Any, axis: int = 0, *arguments: Any, **options: Any) -> Any:

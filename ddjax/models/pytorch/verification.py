@@ -34,7 +34,11 @@ _LARGE = 10**7  # models with at least this many parameters get a batch of two, 
 
 
 class _Results(NamedTuple):
-    """What is compared: the outputs in both modes, and the gradients and new statistics of training."""
+    """Results on which PyTorch and JAX are compared.
+
+    They are the outputs in evaluation and training mode, and the gradients and updated running statistics in training
+    mode.
+    """
 
     evaluation: Any
     training: Any
@@ -43,7 +47,7 @@ class _Results(NamedTuple):
 
 
 class _FixedTools(Tools):
-    """Tools that return constants in place of random numbers, as `_FixedDraws` does."""
+    """`Tools` that return constants in place of random numbers, matching those that `_FixedDraws` gives PyTorch."""
 
     def uniform(self, shape: Sequence[int], low: float = 0, high: float = 1) -> jax.Array:
         return jnp.full(shape, low + _DRAW * (high - low))
@@ -63,7 +67,7 @@ class _FixedDraws(TorchDispatchMode):
     """Replaces PyTorch's random numbers by constants."""
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run an operation."""
+        """Run a PyTorch operation, using constants in place of any random numbers that it would draw."""
         result = function(*args, **(kwargs or {}))
         if torch.Tag.nondeterministic_seeded not in function.tags:
             return result
@@ -87,14 +91,14 @@ class _FixedDraws(TorchDispatchMode):
 
 
 class _Precision(TorchFunctionMode):
-    """Makes a module compute in one dtype, also where it calls `x.float()` or holds constants of another dtype."""
+    """Makes a module compute in one dtype, even where it calls `x.float()` or holds constants of another dtype."""
 
     def __init__(self, dtype: torch.dtype):
         super().__init__()
         self.dtype = dtype
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run a function of PyTorch."""
+        """Run a PyTorch function in the chosen floating-point dtype."""
         if function in (torch.Tensor.float, torch.Tensor.half, torch.Tensor.bfloat16, torch.Tensor.double):
             return args[0].to(self.dtype)
         written = int(changes_first_argument(function, kwargs or {}))
@@ -102,14 +106,14 @@ class _Precision(TorchFunctionMode):
         return function(*args[:written], *read, **kwargs)
 
     def cast(self, value: Any) -> Any:
-        """Convert a floating-point tensor or dtype."""
+        """Cast a floating-point tensor to the chosen dtype, or replace a floating-point dtype by the chosen one."""
         if isinstance(value, torch.Tensor) and value.is_floating_point():
             return value.to(self.dtype)
         return self.dtype if isinstance(value, torch.dtype) and value.is_floating_point else value
 
 
 class _Comparison:
-    """A converted model and its PyTorch module, with the same parameters and inputs."""
+    """Runs a PyTorch module and its JAX conversion with the same parameters and inputs, to compare their results."""
 
     def __init__(self, network: Network, module: torch.nn.Module, x: np.ndarray, dtype: torch.dtype):
         self.network, self.module, self.x, self.dtype = network, module, x, dtype
@@ -147,7 +151,7 @@ class _Comparison:
         return tree_leaves(outputs)[self.graphs[training].position], tensors
 
     def run_pytorch(self, dtype: torch.dtype) -> _Results:
-        """Compute the results of the module."""
+        """Compute the outputs, running statistics and gradients with the original PyTorch module."""
         evaluation, (training, tensors) = self._call_module(False, dtype)[0], self._call_module(True, dtype)
         if training.requires_grad:
             training.backward(torch.from_numpy(self._loss_weights(training.shape)).to(training.dtype))
@@ -161,7 +165,7 @@ class _Comparison:
         return np.moveaxis(self.x, 1, -1) if self.network.shape is None else self.x
 
     def run_jax(self, shape: Sequence[int]) -> _Results:
-        """Compute the results of the model, whose outputs have the given shape."""
+        """Compute the outputs, running statistics and gradients with the JAX model; `shape` is the output shape."""
 
         def results(state: dict[str, jax.Array], x: jax.Array, weights: jax.Array) -> _Results:
             def run(trained: dict[str, jax.Array], training: bool = True) -> tuple:
@@ -176,7 +180,10 @@ class _Comparison:
         )
 
     def locate_difference(self, training: bool) -> str:
-        """Name the first submodule input or output in PyTorch that matches no intermediate value in JAX."""
+        """Return a phrase that names the layer at which the JAX conversion first departs from PyTorch.
+
+        That is the first submodule whose input or output in PyTorch matches no intermediate value in JAX.
+        """
         graph, seen = self.graphs[training], []
 
         def record(place: str) -> Callable:
@@ -215,7 +222,7 @@ class _Comparison:
 
 
 def _compile_quickly(function: Callable) -> Callable:
-    """Compile a function that runs only once."""
+    """Apply `jax.jit` with compiler optimizations turned off, which saves time for a function that runs only once."""
     options = {"xla_backend_optimization_level": 0, "xla_cpu_parallel_codegen_split_count": 1}
     if jax.__version__.startswith("0.10."):  # its older code generation is five times as fast; later versions lack it
         options["xla_cpu_use_fusion_emitters"] = False
@@ -231,10 +238,11 @@ def _finite_distance(got: Any, expected: np.ndarray) -> float:
 def _find_differences(
     got: _Results, expected: _Results, tolerance: float, rounded: _Results | None = None
 ) -> Iterator[tuple[str, str, float]]:
-    """Yield the field, the name and the relative error of each tensor that differs.
+    """Yield `(field of _Results, tensor name, relative error)` for each tensor in `got` that differs from `expected`.
 
-    `rounded` holds PyTorch's results in float32. An error counts only if it is well above the error of these float32
-    results, because a module may depend on its dtype, as `nn.RMSNorm` does.
+    `rounded` holds PyTorch's results in float32. A difference is reported only if it is well above the difference
+    between `rounded` and `expected`. The reason is that a module's computation may depend on its dtype, as that of
+    `nn.RMSNorm` does.
     """
     for field, *results in zip(_Results._fields, got, expected, rounded or expected, strict=True):
         ours, exact, rough = (part if isinstance(part, dict) else {"": part} for part in results)
@@ -247,7 +255,10 @@ def _find_differences(
 
 
 def _candidate_inputs(module: torch.nn.Module, shape: tuple[int, ...], tokens: bool) -> Iterator[np.ndarray]:
-    """Yield random batches with narrowing value ranges, for modules that need, for example, positive inputs."""
+    """Yield random input batches on which to try a module, each from a narrower range of values than the last.
+
+    The later batches serve modules that accept only some inputs, such as positive numbers or small token ids.
+    """
     rng = np.random.default_rng(0)
     shape = (4 if sum(parameter.numel() for parameter in module.parameters()) < _LARGE else 2, *shape)
     if not tokens:
@@ -265,7 +276,10 @@ def _candidate_inputs(module: torch.nn.Module, shape: tuple[int, ...], tokens: b
 def _run_reference(
     network: Network, module: torch.nn.Module, name: str, shape: tuple[int, ...], tokens: bool
 ) -> tuple[_Comparison, _Results]:
-    """Run the module on a batch that it takes, if possible in float64 and with finite outputs."""
+    """Find a random batch that the PyTorch module accepts, and compute the reference results on that batch.
+
+    The module runs in float64, or in float32 if that fails. A batch that gives finite outputs is preferred.
+    """
     reference, failure = None, None
     for dtype in (torch.float64, torch.float32):
         for x in _candidate_inputs(module, shape, tokens):
@@ -311,7 +325,7 @@ def _verify_against_torch(
 
 
 def _order_of_use(comparison: _Comparison) -> dict[str, int]:
-    """Map each parameter's name to the index of the last step in the training program that reads it."""
+    """Map each parameter's name to the index of the last operation that reads it in the training-mode forward pass."""
     graph, order = comparison.graphs[True], {}
     for position, step in enumerate(graph.steps):
         for place in jax.tree.leaves(step.arguments, is_leaf=lambda part: isinstance(part, Value)):
@@ -323,14 +337,16 @@ def _order_of_use(comparison: _Comparison) -> dict[str, int]:
 def verify_conversion(
     network: Network, module: torch.nn.Module, name: str, shape: tuple[int, ...], tokens: bool
 ) -> None:
-    """Compare training and evaluation outputs, running statistics and gradients with PyTorch's, on one small batch.
+    """Check on one small batch that a model converted to JAX computes the same results as the PyTorch module.
+
+    The check covers the outputs in training and evaluation mode, the running statistics and the gradients.
 
     Args:
       network: result of the conversion.
       module: the original PyTorch module; it is not modified.
       name: name of the model in error messages.
       shape: shape of one example as PyTorch expects it.
-      tokens: whether an example has token ids.
+      tokens: whether an example consists of token ids.
 
     Raises:
       InputError: a result differs; the message names the first layer that differs.
