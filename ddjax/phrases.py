@@ -1,4 +1,4 @@
-"""Phrases that the messages of all layers share."""
+"""Phrases that all subpackages use in their messages to the user."""
 
 
 def format_count(count: int, noun: str) -> str:
@@ -7,5 +7,8 @@ def format_count(count: int, noun: str) -> str:
 
 
 def install_hint(extras: str) -> str:
-    """Say how to install extras of ddjax, such as `hub,torch`; the command has a path, as ddjax is not on PyPI."""
+    """Return a hint that tells the user how to install optional dependencies (`extras`, such as `hub,torch`).
+
+    The suggested `pip` command installs from the user's clone, because ddjax is not on PyPI.
+    """
     return f'run `pip install ".[{extras}]"` in your clone of ddjax'

@@ -1,8 +1,8 @@
 """Registries of named components, such as algorithms, mixers and topologies.
 
-Each component is registered once, with the arguments that it takes, their bounds, and the settings that it uses. Users
-choose a component by a *specification*: its name followed by colon-separated arguments, such as `watts_strogatz:4:0.1`.
-To add your own component, add an `Entry` to the registry of its kind (`ddjax.mixing.MIXERS`,
+Each component is registered once, with the arguments that it takes, their allowed ranges, and the experiment settings
+that it uses. Users choose a component by a *specification*: its name followed by colon-separated arguments, such as
+`watts_strogatz:4:0.1`. To add your own component, add an `Entry` to the registry of its kind (`ddjax.mixing.MIXERS`,
 `ddjax.networks.TOPOLOGIES`, …) in a file that `--include=FILE.py` imports.
 """
 
@@ -20,7 +20,10 @@ Parser = Callable[[str], Any]
 
 
 def integer_in_range(minimum: int = 0, maximum: int = 2**31 - 1) -> Parser:
-    """Make a parser of whole numbers with inclusive bounds; its `ValueError` says what is accepted."""
+    """Make a function that parses an integer between `minimum` and `maximum`, inclusive.
+
+    For any other text, the function raises a `ValueError` that states the accepted range.
+    """
     accepted = f"a whole number of at least {minimum}" if maximum == 2**31 - 1 else f"from {minimum} to {maximum}"
 
     def parse(text: str) -> int:
@@ -53,10 +56,10 @@ def number_in_range(minimum: float = -math.inf, maximum: float = math.inf, *, po
 
 
 class Argument(NamedTuple):
-    """Argument of a specification.
+    """Argument that follows a component's name, such as the `4` in the specification `random_regular:4`.
 
     Attributes:
-      name: placeholder in the usage, such as `K`.
+      name: placeholder for the argument in help texts, such as `K`.
       parse: `(text) → value`; raises a `ValueError` that says what is accepted, such as `must be a positive number`.
       optional: whether the argument may be left out, together with all arguments that follow.
     """
@@ -70,14 +73,16 @@ class Argument(NamedTuple):
 class Entry:
     """Named component, such as an algorithm or a topology.
 
+    Users choose it by a *specification*: its name followed by colon-separated arguments, such as `random_regular:4`.
+
     Attributes:
       name: name with which a specification begins.
       build: function that makes the component; it takes the arguments of the specification, and further parameters that
         depend on the kind of component.
-      arguments: the arguments in a specification, in order. If `parse` of the last argument is `str`, this argument
-        takes the rest of the specification, colons included.
-      uses: settings that have an effect if the component is chosen. A setting that appears in the `uses` of some
-        entries has no effect unless one of those entries is chosen.
+      arguments: the arguments in a specification, in order. If the last argument has `parse=str`, it receives the rest
+        of the specification, colons included.
+      uses: names of the experiment settings that matter if this component is chosen. A setting that some components
+        list here has no effect unless one of them is chosen.
     """
 
     name: str
@@ -89,17 +94,17 @@ class Entry:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """All settings that the entry names: those that are passed to `build`, and `uses`."""
+        """Names of all settings that this component depends on: those passed to `build`, and those in `uses`."""
         return (*self.taken, *self.uses)
 
     @property
     def taken(self) -> tuple[str, ...]:
-        """Settings that are passed to `build`."""
+        """Names of the experiment settings whose values are passed to `build`."""
         return ()
 
     @property
     def usage(self) -> str:
-        """The form of a specification, such as `inverse_power:A[:TAU]`."""
+        """The syntax of the component's name and arguments for help texts, such as `inverse_power:A[:TAU]`."""
         text = self.name
         for argument in self.arguments:
             text += f"[:{argument.name}" if argument.optional else f":{argument.name}"
@@ -108,7 +113,7 @@ class Entry:
 
 @dataclasses.dataclass(frozen=True)
 class ConfiguredEntry(Entry):
-    """Named component that is built from settings.
+    """Named component whose `build` function receives the values of experiment settings.
 
     Attributes:
       settings: map from each parameter of `build` to the name of the setting that supplies its value.
@@ -118,7 +123,7 @@ class ConfiguredEntry(Entry):
 
     @property
     def taken(self) -> tuple[str, ...]:
-        """Settings that are passed to `build`."""
+        """Names of the experiment settings whose values are passed to `build`."""
         return tuple(self.settings.values())
 
 
@@ -126,11 +131,11 @@ E = TypeVar("E", bound=Entry)
 
 
 class Choice(NamedTuple, Generic[E]):
-    """Parsed specification.
+    """Component that a user chose, parsed from a specification such as `random_regular:4`.
 
     Attributes:
-      spec: the text.
-      entry: the entry that the text names.
+      spec: the specification as the user wrote it.
+      entry: the registry entry that the specification names.
       arguments: values of the arguments, without the optional arguments at the end that were left out.
     """
 
@@ -139,7 +144,7 @@ class Choice(NamedTuple, Generic[E]):
     arguments: tuple[Any, ...]
 
     def build(self, *args: Any, **kwargs: Any) -> Any:
-        """Call `build` of the entry with `args`, then the arguments of the specification, then `kwargs`."""
+        """Build the chosen component by calling `entry.build(*args, *self.arguments, **kwargs)`."""
         return self.entry.build(*args, *self.arguments, **kwargs)
 
 
@@ -148,7 +153,7 @@ _registries: list["Registry"] = []
 
 @contextlib.contextmanager
 def atomic_registration() -> Iterator[None]:
-    """Undo all registrations in a block if the block fails."""
+    """Undo all registrations made inside the `with` block if the block raises an exception."""
     snapshots = [dict(registry._entries) for registry in _registries]
     try:
         yield
@@ -159,7 +164,10 @@ def atomic_registration() -> Iterator[None]:
 
 
 def mark_as_builtin() -> None:
-    """Mark the current entries as built-in, so that users may override them; skip registries already marked."""
+    """Mark all components registered so far as built-in, so that users may override them.
+
+    A registry that has been marked before is left unchanged.
+    """
     for registry in _registries:
         registry.own = registry.own or dict(registry._entries)
 
@@ -175,19 +183,19 @@ def describe_overridden() -> str:
 
 
 def _is_interactive(entry: Entry) -> bool:
-    """Return whether `build` was defined in a notebook or at a prompt, whose main module has no file."""
+    """Return whether `entry.build` was defined in a notebook or an interactive session, rather than in a file."""
     module = getattr(getattr(entry.build, "func", entry.build), "__module__", "")
     return module == "__main__" and not hasattr(sys.modules[module], "__file__")
 
 
 class Registry(Generic[E]):
-    """Entries of one kind, by name.
+    """Registry that maps names to components of one kind, such as topologies.
 
     Args:
       kind: name of the kind in error messages, such as `topology`.
 
     Attributes:
-      own: ddjax's own entries (see `mark_as_builtin`), by name, including those that a user's entries have replaced.
+      own: the built-in entries (see `mark_as_builtin`), by name, including those that a user's entries have replaced.
       find: fallback for a name that is not registered: a function that returns an entry for the name, or `None`.
     """
 
@@ -200,13 +208,14 @@ class Registry(Generic[E]):
         _registries.append(self)
 
     def add(self, entry: E) -> None:
-        """Register an entry; a user's entry replaces the entry of ddjax with the same name.
+        """Register an entry; a user's entry replaces a built-in entry with the same name.
 
         A user's program thus keeps working if a later version of ddjax adds a component with the same name. An entry
         that is defined in a notebook also replaces an earlier entry from the notebook, so that a cell can run again.
 
         Raises:
-          InputError: the name is taken or has characters that no specification can contain, or the registry is closed.
+          InputError: if the name is already taken, if it has characters other than letters, digits and underscores, or
+            if `close` has been called.
         """
         if not entry.name.replace("_", "a").isalnum():
             raise InputError(
@@ -225,7 +234,7 @@ class Registry(Generic[E]):
 
     @contextlib.contextmanager
     def lend(self, entry: E) -> Iterator[None]:
-        """Register an entry for the duration of a block, in place of any entry with its name."""
+        """Register an entry for the duration of a `with` block, temporarily replacing any entry of the same name."""
         former, self._entries[entry.name] = self._entries.get(entry.name), entry
         try:
             yield
@@ -236,11 +245,11 @@ class Registry(Generic[E]):
                 self._entries[entry.name] = former
 
     def close(self) -> None:
-        """Refuse further entries."""
+        """Close the registry, so that later calls of `add` raise `InputError`."""
         self._closed = True
 
     def __getitem__(self, name: str) -> E:
-        """Return the entry with this name; an `InputError` for an unknown name suggests the nearest known name."""
+        """Return the entry with this name, or raise an `InputError` that suggests the most similar known name."""
         entry = self._entries.get(name) or self.find(name)
         if entry is None:
             raise unknown_name_error(self.kind, name, self._entries)
@@ -266,11 +275,11 @@ class Registry(Generic[E]):
         return tuple(self._entries.values())
 
     def usage(self) -> str:
-        """List the `usage` of every entry, for a help text."""
+        """List the name and argument syntax of every registered component, for a help text."""
         return ", ".join(entry.usage for entry in self._entries.values())
 
     def parse(self, spec: str) -> Choice[E]:
-        """Parse a specification.
+        """Parse a component's name and its colon-separated arguments, such as `random_regular:4`.
 
         Raises:
           InputError: the name is unknown, or arguments are missing, too many or out of bounds.

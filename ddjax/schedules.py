@@ -14,7 +14,8 @@ class Schedule(NamedTuple):
     """Schedule of a step size over rounds.
 
     Attributes:
-      step_sizes: `(initial, rounds) → optax.Schedule`, the step size in round `t` (counted from 0) of a run.
+      step_sizes: `(initial, rounds) → optax.Schedule`. Given the initial step size and the length of the run, it
+        returns the function that maps a round `t` (counted from 0) to its step size.
       stretches: whether the schedule depends on the length of the run.
       power: exponent `a` if the step size asymptotically decays like `t^−a`. It is 0 if the step size ends up constant,
         and `None` if the step size reaches zero or decays exponentially.
@@ -32,19 +33,19 @@ SCHEDULES: Registry[Entry] = Registry("schedule")
 
 
 def constant() -> Schedule:
-    """Make the schedule that always equals `initial`."""
+    """Make the schedule that keeps the initial step size in all rounds."""
     return Schedule(lambda initial, rounds: optax.constant_schedule(initial), stretches=False, power=0.0)
 
 
 def inverse_power(power: float, tau: float | None = None) -> Schedule:
-    """Make the schedule `initial / (1 + t/τ)^a`.
+    """Make the schedule whose step size in round `t` is `initial / (1 + t/τ)^a`.
 
     For `1/2 < a ≤ 1`, the sum of the step sizes diverges and the sum of their squares converges, as the convergence
     result for distributed distillation requires (Bistritz, Mann, Bambos, NeurIPS 2020).
 
     Args:
-      power: `a > 0`.
-      tau: `τ > 0` in rounds; if `None`, a tenth of the rounds of the run, but at least one round.
+      power: the exponent `a > 0`.
+      tau: the time constant `τ > 0`, in rounds; if `None`, a tenth of the rounds of the run, but at least one round.
     """
 
     def rounds_to_double(rounds: int) -> float:
@@ -58,7 +59,7 @@ def inverse_power(power: float, tau: float | None = None) -> Schedule:
 
 
 def cosine(warmup: int = 0) -> Schedule:
-    """Make the schedule `initial · (1 + cos(π t / rounds)) / 2`.
+    """Make the schedule whose step size in round `t` is `initial · (1 + cos(π t / rounds)) / 2`.
 
     Args:
       warmup: number of rounds over which the step size first rises linearly from `initial / (warmup + 1)`. The cosine
@@ -79,12 +80,12 @@ def with_warmup(step_sizes: optax.Schedule, rounds: int) -> optax.Schedule:
 
 
 def exponential(factor: float) -> Schedule:
-    """Make the schedule that is multiplied by `factor` after each round."""
+    """Make the schedule whose step size is multiplied by `factor` after each round."""
     return Schedule(lambda initial, _: optax.exponential_decay(initial, 1, factor), stretches=False, power=None)
 
 
 def step_decay(factor: float, rounds: Sequence[int]) -> Schedule:
-    """Make the schedule that is multiplied by `factor` at each of the milestones in `rounds`."""
+    """Make the schedule whose step size is multiplied by `factor` at each of the milestones in `rounds`."""
     return Schedule(
         lambda initial, _: optax.piecewise_constant_schedule(initial, dict.fromkeys(rounds, factor)),
         stretches=False,

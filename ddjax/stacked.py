@@ -9,12 +9,15 @@ from ddjax.types import PyTree
 
 
 def expand_like(scalars: jax.Array, x: jax.Array) -> jax.Array:
-    """Append axes of length 1 to `scalars`, which has the leading axes of `x`, so that it broadcasts against `x`."""
+    """Append axes of length 1 to `scalars` so that it broadcasts against `x`.
+
+    The shape of `scalars` must match the leading axes of `x`.
+    """
     return scalars.reshape(scalars.shape + (1,) * (x.ndim - scalars.ndim))
 
 
 def select_devices(mask: jax.Array, a: PyTree, b: PyTree) -> PyTree:
-    """Take devices from the stacked pytree `a` where `mask` `[N]` is true, and from `b` elsewhere."""
+    """Merge two pytrees with leaves `[N, …]`: take a device's row from `a` if `mask` `[N]` is true, else from `b`."""
     return jax.tree.map(lambda x, y: jnp.where(expand_like(mask, x), x, y), a, b)
 
 
@@ -24,7 +27,10 @@ def fill_missing(part: PyTree, tree: PyTree) -> PyTree:
 
 
 class _StatisticKey:
-    """Dictionary key that marks a running statistic; it compares and prints like the unmarked key."""
+    """Dictionary key that marks its value as a running statistic, such as a BatchNorm mean.
+
+    It compares and prints like the plain key.
+    """
 
 
 class _StatisticName(_StatisticKey, str):
@@ -36,10 +42,11 @@ class _StatisticIndex(_StatisticKey, int):
 
 
 def mark_statistics(params: dict, statistics: dict) -> dict:
-    """Mark as running statistics those entries of the nested dictionary `params` that are also in `statistics`.
+    """Mark the entries of the nested dictionary `params` that also occur in `statistics` as running statistics.
 
-    The mark is the type of an entry's key. Every pytree that is computed from the parameters, such as a difference or a
-    gradient, therefore keeps the mark, and mixers recognize statistics in the messages of any algorithm.
+    An entry is marked by giving its dictionary key a special type. Every pytree that is computed from the parameters,
+    such as a difference or a gradient, therefore keeps the mark, and mixers recognize statistics in the messages of any
+    algorithm.
     """
     marked = {}
     for key, value in params.items():
@@ -53,7 +60,7 @@ def mark_statistics(params: dict, statistics: dict) -> dict:
 
 
 def without_statistics(x: PyTree) -> PyTree:
-    """Put `None` in place of the leaves that `mark_statistics` marked."""
+    """Replace the running statistics in `x` (see `mark_statistics`) by `None`."""
 
     def hide(path: tuple, leaf: PyTree) -> PyTree:
         return None if any(isinstance(getattr(entry, "key", None), _StatisticKey) for entry in path) else leaf
@@ -67,12 +74,12 @@ def weighted_sum(weights: jax.Array, x: jax.Array) -> jax.Array:
 
 
 def flatten_stacked(x: PyTree) -> jax.Array:
-    """Concatenate all leaves into an array `[N, P]`."""
+    """Flatten a pytree with leaves `[N, …]` into one array `[N, P]`, with a row for each device."""
     return jnp.concatenate([leaf.reshape(leaf.shape[0], -1) for leaf in jax.tree.leaves(x)], axis=1)
 
 
 def unflatten_stacked(flat: jax.Array, x: PyTree) -> PyTree:
-    """Split `[N, P]` into a stacked pytree like `x`."""
+    """Undo `flatten_stacked`: split `flat` `[N, P]` into a pytree with the structure and shapes of `x`."""
     leaves, structure = jax.tree.flatten(x)
     sizes = [math.prod(leaf.shape[1:]) for leaf in leaves]
     stops = [sum(sizes[: i + 1]) for i in range(len(sizes) - 1)]
@@ -86,5 +93,5 @@ def tree_shapes(tree: PyTree) -> PyTree:
 
 
 def stacked_bytes(x: PyTree) -> int:
-    """Count the uncompressed bytes per device of a stacked pytree (leaves `[N, …]`, arrays or their shapes)."""
+    """Count the uncompressed bytes per device in a pytree whose leaves are arrays `[N, …]` or their shapes."""
     return sum(math.prod(leaf.shape[1:]) * jnp.dtype(leaf.dtype).itemsize for leaf in jax.tree.leaves(x))

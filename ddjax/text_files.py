@@ -36,7 +36,7 @@ def read_text(path: str, kind: str, encoding: str = "") -> str:
 
     Args:
       path: path of the file.
-      kind: what the file should be, for messages, such as `.csv`.
+      kind: expected type of the file, such as `.csv`; used only in error messages.
       encoding: encoding of the file; empty to detect it from the byte-order mark. A file without a mark is read as
         UTF-8, unless its zero bytes indicate UTF-16.
 
@@ -64,7 +64,7 @@ def read_content(path: str, kind: str, most: int = 0) -> bytes:
 
     Args:
       path: path of the file.
-      kind: what the file should be, for messages.
+      kind: expected type of the file, such as `.csv`; used only in error messages.
       most: largest accepted size after decompression, in bytes; 0 for no limit.
 
     Raises:
@@ -90,7 +90,7 @@ def read_content(path: str, kind: str, most: int = 0) -> bytes:
 
 
 def as_utf8(content: bytes) -> bytes:
-    """Return the content of a text in UTF-8 without a byte-order mark, whichever Unicode encoding the text has."""
+    """Convert text from its detected Unicode encoding to UTF-8 without a byte-order mark."""
     encoding = _detect_encoding(content)
     return content.removeprefix(codecs.BOM_UTF8) if "8" in encoding else content.decode(encoding, "replace").encode()
 
@@ -107,7 +107,7 @@ def first_characters(path: Path) -> str:
 
 
 def _read_head(path: Path, size: int) -> tuple[str, bool]:
-    """Return the text in the first bytes of a file, and whether this is the whole file."""
+    """Decode the first `size` bytes of a file; return the text and whether it covers the whole file."""
     try:
         with _open_decompressed(path, str(path)) as stream:
             content = stream.read(size)
@@ -129,7 +129,7 @@ def _detect_encoding(content: bytes) -> str:
 
 
 def _open_decompressed(file: Path, path: str) -> Any:
-    """Open a file for reading; the first bytes show whether it is compressed."""
+    """Open a file for reading, and decompress it if its first bytes identify a compressed format."""
     with file.open("rb") as stream:
         start = stream.read(6)
     if start[:2] == b"\x1f\x8b":

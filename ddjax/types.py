@@ -42,12 +42,13 @@ class Problem(NamedTuple):
     Attributes:
       x: `[M, …]` private inputs of all devices, pooled.
       y: `[M]` labels, integers in `[0, K)`, or `[M, K]` floating-point regression targets.
-      private_indices: `[N, n_max]` rows of `x` that device `n` holds, padded on the right.
-      private_counts: `[N]` number of rows that each device holds, which may differ between devices; the other
+      private_indices: `[N, n_max]`; row `n` lists the indices into `x` of the examples of device `n`, followed by
+        padding.
+      private_counts: `[N]` number of examples that each device holds, which may differ between devices. The remaining
         entries of `private_indices` are padding.
       reference: `[R, …]` inputs of the reference set, also known as the public or proxy dataset.
-      network: the communication graph, a `networks.Network`: a mixing matrix `W`, in which `W[n, m]` is the weight that
-        device `n` gives to the values it receives from `m`, or a time-varying graph.
+      network: the communication graph, static or time-varying, as a `networks.Network`. In its mixing matrix, `W[n, m]`
+        is the weight that device `n` gives to the values it receives from `m`.
       x_test: `[T, …]` test inputs, held by no device.
       y_test: `[T]` or `[T, K]` targets of the test inputs.
       known: `[N, R]` bool, the reference examples that device `n` has; `None` if each device has all examples.
@@ -90,7 +91,7 @@ class Device(NamedTuple):
 
 
 class Activations(NamedTuple):
-    """Values from the forward pass on a private minibatch, from which an additional loss term is computed.
+    """Values from the forward pass on a private minibatch, from which an algorithm can compute its own loss term.
 
     Attributes:
       inputs: `[B, …]` inputs, after augmentation.
@@ -98,7 +99,8 @@ class Activations(NamedTuple):
       outputs: `[B, K]` logits, or the predictions of a regression.
       features: `[B, D]` inputs of the last layer; `None` if that layer is not dense.
       loss: `[B]` private loss.
-      partner: `[B, K]` outputs of the device's other model (see `learning.with_proxy`); `None` if it has only one.
+      partner: `[B, K]` outputs of the other model, if the device trains both a private and a proxy model (see
+        `learning.with_proxy`); otherwise `None`.
     """
 
     inputs: Any
@@ -115,9 +117,11 @@ class StepInfo(NamedTuple):
     Attributes:
       loss: `[]` private loss.
       distillation_loss: `[]` mean divergence from the distillation targets, not multiplied by the distillation weight.
-        If there are no targets, this field is the mean of the additional loss term.
+        If there are no targets, this field is the mean of the additional loss term that the algorithm passed to
+        `Learner.gradient` as `term`.
       soft_decisions: `[b, K]` soft decisions (soft labels) on the reference minibatch; `None` without targets.
-      activations: the `Activations` without their inputs; `None` without an additional loss term.
+      activations: the `Activations` of the forward pass, with the field `inputs` left out; `None` if the algorithm adds
+        no loss term.
     """
 
     loss: jax.Array
@@ -145,12 +149,12 @@ class Learner(NamedTuple):
         of each private example.
       update: `(device, gradient) → Device`, one optimizer step.
       predict: `(device, x [B, …]) → [B, K]` soft decisions: class probabilities, or the predictions of a regression.
-      objective: `(params, minibatch, reference, targets) → []`, the loss whose gradient `gradient` computes.
-      task: the `learning.tasks.Task` of the learner.
+      objective: `(params, minibatch, reference, targets) → []`, the loss that the function `gradient` differentiates.
+      task: the learner's `learning.tasks.Task`, such as classification or regression.
       outputs: `(params, x [B, …]) → [B, K]` raw outputs of the model: logits, or the predictions of a regression.
       follow: `(compare, params, x [B, …], targets [B, …], share [B], key) → (gradient, loss [])`, for training with a
-        custom loss function `compare`. The loss is the sum over examples of `share · compare(outputs, targets)`. If
-        `share` is `None`, all examples have the same weight.
+        custom loss function `compare`. The loss is the sum over examples of `share · compare(outputs, targets)`, where
+        `share` holds the weights of the examples. If `share` is `None`, all examples have the same weight.
       adjusts: whether the private loss uses logit adjustment, which depends on the class frequencies of the device.
       proxy: learner of a second, small model, which the device uses for all communication (see `learning.with_proxy`);
         `None` if the device has only one model.
@@ -158,10 +162,11 @@ class Learner(NamedTuple):
       augments: whether `gradient` applies random data augmentation to private examples.
       micro_batch: number of examples in one forward and backward pass; 0 for all.
       trained: `(params) → params`, the trainable parameters; running statistics, such as those of BatchNorm, become
-        `None`. In a gradient, the entry of a running statistic is its change, `old − new`. `update` subtracts this
-        change directly, without the optimizer.
+        `None`. For a running statistic, a gradient pytree holds the difference `old − new` instead of a derivative.
+        `update` subtracts this difference directly, without the optimizer.
       frozen: hash of the frozen parameters, which all devices share; empty if there are none.
-      normalization: names of the normalization layers, as in `models.by_name`; `None` if they are not known.
+      normalization: names of the normalization layers, as dotted paths (see `models.by_name`); `None` if they are not
+        known.
       features: `(params, x [B, …]) → [B, D]`, the inputs of the last layer in evaluation mode; `None` if that layer is
         not dense.
       training_outputs: `(params, x [B, …], key) → [B, K]`, the outputs in training mode, which `follow` differentiates.
@@ -193,7 +198,10 @@ RELAYED = "relayed "
 
 
 class Traffic(NamedTuple):
-    """Message counts of one round, or bytes per message; each field is a direction, and is keyed by kind of message.
+    """Numbers of messages sent in one round, or the size in bytes of one message.
+
+    There is one field for each direction of communication. Each field is a dictionary whose keys name the types of
+    message.
 
     Attributes:
       peer: from device to device. Counts are `[N, N]`, with the receiver as row and the sender as column. If the graph
@@ -208,12 +216,12 @@ class Traffic(NamedTuple):
 
 
 class MixerState(NamedTuple):
-    """State that a mixer keeps between rounds.
+    """State that a mixer (an aggregation rule) keeps between rounds.
 
     Attributes:
-      rows: state that is kept per device or, for soft decisions, per device and reference example (see `leading` in
-        `Mixer`). Distillation passes the mixer only the entries for the round's reference minibatch, and writes them
-        back afterwards. A mixer therefore need not know which examples were drawn.
+      rows: state that is kept for each device. When soft decisions are mixed, it is kept for each device and reference
+        example (see `leading` in `Mixer`). Distillation passes the mixer only the entries for the round's reference
+        minibatch, and writes them back afterwards. A mixer therefore need not know which examples were drawn.
       rest: all other state.
     """
 
@@ -254,10 +262,10 @@ class Mixer(NamedTuple):
       name: name of the mixer in error messages.
       weights: requirement on the mixing matrix `W`: `doubly`, `column` or `row` stochastic, or `links` if weights do
         not matter. A doubly stochastic matrix meets all of these requirements.
-      needs: what the mixer requires, as in `NEEDS`.
-      traits: further properties of the mixer, as in `TRAITS`.
-      among: `(members) → Mixer`, the mixer for the subset of devices with the indices `members`; `None` if the mixer
-        treats all devices in the same way.
+      needs: the mixer's requirements, as keys of `NEEDS`, such as `fixed_graph`.
+      traits: further properties of the mixer, as keys of `TRAITS`, such as `linear`.
+      among: `(members) → Mixer`, which returns a mixer for only the devices with the indices `members`. It is `None` if
+        the mixer does not depend on which devices take part.
     """
 
     init: Callable[[PyTree, int], MixerState]
@@ -287,11 +295,11 @@ class Info(NamedTuple):
 
 
 class DevicesState(NamedTuple):
-    """State of an algorithm that keeps nothing but its devices between rounds.
+    """State of an algorithm that keeps only the devices' own states (models and optimizers) between rounds.
 
     Attributes:
       round: `[]` number of rounds done.
-      devices: a stacked `Device` for each group.
+      devices: the devices' states, as one stacked `Device` for each group of devices with the same architecture.
     """
 
     round: jax.Array
@@ -300,7 +308,7 @@ class DevicesState(NamedTuple):
 
 @with_legacy_fields()
 class Algorithm(NamedTuple):
-    """Complete algorithm, as pure functions on the stacked state of all devices.
+    """Complete algorithm, as pure functions of a state that holds all devices, stacked along a leading axis.
 
     Attributes:
       init: `(key, problem) → state`. A state has at least the field `round` (`[]`, rounds done). If devices have
@@ -314,12 +322,13 @@ class Algorithm(NamedTuple):
       extras: optional hooks and metadata, by name. An algorithm may set `start` and `shared`:
 
         - `start`: `(state, problem) → state`, called on the host after `init`, for work that cannot be compiled. A
-          compiled program must not call back to the host, because the call would wait for a thread that itself waits in
-          a collective operation.
+          compiled program must not call back to the host, because the call can deadlock with a thread that is waiting
+          in a collective operation.
         - `shared`: names of the state's global fields, such as the server's parameters; `round` need not be listed. All
           other fields are per device, and their leaves must be `[N, …]`. If a device misses a round (see
           `networks.Faulty`), its entries in the per-device fields stay unchanged.
-        - `average`, `population` and `scored` are for evaluations (see `simulation.metrics` and `simulation.personal`).
+        - ddjax itself sets `average` (the averaged model), `population` (the devices' learners) and `scored` (a mask of
+          the devices to evaluate), and uses them for evaluation (see `simulation.metrics` and `simulation.personal`).
     """
 
     init: Callable[[jax.Array, Problem], Any]

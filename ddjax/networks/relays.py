@@ -12,12 +12,11 @@ from ddjax.networks.network import MixingMatrix
 class Relays(NamedTuple):
     """Relay paths between a subset of the devices (the *members*) and the first member (the *root*).
 
-    On the way up, a member's message is relayed to the next member on the path to the root. On the way down, a device
-    receives one copy of the root's message and may forward it to several others.
+    Toward the root, a member's message travels along a shortest path until it reaches the next member, its *parent*.
+    Away from the root, a device receives one copy of the root's message and may forward it to several others.
 
     Attributes:
-      parents: `[n]` for each member, the index among the members of its parent, which receives its message; 0 for the
-        root.
+      parents: `[n]` the parent of each member, as an index into the list of members; 0 for the root.
       order: `[n]` indices of the members, farthest from the root first, and the root last.
       up: number of messages toward the root on each link, int32.
       down: number of messages from the root on each link, int32.
@@ -32,7 +31,8 @@ class Relays(NamedTuple):
 def find_relay_paths(matrix: MixingMatrix, members: np.ndarray) -> Relays:
     """Find shortest paths in a connected graph between each of the `members` `[n]` and the root, `members[0]`.
 
-    If several neighbours of a device are equally near to the root, the one with the smallest number is on its path.
+    If several neighbours of a device are equally near to the root, the path goes through the one with the smallest
+    index.
 
     Examples:
       >>> import numpy as np
@@ -50,7 +50,10 @@ def find_relay_paths(matrix: MixingMatrix, members: np.ndarray) -> Relays:
     member[members] = True
 
     def paths(near: jax.Array, far: jax.Array) -> tuple[jax.Array, jax.Array]:
-        """Return each device's distance and next hop to the root, `[N]`; `near` is the link end nearer the root."""
+        """Return each device's distance to the root `[N]` and its next hop toward the root `[N]`.
+
+        A link can be part of a path if its end in `near` is one hop closer to the root than its end in `far`.
+        """
 
         def best(values: jax.Array) -> jax.Array:
             return jax.ops.segment_min(jnp.where(linked, values, devices).ravel(), far.ravel(), devices)
@@ -66,7 +69,10 @@ def find_relay_paths(matrix: MixingMatrix, members: np.ndarray) -> Relays:
         return distance, jnp.where(distance > 0, towards, root)
 
     def count_relayed(towards: jax.Array) -> jax.Array:
-        """Count the messages that each device sends toward the root `[N]`, its own and those that it passes on."""
+        """Count the messages `[N]` that each device sends toward the root, given each device's next hop `towards`.
+
+        A member sends one message. Any other device forwards all messages that it receives.
+        """
 
         def add(state: tuple[jax.Array, jax.Array]) -> tuple[jax.Array, jax.Array]:
             counts, _ = state

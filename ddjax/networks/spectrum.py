@@ -1,4 +1,7 @@
-"""Eigenvalues of mixing matrices, computed on the host: how quickly matrices mix, and which step sizes they allow."""
+"""Eigenvalues of mixing matrices, which determine the speed of consensus and its largest stable step size.
+
+They are computed on the host.
+"""
 
 import functools
 from collections.abc import Sequence
@@ -20,17 +23,19 @@ Matrices = Sequence[scipy.sparse.csr_array]
 def spectral_gap(matrices: Matrices, drawn: bool = False) -> float | None:
     """Compute the spectral gap: 1 minus the factor by which disagreement shrinks in one round.
 
-    For one matrix, the gap is `1 − |λ₂|`, where `λ₂` is the eigenvalue with the second largest modulus. For a cycle,
-    the factor is the geometric mean over the rounds. For graphs that are resampled in each round, the gap is
-    `1 − √λ₂(E[WᵀW])` (Boyd, Ghosh, Prabhakar, Shah 2006). For one device, the gap is 1.
+    For one matrix, the gap is `1 − |λ₂|`, where `λ₂` is the eigenvalue with the second largest modulus. For a sequence
+    of matrices that repeats periodically, the factor is the geometric mean over the rounds. For graphs that are
+    resampled in each round, the gap is `1 − √λ₂(E[WᵀW])` (Boyd, Ghosh, Prabhakar, Shah 2006). For one device, the gap
+    is 1.
 
     Args:
-      matrices: float64 arrays `[N, N]`: one matrix, the matrices of a cycle, or a few samples.
+      matrices: float64 arrays `[N, N]`: the mixing matrix of a static graph, the matrices of one period of a periodic
+        graph, or a few sampled matrices of a graph that is redrawn in each round.
       drawn: whether the matrices are random samples.
 
     Returns:
-      The gap; `None` if it was not found, which can happen on an irregular graph that has thousands of devices and
-      mixes very slowly.
+      The gap, or `None` if the eigenvalue solver did not converge. That can happen on an irregular graph that has
+      thousands of devices and mixes very slowly.
     """
     rounds, devices = len(matrices), matrices[0].shape[0]
     if devices == 1:
@@ -45,22 +50,25 @@ def spectral_gap(matrices: Matrices, drawn: bool = False) -> float | None:
 
 
 def largest_consensus_step_size(matrices: Matrices) -> float:
-    """Compute the step size `ζ` below which the update `z ← W z + ζ (s − z)` of targets `z` toward `s` is stable.
+    """Compute the step size `ζ` below which the consensus update `z ← W z + ζ (s − z)` is stable.
 
-    The step is stable if every eigenvalue of `W − ζ I` lies inside the unit circle: `|λ − ζ| < 1`, or `ζ < Re λ + √(1 −
-    (Im λ)²)`. The limit is the smallest of these bounds over the eigenvalues: 2/3 on a large ring, but 2/(d + 1) on a
-    `d`-dimensional hypercube. For several matrices, the result is the smallest of their limits, which guarantees
-    stability if they are normal matrices. For a column-stochastic matrix, as in push-sum, the limit is found by
-    bisection, because push-sum weights far below 1 amplify the term `ζ (s − z)`. If the eigenvalues of a matrix for
-    thousands of devices cannot be found, the limit is `2 min_n W_nn`, below which every step is stable by Gershgorin's
-    theorem.
+    Here, `z` are the devices' distillation targets, `s` their soft decisions, and `W` the mixing matrix.
+
+    The step is stable if every eigenvalue of `W − ζ I` lies inside the unit circle: `|λ − ζ| < 1`, or
+    `ζ < Re λ + √(1 − (Im λ)²)`. The limit is the smallest of these bounds over the eigenvalues: 2/3 on a large ring,
+    but 2/(d + 1) on a `d`-dimensional hypercube. For several matrices, the result is the smallest of their limits,
+    which guarantees stability if they are normal matrices. For a column-stochastic matrix, as in push-sum, the limit is
+    found by bisection, because push-sum weights far below 1 amplify the term `ζ (s − z)`. If the eigenvalue solver
+    fails, as it may with thousands of devices, the result is `2 min_n W_nn`, below which every step is stable by
+    Gershgorin's theorem.
 
     Args:
-      matrices: float64 arrays `[N, N]`: one matrix, the matrices of a cycle, or a few samples.
+      matrices: float64 arrays `[N, N]`: the mixing matrix of a static graph, the matrices of one period of a periodic
+        graph, or a few sampled matrices of a graph that is redrawn in each round.
 
     Raises:
-      InputError: if no limit is known. This happens only with column-stochastic matrices, if they change from round to
-        round, have more than 2000 rows, or let a push-sum weight fall below 1e-4.
+      InputError: if the limit cannot be computed. This happens only with column-stochastic matrices, if they change
+        from round to round, have more than 2000 rows, or let a push-sum weight fall below 1e-4.
     """
     rows, columns = (max(abs(m.sum(axis) - 1).max() for m in matrices) for axis in (1, 0))
     if rows > 1e-4 and columns < 1e-4:  # beyond rounding
@@ -69,7 +77,10 @@ def largest_consensus_step_size(matrices: Matrices) -> float:
 
 
 def gershgorin_step_size(matrices: Matrices) -> float:
-    """Compute `2 min_n W_nn`; any smaller `ζ` is stable for row-stochastic matrices, even if their diagonals grow."""
+    """Compute `2 min_n W_nn`, a bound below which every consensus step size is stable for row-stochastic matrices.
+
+    The bound remains valid if weight moves onto the diagonal, as it does when messages are lost.
+    """
     return float(min(2 * matrix.diagonal().min() for matrix in matrices))
 
 
@@ -85,7 +96,7 @@ def _step_limit(matrix: scipy.sparse.csr_array) -> float:
 
 
 def _push_sum_limit(matrices: Matrices) -> float:
-    """Find the `ζ` up to which distillation over push-sum is stable, once the push-sum weights have converged."""
+    """Find the largest stable consensus step size for distillation with push-sum, once its weights converge."""
     devices = matrices[0].shape[0]
     reason = "it changes" if len(matrices) > 1 else f"it has more than {_DENSE} devices" if devices > _DENSE else ""
     if not reason:
@@ -158,7 +169,10 @@ def _iterated_modulus(matrices: Matrices) -> float | None:
 
 
 def _extreme_eigenvalue(operator: Any, symmetric: bool, end: str) -> np.ndarray | None:
-    """Find an eigenvalue at one end of the spectrum by Lanczos or Arnoldi iteration; `None` without convergence."""
+    """Find the extreme eigenvalue that `end` selects (`which` in SciPy), by Lanczos or Arnoldi iteration.
+
+    Return `None` if the iteration does not converge.
+    """
     from scipy.sparse import linalg  # slow to import
 
     method = linalg.eigsh if symmetric else linalg.eigs

@@ -1,4 +1,4 @@
-"""Topologies by name: static and time-varying graphs with their mixing matrices.
+"""Construction of topologies from their names: static and time-varying graphs with their mixing matrices.
 
 An edge `m → n` of a directed graph means that `m` sends to `n`, and `W[n, m]` is the weight that `n` gives to what it
 receives from `m`. Consensus on the average needs a doubly stochastic matrix on a strongly connected graph. Push-sum
@@ -34,14 +34,15 @@ if TYPE_CHECKING:
 
 @with_legacy_fields(mixing_matrix="network")
 class Topology(NamedTuple):
-    """Communication topology that was built from a specification and validated.
+    """Validated communication graph with its mixing matrices.
 
     Attributes:
-      name: specification from which the topology was built, such as `random_regular:4`.
-      weights: name of the mixing weights.
+      name: the topology's name with its arguments, such as `random_regular:4`.
+      weights: name of the rule that computed the mixing weights, such as `metropolis_hastings`.
       network: the `Network` to use as `Problem.network`.
-      matrices: sparse float64 arrays `[N, N]`: one matrix, the matrices of a cycle, or a few samples.
-      note: note on how an edge file was interpreted; empty if there is none.
+      matrices: sparse float64 arrays `[N, N]`: the mixing matrix of a static graph, the matrices of one period of a
+        periodic graph, or a few sampled matrices of a graph that is redrawn in each round.
+      note: message that tells the user how an edge-list file was interpreted; empty if there is nothing to report.
     """
 
     name: str
@@ -58,7 +59,7 @@ class Topology(NamedTuple):
 
     @property
     def spectral_gap(self) -> float | None:
-        """Spectral gap (see `spectrum.spectral_gap`); also `None` if messages are lost."""
+        """Spectral gap (see `spectrum.spectral_gap`); `None` if links can fail or the gap cannot be computed."""
         if self.network.loses_messages:
             return None
         return spectrum.spectral_gap(self.matrices, drawn=self.network.draws)
@@ -69,14 +70,16 @@ class Topology(NamedTuple):
 
 
 def largest_consensus_step_size(network: Network, matrices: Sequence[scipy.sparse.csr_array] | None = None) -> float:
-    """Compute the largest stable step size `ζ` of the rule `gradient`; see `spectrum.largest_consensus_step_size`.
+    """Compute the largest stable step size `ζ` of the consensus rule `gradient`, `z ← W z + ζ (s − z)`.
+
+    See `spectrum.largest_consensus_step_size`.
 
     Args:
       network: topology, as in `Problem.network`.
       matrices: mixing matrices in full precision; by default `network.sample_matrices()`.
 
     Raises:
-      InputError: if no limit is known.
+      InputError: if this step size cannot be computed for the topology.
 
     Examples:
       >>> from ddjax.networks import build_topology, largest_consensus_step_size
@@ -102,10 +105,13 @@ class Request(NamedTuple):
 
     Attributes:
       devices: number of devices `N`.
-      weights: name of the mixing weights; empty for weights that suit the graph and `stochastic`.
+      weights: name of the rule that computes the mixing weights, such as `metropolis_hastings`. If empty, a rule is
+        chosen that suits the graph and the argument `stochastic`.
       seed: seed of random graphs.
-      stochastic: sums of `W` that must be 1: of each `column`, each `row`, or both (`doubly`); `links` for neither.
-      product: execution strategy for multiplying by `W`, one of `PRODUCTS`; empty for the fastest.
+      stochastic: which sums of the mixing matrix `W` must be 1: `column` (each column), `row` (each row), `doubly`
+        (both) or `links` (no requirement).
+      product: how multiplication by `W` is implemented: `dense`, `gather` or `shift`. If empty, the fastest
+        implementation is chosen.
     """
 
     devices: int
@@ -119,10 +125,11 @@ class Request(NamedTuple):
 class TopologyEntry(Entry):
     """Registry entry that builds a graph, or a complete `Topology` with its mixing matrices.
 
-    `build` is `(devices, seed, *arguments) → nx.Graph`, directed or not, or `(request, *arguments) → Topology`.
+    The function `build` has one of two signatures. `(devices, seed, *arguments) → nx.Graph` makes a directed or
+    undirected graph. `(request, *arguments) → Topology` makes a complete topology from a `Request`.
 
     Attributes:
-      whole: whether `build` returns a `Topology` (the second form) and not a graph.
+      whole: whether `build` returns a `Topology` rather than a graph.
     """
 
     whole: bool = False
@@ -138,19 +145,22 @@ def build_topology(
 ) -> Topology:
     """Build and validate the topology that `spec` names.
 
-    The seed determines a random graph. The graph must be connected. For a cycle of graphs, only their union must be
-    connected.
+    The graph must be connected. If the topology alternates between several graphs, only their union must be connected.
 
     Args:
       spec: name in `TOPOLOGIES` with its arguments, such as `ring`, `erdos_renyi:0.2` or `edges:FILE`.
       devices: number of devices `N`.
-      weights: name of the mixing weights; empty for weights that suit the graph and `stochastic`.
+      weights: name of the rule that computes the mixing weights, such as `metropolis_hastings`. If empty, a rule is
+        chosen that suits the graph and the argument `stochastic`.
       seed: seed of random graphs.
-      stochastic: sums of `W` that must be 1: of each `column`, each `row`, or both (`doubly`); `links` for neither.
-      product: execution strategy for multiplying by `W`, one of `PRODUCTS`; empty for the fastest.
+      stochastic: which sums of the mixing matrix `W` must be 1: `column` (each column), `row` (each row), `doubly`
+        (both) or `links` (no requirement).
+      product: how multiplication by `W` is implemented: `dense`, `gather` or `shift`. If empty, the fastest
+        implementation is chosen.
 
     Raises:
-      InputError: if a name is unknown, arguments do not fit, a file cannot be read, or the topology is invalid.
+      InputError: if a name is unknown, the arguments in `spec` are invalid, a file cannot be read, or the topology is
+        invalid.
 
     Examples:
       >>> from ddjax.networks import build_topology
@@ -179,7 +189,7 @@ def build_graph(spec: str, devices: int, seed: int = 0) -> "nx.Graph":
     """Build the graph that `spec` names on nodes `0 … devices − 1`, without self-loops.
 
     Raises:
-      InputError: if no fixed graph has this name, arguments do not fit, or a file cannot be read.
+      InputError: if no fixed graph has this name, the arguments in `spec` are invalid, or a file cannot be read.
 
     Examples:
       >>> from ddjax.networks import build_graph
@@ -238,7 +248,8 @@ def is_sparse(matrix: scipy.sparse.csr_array) -> bool:
     """Decide whether to store a mixing matrix in the sparse format `Links`.
 
     The sparse format is used if there are at least 64 devices, and each receives from at most an eighth of the others
-    on average. Then, as measured on a CPU, a sum over the links is faster than a dense matrix multiplication.
+    on average. For such matrices, measurements on a CPU show that a sum over the links is faster than a dense matrix
+    multiplication.
     """
     devices = matrix.shape[0]
     return devices >= 64 and matrix.nnz <= devices**2 / 8
@@ -270,9 +281,10 @@ def one_peer_exponential(request: Request) -> Topology:
 
 
 def base_k_plus_one(request: Request, k: int) -> Topology:
-    """Make a cycle of sparse graphs with their own weights; after one cycle, all devices have the exact average.
+    """Make the Base-(k+1) graph, a periodic sequence of sparse graphs that reaches the exact average in one period.
 
-    The number of devices is arbitrary. A device has at most `k` neighbours in a round (Takezawa et al., NeurIPS 2023).
+    The construction works for any number of devices, and prescribes its own mixing weights. A device has at most `k`
+    neighbours in a round (Takezawa et al., NeurIPS 2023).
     """
     if request.weights:
         raise InputError(f"this topology has its own mixing weights; leave out {request.weights!r}")
@@ -289,7 +301,7 @@ def random_matching(request: Request) -> Topology:
 
 
 def fresh_random_regular(request: Request, degree: int) -> Topology:
-    """Draw one random regular graph, and permute its devices in each round."""
+    """Draw one random regular graph, and randomly reassign the devices to its nodes in each round."""
     base = build_graph(f"random_regular:{degree}", request.devices, request.seed)
     if not base.number_of_edges():
         raise InputError("a graph without links cannot average; use a degree D of at least 1")
@@ -318,7 +330,7 @@ def from_file(request: Request, path: str) -> Topology:
 
 
 def _register_graph(name: str, *arguments: Argument) -> None:
-    """Register a graph; the function `name` in the module `graphs` makes it."""
+    """Register the function `graphs.<name>` as the topology `name`."""
 
     def build(devices: int, seed: int, *values: Any) -> "nx.Graph":
         from ddjax.networks import graphs  # loads NetworkX, which is slow

@@ -35,11 +35,11 @@ MIXING_WEIGHTS: Registry[Entry] = Registry("mixing weights")
 
 
 def default_weights(graph: "nx.Graph", stochastic: str = "doubly") -> str:
-    """Name the default weights of a graph.
+    """Return the name of the default rule for computing the mixing weights of a graph.
 
-    The default is `metropolis_hastings` on an undirected graph and `uniform` on a directed graph. If a directed graph
-    is not regular and `stochastic` is not `doubly`, the default is instead `column_uniform` (for `column`) or
-    `row_uniform`.
+    The default is `metropolis_hastings` on an undirected graph and `uniform` on a directed graph. However, a directed
+    graph that is not regular gets `column_uniform` if `stochastic` is `column`, and `row_uniform` if it is `row` or
+    `links`.
     """
     if not graph.is_directed():
         return "metropolis_hastings"
@@ -50,14 +50,15 @@ def default_weights(graph: "nx.Graph", stochastic: str = "doubly") -> str:
 
 
 def mixing_matrix(graph: "nx.Graph", weights: str = "") -> scipy.sparse.csr_array:
-    """Make a stochastic matrix on a graph, sparse `[N, N]` float64.
+    """Compute the mixing matrix of a graph, as a sparse float64 array `[N, N]`.
 
     Args:
       graph: directed or undirected graph on nodes `0 … N − 1`.
-      weights: name in `MIXING_WEIGHTS`; empty for `default_weights(graph)`.
+      weights: name of the rule in `MIXING_WEIGHTS` that computes the weights; empty for `default_weights(graph)`.
 
     Raises:
-      InputError: if the weights are unknown, or if they should be doubly stochastic but are not on this graph.
+      InputError: if the rule is unknown, or if it is meant to give a doubly stochastic matrix but does not on this
+        graph.
 
     Examples:
       >>> from ddjax.networks import build_graph, mixing_matrix
@@ -88,7 +89,7 @@ def metropolis_hastings(adjacency: Adjacency) -> scipy.sparse.csr_array:
 
 
 def uniform(adjacency: Adjacency) -> scipy.sparse.csr_array:
-    """Give each in-neighbour, and the device itself, the weight `1 / (d + 1)`.
+    """Give each in-neighbour, and the device itself, the weight `1 / (d + 1)`, where `d` is the in-degree.
 
     The matrix is doubly stochastic if every device has `d` in-neighbours and `d` out-neighbours.
     """
@@ -118,7 +119,10 @@ def row_uniform(adjacency: Adjacency) -> scipy.sparse.csr_array:
 
 
 def lazy(weights: Weights) -> Weights:
-    """Return weights `(I + W) / 2`, whose eigenvalues have no negative real part."""
+    """Turn a rule that computes the mixing matrix `W` into one that computes the lazy matrix `(I + W) / 2`.
+
+    No eigenvalue of the lazy matrix has a negative real part.
+    """
     return lambda adjacency: (_identity_matrix(adjacency) + weights(adjacency)) / 2
 
 

@@ -1,4 +1,4 @@
-"""Communication cost: exact counts of messages, and bytes as Python integers."""
+"""Communication cost, from exact message counts. Bytes are Python integers, so they cannot overflow."""
 
 import itertools
 import operator
@@ -24,7 +24,8 @@ class Bytes(NamedTuple):
       sent: bytes that each device sent, to other devices or to the server; `N` integers.
       received: bytes that each device received; `N` integers.
       server: bytes that the server sent.
-      busiest_link: bytes on the directed link (or on the way to or from the server) with the most traffic.
+      busiest_link: bytes on the directed link with the most traffic. Each device's uplink to the server and its
+        downlink also count as links.
     """
 
     sent: tuple[int, ...]
@@ -39,7 +40,7 @@ class Bytes(NamedTuple):
 
 
 def check_message_kinds(messages: Traffic, message_bytes: Traffic) -> None:
-    """Raise `InputError` if a kind of message is counted but has no size."""
+    """Raise `InputError` if `messages` counts a type of message whose size is missing from `message_bytes`."""
     for direction, counts in messages._asdict().items():
         sizes = getattr(message_bytes, direction)
         if unknown := sorted(counts.keys() - sizes.keys()):
@@ -50,7 +51,7 @@ def check_message_kinds(messages: Traffic, message_bytes: Traffic) -> None:
 
 
 def as_counts(messages: Traffic) -> Traffic:
-    """Copy counts to the host as int64; raise `InputError` if a count is not an integer."""
+    """Copy message counts to the host as int64; raise `InputError` if a count is not an integer."""
 
     def to_integers(counts: Any) -> np.ndarray:
         counts = np.asarray(counts)
@@ -64,7 +65,7 @@ def as_counts(messages: Traffic) -> Traffic:
 
 
 def count_bytes(messages: Traffic, message_bytes: Traffic, network: Network) -> Bytes:
-    """Compute the bytes of counted messages.
+    """Convert message counts into the numbers of bytes sent and received.
 
     Args:
       messages: counts as integer NumPy arrays.
@@ -100,9 +101,10 @@ def count_bytes(messages: Traffic, message_bytes: Traffic, network: Network) -> 
 
 
 def traffic_by_link(messages: Traffic, message_bytes: Traffic, network: Network) -> Iterator[dict[str, str | int]]:
-    """Yield a row for each directed link and kind of message with traffic; see `count_bytes`.
+    """Yield one table row for each directed link and each type of message that was sent over it.
 
-    In these rows, the sender or receiver `"server"` stands for the server.
+    A row holds the sender, the receiver, the type, the number of messages and their bytes. The server appears as
+    `"server"`. The arguments are those of `count_bytes`.
     """
     for direction, kinds in messages._asdict().items():
         for kind, counts in kinds.items():

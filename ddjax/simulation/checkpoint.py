@@ -88,7 +88,7 @@ class Checkpoints:
 
         Args:
           simulation: simulation whose state was saved.
-          upgrade: function that turns the state of a checkpoint of format 1 into a state of this version.
+          upgrade: function that converts a state saved in the old checkpoint format 1 to the current format.
 
         Raises:
           InputError: if there is no checkpoint, or if the last checkpoint is damaged or was written by an incompatible
@@ -164,7 +164,8 @@ class Checkpoints:
     def _progress(self, step: int) -> dict[str, Any]:
         """Read the metadata of a checkpoint: its format, training time, array shapes and last evaluation.
 
-        Checkpoints of format 1 (commit 442a648) hold only the evaluation; the shapes come from the arrays.
+        In the old format 1 (commit 442a648), the metadata hold only the evaluation, so the shapes are read from the
+        saved arrays.
         """
         orbax, folder = _import_orbax(), self.directory.absolute() / str(step)
         if not (folder / "evaluation").exists():
@@ -178,7 +179,10 @@ class Checkpoints:
         return {"format": 1, "seconds_train": last["seconds_train"], "shapes": shapes, "evaluation": last}
 
     def _check(self, step: int, measures: Measures, last: Evaluation) -> None:
-        """Reject a state whose metrics differ from the saved ones, because format 1 has no digest of the data."""
+        """Raise `InputError` if the restored state's metrics `measures` differ from the saved evaluation `last`.
+
+        This detects a changed dataset for checkpoints in the old format 1, which store no hash of the data.
+        """
         pairs = {
             last.metric: (last.score.mean(), measures.score.mean()),
             "disagreement": (last.disagreement, measures.disagreement),
@@ -201,7 +205,10 @@ def _arrays_by_path(snapshot: Snapshot) -> dict[str, Any]:
 
 
 def _ignore_closed_loop_errors(hook: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Wrap `hook` to drop the "Event loop is closed" errors that concurrent readers raise after one reader fails."""
+    """Wrap the error handler `hook` so that it ignores "Event loop is closed" errors.
+
+    When one of several concurrent reads of a checkpoint fails, the others raise this error.
+    """
 
     def filtered(report: Any) -> None:
         if str(report.exc_value) != "Event loop is closed":

@@ -23,7 +23,8 @@ class DivergenceMonitor(NamedTuple):
     a run, or on where the run is interrupted.
 
     Attributes:
-      level: `[N]` private loss, smoothed over about twenty optimizer steps; it begins at `start`.
+      level: `[N]` moving average of the training loss on private data, over about twenty optimizer steps. Its initial
+        value is `start`.
       start: `[N]` initial loss; infinite if monitoring is disabled.
     """
 

@@ -16,7 +16,9 @@ from ddjax.types import Algorithm, Info, Problem, PyTree, Traffic
 
 
 class ChurnState(NamedTuple):
-    """State of an algorithm whose devices go online and offline; other attributes are looked up in `state`.
+    """State of an algorithm whose devices go online and offline.
+
+    The fields of the wrapped `state` can be read directly as attributes of this object.
 
     Attributes:
       state: state of the algorithm.
@@ -32,10 +34,10 @@ class ChurnState(NamedTuple):
 
 
 def with_faults(algorithm: Algorithm) -> Algorithm:
-    """Wrap an algorithm so that it runs on a `Faulty` topology.
+    """Wrap an algorithm to simulate the faults of a `Faulty` topology, such as device dropout and lost messages.
 
-    All faults are drawn from the keys of the run and its rounds, in the same way for all algorithms. Under partial
-    participation, the participants are the devices that `fedavg` samples for the same fraction.
+    Faults depend only on the PRNG keys of the run and its rounds, so all algorithms meet the same faults. Under partial
+    participation, the same devices take part that `fedavg` would sample at that participation rate.
     """
 
     def init(key: jax.Array, problem: Problem) -> Any:
@@ -135,7 +137,7 @@ def _mask_absent(present: jax.Array, info: Info) -> Info:
 
 
 def _split_lost_messages(messages: Traffic, by_link: jax.Array, by_device: jax.Array) -> Traffic:
-    """Count the messages on failed links under separate kinds, whose names begin with `LOST`."""
+    """Split each message count into delivered and lost messages; the keys of the lost ones get the prefix `LOST`."""
 
     def split_lost(kinds: dict[str, Any], works: jax.Array) -> dict[str, Any]:
         arrived = {kind: counts * works for kind, counts in kinds.items()}

@@ -10,10 +10,10 @@ from ddjax.simulation.simulation import Simulation
 def estimate_run_memory(simulation: Simulation) -> tuple[int, int]:
     """Estimate the minimum and the peak memory of a run, in bytes per accelerator (on a CPU, per host).
 
-    The minimum consists of the problem and the state, which are replicated or sharded over the accelerators. The
-    peak adds the arrays that a round creates; see `footprint.peak_bytes`. The estimate is rough: a CPU process needs
-    0.5 to 1.1 times the estimated peak, plus 0.2 GB at startup, and a TPU's compiler plans for 0.6 to 2.3 times the
-    peak.
+    The minimum consists of the problem's data and the algorithm's state, which are replicated or sharded over the
+    accelerators. The peak adds the arrays that a round creates; see `footprint.peak_bytes`. The estimate is rough: a
+    CPU process needs 0.5 to 1.1 times the estimated peak, plus 0.2 GB at startup, and the TPU compiler allocates 0.6 to
+    2.3 times the estimated peak.
     """
     shards, platform = simulation.mesh.size, sharding.mesh_platform(simulation.mesh)
     local_shards = len(simulation.mesh.local_devices) if platform == "cpu" else 1  # shards that share one memory

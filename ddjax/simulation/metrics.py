@@ -23,19 +23,22 @@ _SAMPLE = 8  # examples from which the memory of an evaluation is estimated
 
 
 class Measures(NamedTuple):
-    """Result of one evaluation.
+    """Result of one evaluation of all devices.
+
+    Ensemble score and disagreement cover only the *scored* devices, which excludes Byzantine devices.
 
     Attributes:
       score: `[N]` metric of each device on the test set: accuracy, or the mean of `‖f(x) − y‖²`; NaN for a Byzantine
         device.
       ensemble_score: `[]` metric of the mean soft decision of the scored devices on the test set.
-      disagreement: `[]` mean over scored devices and reference examples of `‖s_n(x) − s̄(x)‖²`; without a reference
-        set, over test examples.
-      finite: `[N]` whether the score of a device and the squares of all its soft decisions on the reference set are
-        finite.
+      disagreement: `[]` mean of `‖s_n(x) − s̄(x)‖²`, the squared distance between a device's soft decision and the mean
+        soft decision, over scored devices and reference examples. Without a reference set, the test examples are used.
+      finite: `[N]` whether a device's test score is finite, and so are the squares of its soft decisions on the
+        reference set.
       private_score: `[N]` metric of each device on its local test set (`Problem.private_test`), NaN for a Byzantine
         device and for a device without such examples; `None` if no device has any.
-      average_score: `[]` metric of the average model on the test set; `None` if there is no such model.
+      average_score: `[]` test metric of the model with the devices' averaged parameters; `None` if there is no such
+        model.
       private_measures: `[P]` score of each example in `Problem.private_test`; `None` without such examples. The mean
         over a device's examples is its `private_score`.
       balanced_score: `[N]` metric of each device on the test set, with all classes weighted equally; NaN for a
@@ -62,14 +65,14 @@ def evaluate_devices(
     scored: jax.Array | None = None,
     weights: jax.Array | None = None,
 ) -> Measures:
-    """Evaluate soft decisions on the test set and the reference set, a block of examples at a time.
+    """Evaluate the devices' predictions on the test set and the reference set, one batch of examples at a time.
 
     Args:
       predict: `x [B, …] → [N, B, K]` soft decisions.
       problem: problem whose test set and reference set are used.
-      average: `x [B, …] → [B, K]` soft decisions of the average model, if there is one.
-      scored: `[N]` bool, the devices whose predictions count; `None` if all do.
-      weights: `[T]` weights of the test examples for the `balanced_score`; `None` for no such score.
+      average: `x [B, …] → [B, K]` soft decisions of the model with the devices' averaged parameters, if there is one.
+      scored: `[N]` bool, the devices to include in the metrics; `None` to include all.
+      weights: `[T]` weights of the test examples for the `balanced_score`; `None` to skip that score.
     """
     devices, measure = problem.private_counts.shape[0], infer_task(problem.y).measure
 
@@ -117,7 +120,9 @@ def evaluate_devices(
 
 
 def class_weights(y: Any) -> Any:
-    """Return `[T]` weights that sum to 1, and give all classes the same total weight; `None` for regression.
+    """Return a weight for each label in `y` `[T]`, such that all classes have the same total weight.
+
+    The weights sum to 1. For regression targets, the result is `None`.
 
     If `y` is a `jax.ShapeDtypeStruct`, so is the result.
     """
@@ -160,13 +165,16 @@ def score_local_test_sets(
 
 
 def decisions_per_example(predict: Callable[[jax.Array], jax.Array], x: jax.Array) -> int:
-    """Count the soft decisions of all devices for one example; a decision over many classes counts several times."""
+    """Count the soft decisions that all devices together compute for one example, to size evaluation batches.
+
+    A soft decision over many classes takes more memory, so it counts once per `_CLASSES` classes.
+    """
     s = jax.eval_shape(predict, jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype))
     return s.shape[0] * max(1, s.shape[-1] // _CLASSES)
 
 
 def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
-    """Apply `function` to blocks of examples, and join its results (`[…, block]`) into `[…, examples]`.
+    """Apply `function` to the examples in batches (blocks), and concatenate its results along their last axis.
 
     Args:
       function: function that takes one block from each array in `examples`.
@@ -192,7 +200,7 @@ def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
 
 
 def _convolves(program: Jaxpr) -> bool:
-    """Return whether a program calls one of the CPU kernels."""
+    """Return whether a jaxpr contains an FFI call, which indicates one of ddjax's custom CPU convolution kernels."""
     return any(step.primitive.name == "ffi_call" for step in program.eqns) or any(map(_convolves, subjaxprs(program)))
 
 
@@ -234,7 +242,7 @@ def _balanced_accuracy(correct: np.ndarray, y: np.ndarray, holders: np.ndarray, 
 
 
 def _r2_score(errors: np.ndarray, y: np.ndarray, holders: np.ndarray, devices: int) -> np.ndarray:
-    """Compute `R²` from the mean squared errors on each device's examples, and their targets `[M, K]`."""
+    """Compute each device's `R²` from its mean squared error (`errors`) and the targets `y` `[M, K]` that it holds."""
     origin = np.zeros((devices, y.shape[1]))
     origin[holders] = y  # shift by one target of each device, so that constant targets have a variance of exactly 0
     count = np.bincount(holders, minlength=devices)

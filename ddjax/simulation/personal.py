@@ -26,13 +26,13 @@ def personalize(population: Population, key: jax.Array, state: Any, problem: Pro
 
     Args:
       population: the devices.
-      key: key of the minibatches.
+      key: PRNG key for sampling minibatches.
       state: state of any algorithm in which devices or a server have models; it does not change.
       problem: problem with the private examples.
       steps: number of optimizer steps.
 
     Raises:
-      InputError: the state holds no models.
+      InputError: if the state contains no model parameters.
     """
     check_has_models(state)
     server = not hasattr(state, "devices")
@@ -57,7 +57,7 @@ def evaluate_personalized(simulation: Simulation, state: Any, seed: int, steps: 
       The scores `[N]`, NaN for a Byzantine device and for a device without a local test set.
 
     Raises:
-      DivergedError: a device diverges in these steps.
+      DivergedError: if a device diverges during fine-tuning.
     """
     score, finite = simulation.apply(_personalized_scorer(steps), state, np.uint32(seed))
     if not finite.all():

@@ -1,4 +1,4 @@
-"""Compiled programs that share large constants, such as the parameters of a pretrained model."""
+"""Jitted functions that share large constants, such as the parameters of a pretrained model."""
 
 from collections.abc import Callable
 from typing import Any
@@ -22,7 +22,7 @@ class Program:
 
     Args:
       function: function of arrays.
-      mesh: mesh on which the program runs.
+      mesh: mesh on which the function runs.
       static_argnums: positions of the arguments that are not arrays.
       donate_argnums: positions of the arguments whose buffers the result may reuse.
       **options: further options of `jax.jit`.
@@ -48,7 +48,10 @@ class Program:
         self._with_constants: Any = jax.jit(run, static_argnums=(0, 1), donate_argnums=donated, **options)
 
     def _prepared(self, arguments: tuple) -> tuple[Any, tuple]:
-        """Return the function to call or lower, and its arguments; JAX traces only once per set of argument shapes."""
+        """Return the jitted function to call or lower, and its arguments, which include any large constants.
+
+        Repeated calls are cheap, because JAX traces only once for each set of argument shapes.
+        """
         traced = self._jitted.trace(*arguments)
         program = traced.jaxpr
         if not any(constant.nbytes >= _LARGE for constant in program.consts):
@@ -69,11 +72,11 @@ class Program:
         return copy
 
     def __call__(self, *arguments: Any) -> Any:
-        """Run the program."""
+        """Call the compiled function."""
         function, arguments = self._prepared(arguments)
         return function(*arguments)
 
     def lower(self, *arguments: Any) -> jax.stages.Lowered:
-        """Lower the program for arguments, or for their shapes."""
+        """Lower the function, as `jax.jit(f).lower` does; `arguments` may be arrays or only their shapes."""
         function, arguments = self._prepared(arguments)
         return function.lower(*arguments)

@@ -33,19 +33,21 @@ class Evaluation(NamedTuple):
       metric: name of the metric: `accuracy`, or `mse`, the mean of `‖f(x) − y‖²`.
       score: `[N]` metric of each device on the test set; NaN for a Byzantine device.
       ensemble_score: metric of the mean soft decision of the honest devices.
-      disagreement: mean over honest devices and reference examples of `‖s_n(x) − s̄(x)‖²`.
+      disagreement: mean of `‖s_n(x) − s̄(x)‖²`, the squared distance between a device's soft decision and the mean soft
+        decision, over honest devices and reference examples.
       loss: private loss, averaged over the optimizer steps since the last evaluation; NaN without such steps.
-      distillation_loss: divergence from the targets, averaged in the same way.
-      steps: number of optimizer steps of all devices since round 0, without the passes over reference examples that
-        some algorithms make, such as `ds_fl`.
+      distillation_loss: divergence of the soft decisions from the distillation targets, averaged like `loss`.
+      steps: number of optimizer steps of all devices since round 0. Separate epochs on the reference set, as in
+        `ds_fl`, are not counted.
       bytes: exact traffic since round 0.
       seconds_train: seconds spent on training rounds since the run began, without compilation and evaluation.
-      seconds: for each hardware profile, the simulated seconds until the last device finished the round; empty without
-        a `Timing`.
+      seconds: for each hardware profile, the simulated seconds until the last device finished the round; empty if the
+        simulation has no `Timing`.
       joules: for each hardware profile, the simulated energy since round 0, averaged over devices.
       private_score: `[N]` metric of each device on its local test set, NaN for a Byzantine device and for a device
         without a local test set; `None` without `Problem.private_test`.
-      average_score: metric of the average model on the test set; `None` if devices do not average their parameters.
+      average_score: test metric of the model with the devices' averaged parameters; `None` if devices do not average
+        their parameters.
       measured: results, by name, of the measurements that an `Experiment` takes after its last round (see
         `experiments.options.measurements`).
       further_scores: additional scores `[N]` of the devices by name, such as `balanced_accuracy` or `r2` (see
@@ -71,7 +73,7 @@ class Evaluation(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """Progress that a live display shows; see `iterate`.
+    """Progress of a run, which `iterate` reports to its callback for a live display.
 
     Attributes:
       round: number of rounds done.
@@ -96,13 +98,16 @@ def iterate(
     progress: Callable[[Progress], None] = lambda progress: None,
     interrupted: Callable[[], bool] = lambda: False,
 ) -> Iterator[tuple[Snapshot, Evaluation]]:
-    """Yield a snapshot and an evaluation at the start, after every `eval_every` rounds, and after the last round.
+    """Run a simulation, and yield pairs of a snapshot (the state of the run) and an evaluation.
 
-    The arrays of a snapshot are donated to the next rounds, so use or copy them before the iteration continues.
+    A pair is yielded at the start, after every `eval_every` rounds, and after the last round.
+
+    The next rounds reuse the buffers of a snapshot (JAX buffer donation), so use or copy its arrays before the
+    iteration continues.
 
     Args:
       simulation: simulation to run.
-      key: key of the run; see `Simulation.advance`.
+      key: PRNG key of the run; see `Simulation.advance`.
       rounds: number of rounds of the whole run.
       eval_every: number of rounds between two evaluations.
       resume: snapshot and last evaluation of a run to resume; this pair is yielded first.
@@ -173,7 +178,10 @@ def iterate(
 
 
 def evaluate_snapshot(simulation: Simulation, snapshot: Snapshot, last: Evaluation) -> Evaluation:
-    """Evaluate the snapshot with which an interrupted `iterate` ended; `last` is the evaluation that came with it."""
+    """Evaluate the final snapshot of a run that was interrupted between two evaluations.
+
+    `last` is the earlier evaluation that `iterate` yielded together with this snapshot.
+    """
     state, messages, totals, seconds = snapshot
     if int(state.round) == last.round:
         return last
@@ -182,7 +190,10 @@ def evaluate_snapshot(simulation: Simulation, snapshot: Snapshot, last: Evaluati
 
 
 def _synchronize_stop(until: int, ended: bool) -> tuple[int, bool]:
-    """Synchronize the next stop and the decision to end across processes, whose clocks and signals differ."""
+    """Make all processes agree on the round `until` at which to pause next, and on whether the run was interrupted.
+
+    The processes could otherwise disagree, because each has its own clock and receives its own signals.
+    """
     if jax.process_count() == 1:
         return until, ended
     proposals = multihost_utils.process_allgather(np.array([until, ended], np.int32))
@@ -232,7 +243,7 @@ def run(
     Args:
       algorithm: algorithm to run.
       problem: problem on which to run the algorithm.
-      key: key of the run.
+      key: PRNG key of the run.
       rounds: number of rounds.
       eval_every: number of rounds between two evaluations.
 

@@ -22,7 +22,8 @@ class Candidates(NamedTuple):
       num_clients: `m`, the number of devices to select.
       round: `[]` number of rounds done.
       examples: `[N]` number of private examples.
-      last_round: `[N]` the last round in which a device answered, counted from 0; −1 if it never did.
+      last_round: `[N]` the last round in which a device sent an update to the server, counted from 0; −1 if it never
+        did.
       loss: `[N]` the mean training loss that a device reported in that round; infinite if it has reported none.
     """
 
@@ -38,7 +39,7 @@ class SelectionRule(NamedTuple):
 
     Attributes:
       priority: `(key, Candidates) → [N]`; the server selects the `m` devices with the highest priorities.
-      reads_loss: whether devices report their training loss, which adds one number to each answer.
+      reads_loss: whether devices report their training loss, which adds one number to each upload.
       equal_weights: whether the server gives the selected devices equal weights, instead of weights proportional to
         their numbers of examples.
     """
@@ -58,10 +59,11 @@ def _draw_by_examples(key: jax.Array, devices: Candidates) -> jax.Array:
 
 
 def select_by_loss(factor: float = 2) -> SelectionRule:
-    """Make Power-of-Choice with reported losses (`rpow-d` of Cho, Wang, Joshi, AISTATS 2022).
+    """Make the Power-of-Choice selection rule with reported losses (`rpow-d` of Cho, Wang, Joshi, AISTATS 2022).
 
-    To select `m` devices, the server draws `factor · m` candidates in proportion to their numbers of examples, and
-    keeps the `m` whose last reported loss is highest. Devices that have not reported yet come first.
+    To select `m` devices, the server draws `factor · m` candidates with probabilities proportional to their numbers of
+    examples, and keeps the `m` whose last reported loss is highest. Candidates that have never reported a loss are
+    preferred to all others.
     """
 
     def priority(key: jax.Array, devices: Candidates) -> jax.Array:
@@ -77,13 +79,14 @@ def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: f
     """Wrap an algorithm so that `rule` selects its clients, in place of the sampling in `fedavg.draw_clients`.
 
     Args:
-      algorithm: the algorithm; its state gets the additional field `reports`.
-      rule: the rule.
+      algorithm: the algorithm; its state gets the additional field `reports`, with the round and the loss of each
+        device's last update.
+      rule: the client selection rule.
       fraction: the fraction of the devices that take part in a round; must be below 1.
 
     Raises:
       InputError: if `fraction` is not below 1. The returned algorithm's `check` also raises this error if the rule
-        reads losses under DP-SGD.
+        needs reported losses and the devices use DP-SGD, whose privacy guarantee does not cover those losses.
 
     Examples:
       >>> fedavg = ddjax.fedavg(ddjax.Population([ddjax.Group(learner, 4)], batch_size=16), fraction=0.5)
@@ -133,7 +136,11 @@ def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: f
 
 
 def _with_reports(state: Any, reports: tuple[jax.Array, jax.Array]) -> Any:
-    """Add the field `reports` to a state without nesting it, as faults and model saving expect top-level fields."""
+    """Return a copy of `state` with the additional field `reports`.
+
+    The state is extended rather than wrapped, because fault simulation and model saving expect its fields at the top
+    level.
+    """
     fields = state._asdict() | {"reports": reports}
     return _state_type(tuple(fields))(**fields)
 

@@ -1,4 +1,4 @@
-"""Algorithm that is compiled for a problem: one jitted loop over the rounds between two evaluations."""
+"""Compilation of an algorithm for a problem; all rounds between two evaluations run in one jitted loop."""
 
 import copy
 from collections.abc import Callable
@@ -28,15 +28,16 @@ from ddjax.types import Algorithm, Info, Problem, Traffic
 
 
 class Totals(NamedTuple):
-    """Sums over rounds.
+    """Statistics that are accumulated over the rounds since the last evaluation.
 
     Attributes:
-      info: sum of `Info`.
+      info: losses, optimizer steps and message counts, summed over these rounds.
       watch: divergence monitor, which follows the private losses over the whole run.
       failed: `[N]` whether each device had diverged after the last round.
       times: `[N, P]` simulated times of the devices under `P` hardware profiles, relative to the slowest device's time
         at the last evaluation; `None` if the simulation has no `Timing`.
-      trained: `[N]` number of rounds in which each device took steps; `None` without a `Timing`.
+      trained: `[N]` number of rounds in which each device took optimizer steps; `None` if the simulation has no
+        `Timing`.
     """
 
     info: Info
@@ -46,7 +47,7 @@ class Totals(NamedTuple):
     trained: Any = None
 
     def after(self, info: Info, timing: Timing | None, message_bytes: Traffic) -> "Totals":
-        """Return the totals with one more round."""
+        """Return the totals after adding one more round, whose metrics are `info`."""
         watch = self.watch.follow(info)
         failed = ~jnp.isfinite(info.loss + info.distillation_loss) | watch.diverged
         totals = Totals(jax.tree.map(jnp.add, self.info, info), watch, failed)
@@ -61,9 +62,9 @@ class Snapshot(NamedTuple):
 
     Attributes:
       state: state of the algorithm.
-      messages: `Traffic` of int64 counts from round 0 to the last evaluation, on the host.
-      totals: totals over the rounds since that evaluation.
-      seconds_train: seconds of training rounds, as in `Evaluation`.
+      messages: numbers of messages sent from round 0 to the last evaluation, as int64 arrays on the host.
+      totals: losses, steps and message counts accumulated since that evaluation.
+      seconds_train: seconds spent on training rounds so far, as in `Evaluation`.
     """
 
     state: Any
@@ -76,16 +77,16 @@ class Snapshot(NamedTuple):
 class Simulation:
     """Algorithm compiled for a problem; one compilation serves any number of rounds and runs.
 
-    The device axis is sharded over a mesh, which may span several hosts. Every process must make the same calls with
-    the same arguments.
+    The axis of the simulated devices is sharded over a mesh of accelerators, which may span several hosts. Every
+    process must make the same calls with the same arguments.
 
     Args:
       algorithm: algorithm to run, or a function that makes the algorithm from `hyperparameters`.
       problem: problem on which to run the algorithm; its arrays are copied to the accelerators that need them. A
-        problem that holds shapes (`jax.ShapeDtypeStruct`) instead of data is enough to `lower` programs.
+        problem that holds shapes (`jax.ShapeDtypeStruct`) instead of data is enough for calling `lower`.
       mesh: mesh with the axis `devices`; `None` for all accelerators.
-      hyperparameters: pytree of numbers. On one shard, they are inputs of the compiled program, like the problem, so
-        that `with_problem` can replace them. On a mesh of several shards, they are constants of the program.
+      hyperparameters: pytree of numbers. If the mesh has one accelerator, they are inputs of the compiled code, so
+        `with_problem` can replace them without recompiling. If it has several, they are compiled in as constants.
       timing: speeds of the devices, to simulate time and energy; `None` to simulate neither.
 
     Raises:
@@ -136,7 +137,7 @@ class Simulation:
         return self._make(self.hyperparameters)
 
     def _make(self, traced: Any) -> Algorithm:
-        """Make the algorithm with these hyperparameters, inside or outside a compiled program."""
+        """Build the algorithm from the hyperparameters `traced`, which may be concrete values or JAX tracers."""
         algorithm = self._algorithm
         if not isinstance(algorithm, Algorithm):
             # A function that is mapped over several shards must not close over a traced value.
@@ -144,7 +145,7 @@ class Simulation:
         return with_faults(algorithm) if self._faulty else algorithm
 
     def _trace(self, state: Any) -> jax.stages.Traced:
-        """Trace a round with a state of these shapes."""
+        """Trace one round of the algorithm; only the shapes and dtypes of `state` are used."""
         round = jax.jit(lambda key, state, problem, values: self._make(values).round(key, state, problem))
         key = jax.eval_shape(jax.random.key, 0)
         with waiting_for("tracing a round"), jax.set_mesh(self.mesh):
@@ -227,16 +228,17 @@ class Simulation:
         return tree_shapes(place_problem(described, self.mesh, self._groups)) == tree_shapes(self.problem)
 
     def with_problem(self, problem: Problem, hyperparameters: Any = None, timing: Timing | None = None) -> "Simulation":
-        """Apply the same compiled programs to another problem, with other hyperparameters.
+        """Return a simulation of another problem, with other hyperparameters, that reuses this one's compiled code.
 
         Args:
           problem: problem for which `fits` returns true.
-          hyperparameters: pytree with the structure of the current hyperparameters. On one shard, its values may differ
-            from the current values; on several shards, they must be the same.
+          hyperparameters: pytree with the structure of the current hyperparameters. Its values may differ from the
+            current ones only if the mesh has a single accelerator.
           timing: speeds of the devices, with the same shapes as the current `timing`.
 
         Raises:
-          ValueError: if the problem does not fit, or if the hyperparameters change on a mesh of several shards.
+          ValueError: if the problem has other shapes than the current one, or if the hyperparameters change on a mesh
+            of several accelerators.
           InputError: if the algorithm rejects the problem.
         """
         placed = place_problem(problem, self.mesh, self._groups)
@@ -252,7 +254,10 @@ class Simulation:
         return clone
 
     def with_algorithm(self, algorithm: Algorithm, state: Any) -> "Simulation":
-        """Compile another algorithm for the same problem and messages; `state` gives the shapes of its state."""
+        """Return a simulation of another algorithm on the same problem; `state` gives the shapes of its state.
+
+        The new algorithm must send the same types and sizes of messages as the current one.
+        """
         clone = copy.copy(self)
         clone._algorithm, clone._faulty = algorithm, False
         clone.shapes, clone.layout = self.shapes._replace(state=state), sharding.stacked_shardings(self.mesh, state)
@@ -260,22 +265,22 @@ class Simulation:
         return clone
 
     def _place(self, tree: Any, layout: Any = None) -> Any:
-        """Place arrays, which are the same in every process, on the mesh."""
+        """Place arrays on the mesh; every process must pass the same values."""
         return sharding.place_on_mesh(tree, layout or sharding.replicated_sharding(self.mesh))
 
     def _stream(self, key: jax.Array, number: int) -> jax.Array:
-        """Derive a random stream from the key of the run, on the mesh."""
+        """Derive the PRNG key `fold_in(key, number)`, and place it on the mesh."""
         bits = self._place(np.asarray(jax.random.key_data(jax.random.fold_in(key, number))))
         return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(key))
 
     @renamed_parameters(what="program")
     def lower(self, program: str = "advance") -> jax.stages.Lowered:
-        """Lower a compiled program from shapes alone.
+        """Lower the training loop or the evaluation (as `jax.jit(f).lower` does), using only the shapes of the inputs.
 
         Nothing is computed, so the accelerators need not be present.
 
         Args:
-          program: `advance`, the loop over rounds, or `measure`, an evaluation.
+          program: what to lower: `advance` (the loop over rounds) or `measure` (the evaluation).
         """
         state = self._place(self.shapes.state, self.layout)
         with jax.set_mesh(self.mesh):
@@ -308,12 +313,12 @@ class Simulation:
         return measures
 
     def zeros(self) -> Totals:
-        """Return the totals before any round, with a divergence monitor that accepts any finite loss."""
+        """Return `Totals` whose sums are zero, and whose divergence monitor accepts any finite loss."""
         zeros = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), self.shapes.totals)
         return self._place(zeros._replace(watch=zeros.watch._replace(start=zeros.watch.start + np.inf)))
 
     def renew(self, totals: Totals) -> Totals:
-        """Return the totals after an evaluation: the sums are reset, and the monitor and simulated times continue."""
+        """Reset the sums in `totals` after an evaluation, but keep the divergence monitor and the simulated times."""
         renewed = self.zeros()._replace(watch=totals.watch)
         if not self.timing:
             return renewed
@@ -321,7 +326,7 @@ class Simulation:
         return renewed._replace(times=self._place(times - times.max(0)))  # small values keep their precision in float32
 
     def begin(self, state: Any) -> Totals:
-        """Return the totals before the first round; the losses of `state` are the baseline for detecting divergence."""
+        """Return the initial `Totals` of a run; the losses of `state` become the baseline for detecting divergence."""
         state = self._place(state, self.layout)
         with jax.set_mesh(self.mesh):
             return self.zeros()._replace(watch=self._watch(state, self.problem, self.hyperparameters))
@@ -358,12 +363,14 @@ class Simulation:
     def record(
         self, key: jax.Array, state: Any, rounds: Any, measure: Callable[[Any, Problem], Any]
     ) -> tuple[Any, Any]:
-        """Run rounds and measure along the way, all in one compiled loop; each round uses the same key as in `advance`.
+        """Train, and call `measure` after each of the given `rounds`, all in one compiled loop.
+
+        Each round uses the same PRNG key as in `advance`.
 
         If a device diverges, the run stops, and all later results are NaN.
 
         Args:
-          key: key of the run.
+          key: PRNG key of the run.
           state: state from `init` or `advance`.
           rounds: `[T]` increasing numbers of rounds after which to measure.
           measure: function `(state, problem)` that returns a pytree; each function is compiled once.
@@ -380,7 +387,7 @@ class Simulation:
             self._record.lower(*self._to_record(key, state, rounds), measure).compile()
 
     def _to_record(self, key: jax.Array, state: Any, rounds: Any) -> tuple:
-        """Place the arguments of the loop of `record`."""
+        """Return the arguments for the compiled loop behind `record`, placed on the mesh."""
         placed = self._place(state, self.layout)
         rounds = self._place(np.asarray(rounds, np.int32))
         return self._stream(key, 1), placed, self.problem, self.hyperparameters, rounds

@@ -22,7 +22,8 @@ class Timing:
     """Speed and power draw of `N` devices under `P` hardware profiles, from which time and energy are simulated.
 
     Rounds are synchronous. In a round, a device computes, sends all its messages at once, and waits for its neighbours'
-    messages. Device `n` begins the round at the time `t_n`, sends `S_n` bytes and receives `R_n` bytes:
+    messages. Device `n` begins the round at the time `t_n`, sends `S_n` bytes and receives `R_n` bytes. Below,
+    `step_n`, `phase_n`, `send_n` and `receive_n` are its values of the attributes with these names.
 
     - It finishes computing at `c_n = t_n + steps · step_n + phase_n`.
     - It finishes sending at `s_n = c_n + S_n · send_n`, because its links share its upload bandwidth.
@@ -31,25 +32,25 @@ class Timing:
       complete. The latency `l_mn` is the mean of the two devices' latencies.
     - It begins the next round at `max(s_n, r_n)`.
 
-    Relayed messages, whose kind has the prefix `RELAYED`, travel along a tree. A device sends them last, and only after
-    the relayed messages that are addressed to it have arrived.
+    Relayed messages (those whose type name begins with `RELAYED`) travel along a tree. A device sends them last, and
+    only after the relayed messages that are addressed to it have arrived.
 
     A server waits for the last device, until `u = max_n (c_n + S_n · send_n + latency_n / 2)`. Its answer has arrived
-    at `u + latency_n / 2 + R_n · receive_n`. Devices without a message have no latency. `order` says when a device
-    computes and when the server sends: in answer to the uploads or, as in `fedavg`, before the local steps. A message
-    that is lost takes as long as one that arrives.
+    at `u + latency_n / 2 + R_n · receive_n`. No latency is added for a device that sends or receives nothing. The
+    attribute `order` says whether the server sends in answer to the uploads or, as in `fedavg`, before the local steps.
+    A message that is lost takes as long as one that arrives.
 
     If some device takes no step in a round because it does not participate, all devices begin the next round together,
     when the slowest has finished. A device that does not participate uses no energy.
 
-    The model ignores the server's processing time (including the sequential polling of devices in `dynamic_averaging`),
-    pauses of a download between two messages, and packet headers. It also ignores the energy of waiting devices and of
-    the server.
+    This timing model ignores the server's processing time (including the sequential polling of devices in
+    `dynamic_averaging`), pauses of a download between two messages, and packet headers. It also ignores the energy of
+    waiting devices and of the server.
 
     Attributes:
       names: names of the profiles.
       step: `[N, P]` seconds of an optimizer step.
-      phase: `[N, P]` seconds per round that a device needs to compute its messages, besides its steps.
+      phase: `[N, P]` seconds per round that a device needs to compute its messages, in addition to its optimizer steps.
       send: `[N, P]` seconds to send a byte.
       receive: `[N, P]` seconds to receive a byte.
       latency: `[N, P]` round-trip time in seconds between a device and the network core.
@@ -57,8 +58,8 @@ class Timing:
       radio_watts: `[N, P]` power while a device sends or receives.
       links: receivers and senders `[E]` of the links, sorted by receiver; `None` if message counts are dense `[N, N]`
         arrays.
-      digest: `[N, P]` seconds per round that a device needs to learn from the messages that it receives, besides its
-        steps; `None` for none.
+      digest: `[N, P]` seconds per round that a device needs to learn from the messages that it receives, in addition to
+        its optimizer steps; `None` if this takes no time.
       order: order of the stages of a round. The computing stages are `steps`, `phase` and `digest`. The communication
         stages are `peer` (between devices), `up` (to the server) and `down` (from the server).
     """
@@ -99,7 +100,7 @@ class Timing:
         return jnp.where((steps == 0).any(), times.max(0), times)
 
     def _peer(self, times: jax.Array, messages: Traffic, message_bytes: Traffic) -> jax.Array:
-        """Return the times at which the devices have exchanged all messages, if they begin at `times`."""
+        """Return the times at which the devices finish exchanging messages with peers, if they begin at `times`."""
         traffic = {kind: counts * float(message_bytes.peer[kind]) for kind, counts in messages.peer.items()}
         waves = [traffic.pop(kind) for kind in list(traffic) if kind.startswith(RELAYED)]
         if traffic:
@@ -147,12 +148,12 @@ class Timing:
         return jnp.where(received > 0, jnp.maximum(done, arrived), done)
 
     def timed(self, evaluation: Any, last: Any, totals: Any) -> Any:
-        """Return an `Evaluation` with its simulated seconds and joules.
+        """Return `evaluation` with the simulated time (`seconds`) and energy (`joules`) filled in.
 
         Args:
           evaluation: the evaluation without simulated time and energy.
           last: previous evaluation; `None` in round 0.
-          totals: `Totals` of the rounds since then.
+          totals: `Totals` of the rounds since the previous evaluation.
         """
         if last is None:
             zeros = dict.fromkeys(self.names, 0.0)

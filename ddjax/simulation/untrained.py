@@ -15,16 +15,17 @@ from ddjax.types import Algorithm, Info, Problem
 
 
 def dry_run_simulation(simulation: Simulation) -> Simulation:
-    """Return a simulation with the same messages and optimizer steps in every round, but without training.
+    """Return a simulation that counts the same messages and optimizer steps as `simulation`, but does not train.
 
-    Dead-code elimination keeps only the part of a round that determines the counts of messages and steps. Evaluations
-    then have the steps, bytes, times and energies of a run, but no meaningful scores.
+    Dead-code elimination keeps only the part of a round that determines the counts of messages and steps. The
+    evaluations of the returned simulation report the steps, bytes, time and energy of a real run, but their scores are
+    meaningless.
 
     Args:
       simulation: simulation on a mesh of one accelerator.
 
     Raises:
-      InputError: the messages depend on what the devices learn.
+      InputError: if the message counts depend on learned values, and so cannot be computed without training.
     """
     traced, shapes = simulation.traced, simulation.shapes.state
     _, info = traced.out_info
@@ -33,7 +34,10 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
     train, inputs = jaxpr_as_fun(traced.jaxpr), jax.tree.leaves(traced.in_avals)
 
     def counting(needed: list[bool]) -> tuple[export.Exported, list[bool]]:
-        """Return a round that computes only counts and `needed` state leaves, plus a mask of the leaves it reads."""
+        """Export a round that computes only the step and message counts and the state leaves marked in `needed`.
+
+        Also return a mask of the state leaves that this reduced round reads.
+        """
 
         def count(*values: jax.Array) -> tuple[list[jax.Array], list[jax.Array]]:
             results = train(*values)
@@ -52,7 +56,7 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
     algorithm = simulation.algorithm
 
     def init(key: jax.Array, problem: Problem) -> Any:
-        """Return the initial state, with `None` for the leaves that are not needed."""
+        """Return the initial state, with `None` for the leaves on which the step and message counts do not depend."""
         parts = zip(jax.tree.leaves(algorithm.init(key, problem)), needed, strict=True)
         return jax.tree.unflatten(structure, [leaf if need else None for leaf, need in parts])
 

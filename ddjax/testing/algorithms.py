@@ -30,20 +30,22 @@ def check_algorithm(
 
     A run must:
 
-    - count its rounds, and stay finite;
-    - give the same numbers with and without interruptions, and on one shard and on several;
+    - count its rounds in `state.round`, and keep its state finite;
+    - give the same numbers with and without interruptions, and whether it runs on one accelerator or is sharded over
+      several;
     - keep the structure of its state, and use only float64 in double precision;
-    - predict arrays `[N, B, K]`;
-    - use the same names for the counts and for the sizes of its messages;
-    - never call back to the host, because such a call can wait forever on several shards.
+    - return predictions of shape `[N, B, K]` (devices, examples, outputs);
+    - list the same message types in its message counts and in `message_bytes`;
+    - never call back to the host, because such a call can deadlock when the run is sharded.
 
     Args:
-      make: `(population) → Algorithm`; called in single and in double precision.
+      make: `(population) → Algorithm`. It is called in both single and double precision.
       topology: specification of a topology that the algorithm accepts.
-      stochastic: sums of the mixing matrix that must be 1, as in `build_topology`: `column`, `row`, both (`doubly`) or
-        neither (`links`).
-      loop: optional reference implementation, `(problem, initial state, keys) → parameters of each group`. It runs one
-        round per key, as a plain loop over devices in NumPy. The algorithm must reach the same parameters.
+      stochastic: which sums of the mixing matrix must be 1: `column` (each column), `row` (each row), `doubly` (both)
+        or `links` (no requirement).
+      loop: optional reference implementation, `(problem, initial state, keys) → parameters`, which returns one stacked
+        pytree for each entry of `state.devices`. The function runs one round per key, as a plain loop over devices in
+        NumPy. The algorithm must reach the same parameters.
       model: name of the model of each device.
 
     Raises:
@@ -89,7 +91,10 @@ def _small_population(model: str) -> Population:
 
 
 def _run_with_stops(simulation: Simulation, stops: list[int]) -> tuple[Any, Any]:
-    """Return the last state, and the sums over the last part of the run, as NumPy arrays."""
+    """Run a simulation, pausing after each of the rounds in `stops`.
+
+    Return the final state and the `Totals` of the rounds between the last two stops, as NumPy arrays.
+    """
     key = jax.random.key(3)
     state, totals = simulation.init(key), None
     for stop in stops:

@@ -43,11 +43,11 @@ def assert_float64(tree: PyTree, label: str) -> None:
 
 
 def check_traffic(messages: Any, sizes: Any, links: tuple[int, ...], devices: int) -> None:
-    """Assert that the counts and the sizes of messages match.
+    """Assert that `messages` and `sizes` list the same message types, and that all counts and sizes are valid.
 
     Args:
-      messages: `Traffic` of counts.
-      sizes: `Traffic` of bytes.
+      messages: `Traffic` with the numbers of messages sent.
+      sizes: `Traffic` with the bytes of one message of each type.
       links: expected shape of the per-link counts, `[N, N]` or `[E]`.
       devices: number of devices `N`.
     """

@@ -11,8 +11,8 @@ def check_dataset(spec: str, *, target_column: str = "") -> None:
     """Check a registered dataset.
 
     There must be as many inputs as targets. Training and test examples must agree in shape and dtype. All values must
-    be finite, and must be the same for the same seed. Labels must lie between 0 and K − 1. It must be possible to
-    partition the data over two devices.
+    be finite, and must be the same for the same seed. With `K` classes, labels must lie between 0 and `K − 1`. It must
+    be possible to partition the data over two devices.
 
     Args:
       spec: specification of the dataset, such as `digits` or the path of a file.

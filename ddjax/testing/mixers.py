@@ -22,17 +22,18 @@ def check_mixer(
     topology: str = "exponential",
     loop: Callable[[np.ndarray, np.ndarray], np.ndarray] | None = None,
 ) -> None:
-    """Check a mixer on parameters and on soft decisions.
+    """Check a mixer (an aggregation rule) by applying it to model parameters and to soft decisions.
 
     A mixer must:
 
-    - give the same numbers whether compiled or not, on dense and on sparse matrices, and on one shard and on several;
-    - keep shapes and dtypes (float64 included), and allow donated arguments;
-    - preserve the mean over devices, unless the mixer has the trait `biased`;
-    - use the same names for the counts and for the sizes of its messages.
+    - give the same numbers whether compiled or not, on dense and on sparse matrices, and on one accelerator and sharded
+      over several;
+    - keep shapes and dtypes (float64 included), and work when JAX reuses the buffers of its arguments (donation);
+    - preserve the mean over devices, unless its `traits` include `biased`;
+    - list the same message types in its message counts and in `message_bytes`.
 
     Args:
-      make: function that makes the mixer; called in single and in double precision.
+      make: function that makes the mixer. It is called in both single and double precision.
       topology: specification of a fixed graph that the mixer accepts.
       loop: optional reference implementation, `(x [N, P], W [N, N]) → [N, P]`. It computes the first mixing step as a
         plain loop over devices in NumPy. The mixer must give the same result.
@@ -99,7 +100,7 @@ def _random_soft_decisions() -> jax.Array:
 def _mix_repeatedly(
     mixer: Mixer, x: PyTree, leading: int, network: Network, times: int = _TIMES, compile: bool = True
 ) -> Any:
-    """Mix a few times, each time with a new key, and donate arguments if compiled."""
+    """Apply the mixer `times` times, each time with a new key; with `compile`, jit it and donate its arguments."""
     state, sent = mixer.init(x, leading), None
     mix = jax.jit(mixer.mix, donate_argnums=(1, 2)) if compile else mixer.mix
     x = jax.tree.map(jnp.copy, x)

@@ -17,16 +17,16 @@ _EXAMPLES, _OUTPUTS, _DEVICES = 6, 3, 2
 def check_model(name: str, input_shape: tuple[int, ...], *, tokens: int | None = None) -> None:
     """Check a registered model.
 
-    The model must map `[B, …]` to `[B, K]`. Besides parameters, it may have running statistics and PRNG keys. Every
-    parameter must have a finite gradient that is not zero everywhere. In evaluation mode, the model must treat each
-    example independently. Its outputs must be the same with and without `jax.jit`, and with and without `jax.vmap` over
-    devices. In double precision, its parameters and outputs must be float64.
+    The model must map a batch of inputs `[B, …]` to outputs `[B, K]`. Besides parameters, it may have running
+    statistics and PRNG keys. Every parameter must have a finite gradient that is not zero everywhere. In evaluation
+    mode, the model must treat each example independently. Its outputs must be the same with and without `jax.jit`, and
+    with and without `jax.vmap` over devices. In double precision, its parameters and outputs must be float64.
 
     Args:
       name: name of the model.
       input_shape: shape of one example.
-      tokens: vocabulary size of the random token inputs, or 0 for numeric inputs. The default is 5 if the model takes
-        only tokens, otherwise 0.
+      tokens: vocabulary size if the model is to be tested on random tokens, or 0 to test it on real-valued inputs. The
+        default is 5 if the model takes only tokens, otherwise 0.
 
     Raises:
       AssertionError: a check fails; the message says what is wrong.

@@ -16,16 +16,19 @@ from ddjax.types import Device, Mixer, MixerState, Problem, PyTree
 class Quantities(NamedTuple):
     """Convergence metrics after one round; `z̄` is the average soft decision and `θ̄` the average of the parameters.
 
+    Their definitions depend on whether the devices use distillation, parameter averaging or no communication.
+
     Attributes:
       objective: `[]`. For distillation, the mean over devices of `L_n(θ_n; z̄)`, the loss of device `n` with the target
-        `z̄`. If the divergence is the squared distance, the gradient of this mean in `θ_n` is `∇L_n(θ_n; z̄) / N`. For
-        averaging, the mean private loss `F(θ̄)`. For devices that train without communication, their mean private loss.
-      gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z̄)‖²`, which the paper shows to converge to 0. For
-        averaging, `‖∇F(θ̄)‖²`, the same for all devices. For devices that train without communication, the squared
-        gradient norm of their private loss.
-      own_gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z_n)‖²` at the device's own target, which is clipped to
-        the range of soft decisions, as in training. Otherwise, the squared gradient norm of the private loss at `θ_n`,
-        which need not vanish under averaging.
+        `z̄`. If the distillation loss is the squared distance, the gradient of this mean with respect to `θ_n` is
+        `∇L_n(θ_n; z̄) / N`. For averaging, `F(θ̄)`, where `F` is the mean of the devices' private losses. For devices
+        that train without communication, their mean private loss.
+      gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z̄)‖²`, which converges to 0 (Bistritz, Mann, Bambos,
+        NeurIPS 2020). For averaging, `‖∇F(θ̄)‖²`, the same for all devices. For devices that train without
+        communication, the squared gradient norm of their private loss.
+      own_gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z_n)‖²` at the device's own distillation target `z_n`.
+        As in training, that target is clipped to the valid range of soft decisions. Without distillation, the squared
+        gradient norm of the private loss at `θ_n`, which need not vanish under averaging.
       consensus_error: `[N]`. For distillation, the mean over the reference set of `‖z_n − z̄‖²`; otherwise `‖θ_n −
         θ̄‖²`.
     """
@@ -40,21 +43,21 @@ class Quantities(NamedTuple):
 def measure_distillation(
     population: Population, state: Any, problem: Problem, mixer: Mixer | None = None
 ) -> Quantities:
-    """Measure the convergence quantities of a state of `distillation` or `server_distillation`.
+    """Compute the convergence metrics for a state of the algorithm `distillation` or `server_distillation`.
 
     Args:
-      population: the devices, as the run trained them.
+      population: the devices' models and loss functions, as used in training.
       state: state after any round.
       problem: problem from which the devices learn.
-      mixer: stateless mixer, needed only for the consensus rule `neighbors`. That rule keeps no targets `z_n`, so the
-        mixer computes them by mixing the soft decisions. If `mixer` is `None`, quantities that depend on `z_n` are NaN
-        for `neighbors`.
+      mixer: stateless mixer, needed only for the consensus rule `neighbors`. That rule stores no distillation targets
+        `z_n`, so the mixer computes them by mixing the soft decisions. If `mixer` is `None`, quantities that depend on
+        `z_n` are NaN for `neighbors`.
 
     Returns:
       The `Quantities` of the state.
 
     Raises:
-      InputError: if some devices do not know the whole reference set.
+      InputError: if some devices hold only a part of the reference set.
 
     Examples:
       >>> algorithm = ddjax.distillation(population, ddjax.weighted_average(), reference_batch_size=50)
@@ -83,7 +86,7 @@ def measure_distillation(
 
 @renamed_parameters(learners="population")
 def measure_averaging(population: Population, state: Any, problem: Problem) -> Quantities:
-    """Measure a state of `dsgd`, or of another algorithm that averages parameters.
+    """Compute the convergence metrics for a state of `dsgd`, or of another algorithm that averages parameters.
 
     Examples:
       >>> algorithm = ddjax.dsgd(population, ddjax.weighted_average())
@@ -106,7 +109,9 @@ def measure_averaging(population: Population, state: Any, problem: Problem) -> Q
 
 @renamed_parameters(learners="population")
 def measure_local_training(population: Population, state: Any, problem: Problem) -> Quantities:
-    """Measure a state of `local` or `centralized`, for which the consensus error is NaN.
+    """Compute the convergence metrics for a state of the algorithm `local` or `centralized`.
+
+    These algorithms do not communicate, so the consensus error is NaN.
 
     Examples:
       >>> state = ddjax.local(population).init(jax.random.key(0), problem)
@@ -126,10 +131,11 @@ def full_batch_gradients(
     """Compute the loss and the gradient of each device on all of its private data and all reference data.
 
     Args:
-      population: the devices, as the run trained them.
-      devices: one stacked `Device` per group.
+      population: the devices' models and loss functions, as used in training.
+      devices: the devices' states, as one stacked `Device` for each group of devices with the same architecture.
       problem: problem from which the devices learn.
-      targets: `[N, R, K]`, each device's targets on the reference set; `None` for the private loss alone.
+      targets: `[N, R, K]`, each device's distillation targets on the reference set; `None` to use the private loss
+        alone.
 
     Returns:
       Losses `[N]`, and one stacked gradient per group.
@@ -164,7 +170,7 @@ def full_batch_gradients(
 
 
 def _squared_norms(stacked: tuple[PyTree, ...]) -> jax.Array:
-    """Compute squared norms `[N]` of stacked pytrees, one per group."""
+    """Compute each device's squared norm `[N]`, given one stacked pytree for each model architecture."""
 
     def squared_norms(group: PyTree) -> jax.Array:
         return reduce(operator.add, [(leaf**2).reshape(len(leaf), -1).sum(1) for leaf in jax.tree.leaves(group)])
@@ -173,7 +179,7 @@ def _squared_norms(stacked: tuple[PyTree, ...]) -> jax.Array:
 
 
 def private_example_mask(problem: Problem) -> jax.Array:
-    """Mark the entries of `private_indices`, `[N, n_max]`: 1 if an entry is a row number, 0 if it is padding.
+    """Return a mask `[N, n_max]` for `problem.private_indices`: 1 for the index of an example, 0 for padding.
 
     Examples:
       >>> bool((convergence.private_example_mask(problem).sum(1) == problem.private_counts).all())
@@ -183,7 +189,7 @@ def private_example_mask(problem: Problem) -> jax.Array:
 
 
 def linear_coefficients(devices: tuple[Device, ...]) -> jax.Array:
-    """Return the coefficients `[N, P + 1, K]` of linear devices; the last row is the bias.
+    """Return the coefficients `[N, P + 1, K]` of devices with linear models; the last row is the bias.
 
     Examples:
       >>> convergence.linear_coefficients(population.init(jax.random.key(0))).shape

@@ -17,17 +17,17 @@ _FLAT = _LITTLE = 1e-3
 
 
 class EndPoint(NamedTuple):
-    """Loss at a point and in its neighbourhood.
+    """Second-order analysis of a loss at one point in parameter space.
 
     Attributes:
       loss: loss at the point.
       gradient_norm: norm `‖g‖` of the gradient.
-      smallest: smallest eigenvalue of the Hessian, by Lanczos.
-      largest: largest eigenvalue of the Hessian, by Lanczos.
+      smallest: smallest eigenvalue of the Hessian `H`, computed by Lanczos iteration.
+      largest: largest eigenvalue of the Hessian `H`, computed by Lanczos iteration.
       uncertainty: `‖H v − λ v‖` for the computed smallest eigenvalue `λ` and its eigenvector `v`. Some eigenvalue of
         `H` lies within this distance of `λ`. Infinite if Lanczos did not converge, because Lanczos may then have missed
         a smaller eigenvalue.
-      escape: largest decrease of the loss along `± v`; 0 if the loss decreases nowhere along `± v`.
+      escape: largest decrease of the loss among trial steps in the directions `± v`; 0 if no step lowers it.
       verdict: `minimum`, `saddle` or `undecided`.
     """
 
@@ -41,15 +41,18 @@ class EndPoint(NamedTuple):
 
 
 def classify_stationary_point(loss: Callable[..., jax.Array], params: PyTree, *data: Any) -> EndPoint:
-    """Examine whether a point is stationary to second order (Nesterov and Polyak 2006), and whether a step escapes it.
+    """Classify a point as a local minimum of `loss`, a saddle point, or undecided.
 
-    Let `κ` be a thousandth of the largest curvature. If the curvature along the gradient `g` were `κ`, the best step
-    along `g` would lower the loss by `‖g‖² / 2κ`. The point is *undecided* if this decrease is at least a thousandth of
-    the loss. Otherwise, the point is a *saddle* if the smallest curvature lies below `−κ` by more than
-    `EndPoint.uncertainty`, and one of 50 trial steps along the direction of smallest curvature lowers the loss by more
-    than a thousandth. The lengths of these steps go from `(1 + ‖θ‖) / 10,000` to `1 + ‖θ‖`. The point is a *minimum*,
-    within these tolerances, if the smallest curvature lies above `−κ` by more than the uncertainty, and no trial step
-    lowers the loss that much. In all other cases, the point is undecided.
+    The test is for second-order stationarity (Nesterov and Polyak 2006), combined with trial steps that try to lower
+    the loss.
+
+    Let `κ` be a thousandth of the largest curvature (eigenvalue of the Hessian). If the curvature along the gradient
+    `g` were `κ`, the best step along `g` would lower the loss by `‖g‖² / 2κ`. The point is *undecided* if this decrease
+    is at least a thousandth of the loss. Otherwise, the point is a *saddle* if the smallest curvature lies below `−κ`
+    by more than `EndPoint.uncertainty`, and one of 50 trial steps along the direction of smallest curvature lowers the
+    loss by more than a thousandth. The lengths of these steps go from `(1 + ‖θ‖) / 10,000` to `1 + ‖θ‖`. The point is a
+    *minimum*, within these tolerances, if the smallest curvature lies above `−κ` by more than the uncertainty, and no
+    trial step lowers the loss that much. In all other cases, the point is undecided.
 
     Args:
       loss: `(params, *data) → []`, twice differentiable in reverse mode; compiled once per function and shape.
@@ -121,7 +124,10 @@ def _value_and_gradient(loss: Callable, params: PyTree, *data: Any) -> tuple[jax
 
 @partial(jax.jit, static_argnums=0)
 def _hessian_vector_product(loss: Callable, params: PyTree, direction: jax.Array, *data: Any) -> jax.Array:
-    """Compute `H v` by reverse mode twice, because layers with their own VJP have no forward mode."""
+    """Compute the Hessian-vector product `H v` by applying reverse-mode differentiation twice.
+
+    Forward mode is not available for layers with a custom VJP.
+    """
     start, unravel = ravel_pytree(params)
 
     def along(flat: jax.Array) -> jax.Array:

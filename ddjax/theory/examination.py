@@ -19,12 +19,13 @@ def examine_devices(
     """Classify the final parameters of the devices as minima or saddle points.
 
     Args:
-      population: the devices, as the run trained them.
+      population: the devices' models and loss functions, as used in training.
       state: last state of the run.
       problem: problem from which the devices learn.
-      measure: function that measured the run; it determines the loss that is examined. For `measure_distillation`, this
-        loss is `L_n(·; z̄)` of each device, with `z̄` held fixed. For `measure_local_training`, it is the private loss
-        of each device. For `measure_averaging`, it is the mean private loss `F`, examined once, at `θ̄`.
+      measure: function that computed the run's convergence metrics. It determines which loss is examined. For
+        `measure_distillation`, this loss is `L_n(·; z̄)` of each device, with the average soft decision `z̄` held fixed
+        as its target. For `measure_local_training`, it is the private loss of each device. For `measure_averaging`, it
+        is the mean private loss `F`, examined once, at the average parameters `θ̄`.
       devices: number of devices to examine, starting with the first.
 
     Returns:

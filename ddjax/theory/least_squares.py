@@ -1,4 +1,4 @@
-"""Linear models with squared loss: the fixed point of each consensus rule, in closed form and in float64."""
+"""Linear models with squared loss: closed-form fixed points of distributed distillation, computed in float64."""
 
 from typing import Any, NamedTuple
 
@@ -36,7 +36,7 @@ def normal_equations(problem: Problem, outputs: int) -> NormalEquations:
     """Make the normal equations of a problem; labels become one-hot targets for `K = outputs` classes.
 
     Raises:
-      InputError: if some devices do not know the whole reference set.
+      InputError: if some devices hold only a part of the reference set.
 
     Examples:
       >>> import ddjax
@@ -82,14 +82,15 @@ def add_ridge(equations: NormalEquations, ridge: float) -> NormalEquations:
 def co_regularized(equations: NormalEquations, weight: float) -> np.ndarray:
     """Minimize `Σ_n [½/m_n ‖A_n θ_n − y_n‖² + ρ/(2R) ‖X θ_n − X θ̄‖²]`, `θ̄ = mean_m θ_m` (Brefeld et al., ICML 2006).
 
-    Device `n` has the system `(H_n + ρ G) θ_n − ρ G θ̄ = A_nᵀ y_n/m_n`. For a given `θ̄`, the `N` systems are
-    independent, and averaging their solutions gives one system for `θ̄`. No system therefore has more unknowns than one
-    model. If the data do not determine a solution, each system gives its solution of least norm.
+    The solution is that of co-regularized least squares. The coefficients of device `n` solve the linear system
+    `(H_n + ρ G) θ_n − ρ G θ̄ = A_nᵀ y_n/m_n`. For a given `θ̄`, the `N` systems are independent, and averaging their
+    solutions gives one system for `θ̄`. No system therefore has more unknowns than one model. If the data do not
+    determine a solution, each system gives its solution of least norm.
 
     Args:
-      equations: normal equations of the problem; `H_n` and `G` are `own` and `shared`. To add a ridge, pass the result
-        of `add_ridge`.
-      weight: weight `ρ` of the reference set.
+      equations: normal equations of the problem; `H_n` is `equations.own[n]`, and `G` is `equations.shared`. To add a
+        ridge, pass the result of `add_ridge`.
+      weight: weight `ρ` of the distillation loss on the reference set.
 
     Returns:
       Coefficients `[N, P + 1, K]` float64; the last row is the bias.
@@ -120,9 +121,9 @@ def solve_fixed_point(equations: NormalEquations, weight: float, following: np.n
     the solution of `co_regularized`. If the data do not determine a solution, the result is the solution of least norm.
 
     Args:
-      equations: normal equations of the problem; `H_n` and `G` are `own` and `shared`.
-      weight: weight `ρ` of the reference set.
-      following: matrix `F` `[N, N]` (see `target_matrix`).
+      equations: normal equations of the problem; `H_n` is `equations.own[n]`, and `G` is `equations.shared`.
+      weight: weight `ρ` of the distillation loss on the reference set.
+      following: matrix `F` `[N, N]` that maps the devices' soft decisions to their targets (see `target_matrix`).
 
     Returns:
       Coefficients `[N, P + 1, K]`.
@@ -142,7 +143,9 @@ def solve_fixed_point(equations: NormalEquations, weight: float, following: np.n
 
 
 def joint_system(equations: NormalEquations, weight: float, following: np.ndarray) -> np.ndarray:
-    """Make the matrix `[N (P + 1), N (P + 1)]` of the systems of all devices, which are coupled by the targets.
+    """Build the matrix `[N (P + 1), N (P + 1)]` of the linear system that `solve_fixed_point` solves.
+
+    It joins the normal equations of all devices, which are coupled through their distillation targets.
 
     Examples:
       >>> following = least_squares.target_matrix("neighbors", matrix)
@@ -163,15 +166,16 @@ def joint_system(equations: NormalEquations, weight: float, following: np.ndarra
 
 
 def target_matrix(consensus: str, matrix: np.ndarray, step_size: float = 0.0) -> np.ndarray:
-    """Return the matrix `F` that gives the targets at the fixed point, `z = F s`, for constant soft decisions `s`.
+    """Return the matrix `F` such that the distillation targets converge to `F s` if the soft decisions `s` are fixed.
 
-    With `gradient`, the targets keep the fraction `ζ / |1 − λ + ζ|` of the disagreement in the mode of `W` with
-    eigenvalue `λ`. The bias thus depends on `|1 − λ|`, not on the spectral gap `1 − |λ|`: a directed ring mixes more
-    slowly than a ring, but has a smaller bias.
+    With the rule `gradient`, the targets do not reach exact consensus. Along an eigenvector of `W` with eigenvalue `λ`,
+    they keep the fraction `ζ / |1 − λ + ζ|` of the disagreement between the soft decisions. This bias depends on
+    `|1 − λ|`, not on the spectral gap `1 − |λ|`. For example, a directed ring mixes more slowly than an undirected
+    ring, but has a smaller bias.
 
     Args:
-      consensus: rule of the consensus step. `tracking` has `F = 11ᵀ/N`. `gradient` has `F = ζ (I − W + ζ I)⁻¹`, from
-        the fixed point of `z ← W z + ζ (s − z)`. `neighbors` has `F = W`.
+      consensus: name of the rule by which devices update their targets. `tracking` has `F = 11ᵀ/N`. `gradient` has
+        `F = ζ (I − W + ζ I)⁻¹`, from the fixed point of `z ← W z + ζ (s − z)`. `neighbors` has `F = W`.
       matrix: mixing matrix `W` `[N, N]`, doubly stochastic.
       step_size: consensus step size `ζ`; as `ζ` goes to zero, `F` goes to `11ᵀ/N`.
 
@@ -192,7 +196,9 @@ def target_matrix(consensus: str, matrix: np.ndarray, step_size: float = 0.0) ->
 
 
 def shared_model_solution(equations: NormalEquations) -> np.ndarray:
-    """Find the fixed point `[N, P + 1, K]` of devices that share parameters: the minimum of the mean loss.
+    """Return the coefficients of the single model that minimizes the devices' mean loss.
+
+    They are repeated for each device, `[N, P + 1, K]`. This is the fixed point of parameter averaging.
 
     Examples:
       >>> together = least_squares.shared_model_solution(equations)
@@ -204,9 +210,10 @@ def shared_model_solution(equations: NormalEquations) -> np.ndarray:
 
 
 def identifiable_directions(equations: NormalEquations, weight: float) -> np.ndarray:
-    """Return the directions `[N (P + 1), r]` in which the joint objective is curved.
+    """Return an orthonormal basis `[N (P + 1), r]` of the directions in which the joint objective has curvature.
 
-    In all other directions, the data determine nothing, and the devices keep their initial coefficients.
+    This objective is the one that `co_regularized` minimizes. In directions without curvature, the data do not
+    constrain the solution, and the devices keep their initial coefficients.
 
     Raises:
       InputError: if there are more than `LARGEST` unknowns.
@@ -220,7 +227,9 @@ def identifiable_directions(equations: NormalEquations, weight: float) -> np.nda
 
 
 def shared_identifiable_directions(equations: NormalEquations) -> np.ndarray:
-    """Return the directions `[P + 1, r]` in which the mean loss of devices that share parameters is curved.
+    """Return an orthonormal basis `[P + 1, r]` of the directions in which the devices' mean loss has curvature.
+
+    The mean loss is taken as a function of one model that all devices share.
 
     Examples:
       >>> least_squares.shared_identifiable_directions(equations).shape  # all directions
@@ -235,7 +244,9 @@ def _range_basis(matrix: np.ndarray) -> np.ndarray:
 
 
 def relative_distance(coefficients: np.ndarray, solution: np.ndarray, directions: np.ndarray) -> np.ndarray:
-    """Compute `‖θ − θ*‖ / ‖θ*‖` over all devices, in the directions that the data determine.
+    """Compute the relative distance `‖θ − θ*‖ / ‖θ*‖` of all devices' coefficients from the fixed point.
+
+    Both vectors are first projected onto `directions`, the subspace in which the data determine the solution.
 
     Args:
       coefficients: `[T, N, P + 1, K]`, coefficients in several rounds.

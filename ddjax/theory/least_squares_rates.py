@@ -11,19 +11,19 @@ def contraction_factor(
 ) -> float:
     """Compute the asymptotic factor by which the distance to the fixed point shrinks per round.
 
-    In a direction that shrinks by the factor `q` per round, the soft decisions `s` give the targets `F(q) s`, where
-    `F(q)` is `ζ (q I − W + ζ I)⁻¹` for `gradient`, `W` for `neighbors`, and `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`.
-    The factor solves `q = 1 − η ν`, where `ν` is the smallest eigenvalue of twice the joint system of
-    `solve_fixed_point`, with `F(q)` in place of `F`. The result is exact for undirected graphs; for directed graphs,
-    the symmetric part of `F` is used. The simpler `1 − η μ`, with the smallest curvature `μ`, is far too optimistic for
-    small `ζ`. For `gradient` and `tracking`, the result is never below the factor by which disagreement shrinks on the
-    graph.
+    If the error in some direction shrinks by the factor `q` per round, the soft decisions `s` give the distillation
+    targets `F(q) s`. Depending on the consensus rule, `F(q)` is `ζ (q I − W + ζ I)⁻¹` for `gradient`, `W` for
+    `neighbors`, and `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`. The factor solves `q = 1 − η ν`, where `ν` is the
+    smallest eigenvalue of twice the matrix of the linear system in `solve_fixed_point`, with `F(q)` in place of `F`.
+    The result is exact for undirected graphs; for directed graphs, the symmetric part of `F` is used. The simpler
+    estimate `1 − η μ`, where `μ` is the smallest curvature, is far too optimistic for small `ζ`. For `gradient` and
+    `tracking`, the result is never below the factor by which disagreement shrinks on the graph.
 
     Args:
       equations: normal equations of the problem.
-      weight: weight `ρ` of the reference set.
-      step_size: step size `η` of the devices.
-      consensus: rule of the consensus step.
+      weight: weight `ρ` of the distillation loss on the reference set.
+      step_size: learning rate `η` of the devices.
+      consensus: rule by which devices update their targets: `gradient`, `neighbors` or `tracking`.
       matrix: mixing matrix `W` `[N, N]`.
       zeta: consensus step size `ζ`, for `gradient`.
 
@@ -66,7 +66,10 @@ def contraction_factor(
 
 
 def curvature_bounds(equations: NormalEquations, weight: float) -> tuple[tuple[float, float], float]:
-    """Return extreme eigenvalues: smallest positive and largest of `2 · own`, and largest of `2 · weight · shared`.
+    """Return bounds on the curvature of the private losses and of the distillation loss, as `((low, high), pull)`.
+
+    `low` and `high` are the smallest positive and the largest eigenvalue of the private Hessians, `2 · equations.own`.
+    `pull` is the largest eigenvalue of the distillation Hessian, `2 · weight · equations.shared`.
 
     Examples:
       >>> (smallest, largest), pull = least_squares_rates.curvature_bounds(equations, 1.0)

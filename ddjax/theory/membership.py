@@ -17,11 +17,12 @@ class Audit(NamedTuple):
       advantage_low: lower end of the 95 % interval of `advantage`.
       advantage_high: upper end of this interval.
       tpr: true-positive rate at a low false-positive rate. The threshold is calibrated on half of the non-members, so
-        that 1 % of them score above it (none, if this half has fewer than 100 examples).
+        that 1 % of them score above it. If this half has fewer than 100 examples, none score above it.
       tpr_low: lower end of the 95 % interval of `tpr`.
       tpr_high: upper end of this interval.
       fpr: false-positive rate at this threshold, in the other half of the non-members.
-      epsilon: lower bound on the `ε` of the run, with 95 % confidence; 0 if the attack gives no evidence.
+      epsilon: lower bound on the run's differential privacy parameter `ε`, with 95 % confidence; 0 if the attack gives
+        no evidence.
       fpr_high: upper end of the 95 % interval of `fpr`. The attack beats random guessing if `tpr_low > fpr_high`.
     """
 
@@ -45,8 +46,9 @@ def evaluate_attack(scores: np.ndarray, members: np.ndarray, delta: float) -> Au
     Args:
       scores: `[m]` scores, higher for likely members; the examples must be in random order, because the order breaks
         ties.
-      members: `[m]` bool, the members; each example became a member by an independent fair coin flip.
-      delta: `δ` of the guarantee with which `epsilon` is compared.
+      members: `[m]` bool, whether each example was in the training set (a *member*). This must have been decided by an
+        independent fair coin flip.
+      delta: the `δ` of the `(ε, δ)` differential privacy guarantee that is being audited.
 
     Examples:
       >>> rng = np.random.default_rng(0)
@@ -100,9 +102,9 @@ def epsilon_bound(right: int, guesses: int, examples: int, delta: float) -> floa
     Args:
       right: number `v` of right guesses.
       guesses: number `r` of guesses, fixed before the run.
-      examples: number `m` of examples that could have been guessed; each became a member by an independent fair coin
-        flip.
-      delta: `δ`.
+      examples: number `m` of examples on which the attacker could guess. Each was included in the training set by an
+        independent fair coin flip.
+      delta: the `δ` of the `(ε, δ)` guarantee.
 
     Examples:
       >>> round(epsilon_bound(right=200, guesses=250, examples=1000, delta=1e-5), 2)

@@ -1,4 +1,4 @@
-"""Convergence rates: fitted slopes with confidence intervals, and the step size that a problem and a graph allow."""
+"""Convergence rates: fitted slopes with confidence intervals, and stable learning rates for a problem and a graph."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -11,7 +11,7 @@ from ddjax.errors import InputError
 
 
 class Slope(NamedTuple):
-    """Fitted rate.
+    """Fitted convergence rate, with its confidence interval.
 
     Attributes:
       value: least-squares slope, averaged over seeds.
@@ -63,10 +63,12 @@ def fit_slope(x: np.ndarray, values: np.ndarray, window: tuple[float, float], sc
 
 
 def running_average(rounds: np.ndarray, values: np.ndarray, weights: np.ndarray) -> np.ndarray:
-    """Compute `Σ_{s ≤ t} η_s v_s / Σ_{s ≤ t} η_s` by the trapezoidal rule.
+    """Compute the weighted running average `Σ_{s ≤ t} η_s v_s / Σ_{s ≤ t} η_s` for each round `t`.
 
-    Convergence theorems for SGD bound this average. The average cannot fall faster than `1 / Σ η_s`, because the first
-    rounds always count.
+    The sums are approximated by the trapezoidal rule.
+
+    Convergence theorems for SGD bound this average. The average cannot fall faster than `1 / Σ η_s`, because the values
+    of the first rounds stay in the sum.
 
     Args:
       rounds: `[T]` rounds.
@@ -88,11 +90,11 @@ def mixing_decay(matrices: Sequence[scipy.sparse.csr_array]) -> float:
 
     For a fixed doubly stochastic `W`, the factor is `|λ₂|`, the second largest modulus of an eigenvalue. If one round
     reaches exact consensus, the factor is 0. If two complex eigenvalues have the same modulus, the disagreement
-    oscillates. The factor is therefore fitted over 40 `N` rounds (at least 400), without the first quarter. The vector
-    is renormalized along the way, so that it does not vanish in rounding errors.
+    oscillates. The factor is therefore fitted over 40 `N` rounds (at least 400), ignoring the first quarter of them.
+    The vector `x` is renormalized along the way, so that it does not vanish in rounding errors.
 
     Args:
-      matrices: one matrix `[N, N]`, or the matrices of a cycle.
+      matrices: one mixing matrix `[N, N]`, or several that are used in turn.
 
     Examples:
       >>> from ddjax.networks import build_topology
@@ -122,24 +124,26 @@ def mixing_decay(matrices: Sequence[scipy.sparse.csr_array]) -> float:
 def mode_spectral_radius(
     step_size: float, curvature: float, pull: float, eigenvalue: complex, consensus: str, zeta: float
 ) -> float:
-    """Compute the factor by which one mode of full-batch distillation shrinks per round; below 1, the mode is stable.
+    """Compute the factor by which the error of full-batch distillation shrinks per round in one eigenmode.
 
-    All models are linear. Let all devices have the same Hessian, with curvature `h` in some direction, and let the
-    distillation term have curvature `c` in that direction. A *mode* is an eigenvector of the mixing matrix, with
-    eigenvalue `λ`. Its factors `q` per round satisfy `(q − 1) + η [h + c − c T(q)] = 0`. The transfer function `T` from
-    soft decision to target is `λ (q − 1) / (q (q − λ))` for `tracking`, `ζ / (q − λ + ζ)` for `gradient`, and `λ` for
-    `neighbors`.
+    The mode is stable if the factor is below 1.
+
+    All models are assumed to be linear. Let all devices have the same Hessian, with curvature `h` in some direction,
+    and let the distillation term have curvature `c` in that direction. A *mode* is an eigenvector of the mixing matrix,
+    with eigenvalue `λ`. The error in this mode evolves like `q^t`, where `q` solves `(q − 1) + η [h + c − c T(q)] = 0`.
+    The transfer function `T` from soft decision to target is `λ (q − 1) / (q (q − λ))` for `tracking`,
+    `ζ / (q − λ + ζ)` for `gradient`, and `λ` for `neighbors`.
 
     Args:
-      step_size: step size `η` of the devices.
+      step_size: learning rate `η` of the devices.
       curvature: curvature `h`.
       pull: curvature `c` of the distillation term.
       eigenvalue: eigenvalue `λ` of the mixing matrix.
-      consensus: rule of the consensus step.
+      consensus: rule by which devices update their distillation targets: `gradient`, `neighbors` or `tracking`.
       zeta: consensus step size `ζ`, for `gradient`.
 
     Returns:
-      The largest modulus of the factors `q`.
+      The largest modulus among the solutions `q`.
 
     Examples:
       >>> round(rates.mode_spectral_radius(0.1, 1.0, 2.0, 1.0, "neighbors", 0.0), 6)  # the mean of the devices: 1 − η h
@@ -161,16 +165,18 @@ def mode_spectral_radius(
 def full_batch_step_size(
     curvatures: tuple[float, float], pull: float, eigenvalues: np.ndarray, consensus: str, zeta: float = 0.0
 ) -> float:
-    """Return half the step size `η` at which the slowest mode of full-batch distillation shrinks fastest.
+    """Return half of the learning rate `η` that makes full-batch distillation converge fastest.
 
-    All models are linear. The step size is halved because the Hessians of the devices differ, which
+    The speed of convergence is that of the slowest eigenmode; see `mode_spectral_radius`.
+
+    All models are assumed to be linear. The learning rate is halved because the Hessians of the devices differ, which
     `mode_spectral_radius` does not take into account.
 
     Args:
       curvatures: smallest positive and largest eigenvalue of the Hessians of the devices.
       pull: largest eigenvalue of the Hessian of the distillation term.
       eigenvalues: `[N]` eigenvalues of the mixing matrix.
-      consensus: rule of the consensus step.
+      consensus: rule by which devices update their distillation targets: `gradient`, `neighbors` or `tracking`.
       zeta: consensus step size `ζ`, for `gradient`.
 
     Examples:
