@@ -40,7 +40,6 @@ LABELS = {
     "fedmd": "FedMD",
     "dsgd": "D-SGD",
     "choco": "CHOCO-SGD",
-    "push_sum": "push-sum",
     "fedavg": "FedAvg",
 }
 
@@ -206,15 +205,6 @@ def byzantine_devices() -> None:
     write_table("byzantine", ["`--mixing`", "no attack", "10 % Byzantine", "20 %", "40 %"], rows)
 
 
-def lost_messages() -> None:
-    """Compare algorithms whose messages are lost at random."""
-    rows = []
-    for name, results in run_sweep("lost_messages").groupby("algorithm", sort=False):
-        accuracy = final_by_seed(results, "accuracy_min", by="message_loss")
-        rows.append([LABELS[name], *(format_against(accuracy, loss, 0) for loss in (0, 0.2, 0.5))])
-    write_table("losses", ["algorithm", "no loss", "20 % lost", "50 % lost"], rows)
-
-
 def differential_privacy() -> None:
     """Compare algorithms that train with DP-SGD."""
     results = run_sweep("privacy_fashion")
@@ -257,7 +247,7 @@ RESULTS = {
     function.__name__: function
     for function in (
         *(logits_against_dsgd, different_architectures, ablation, convergence),
-        *(byzantine_devices, lost_messages, differential_privacy, simulated_time, tutorial),
+        *(byzantine_devices, differential_privacy, simulated_time, tutorial),
     )
 }
 
