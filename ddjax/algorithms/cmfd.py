@@ -31,9 +31,9 @@ def cmfd(population: Population, *, reference_batch_size: int, sharing_rate: flo
 
     In a round, devices take their local steps, and send their softmax outputs on `b` reference examples to their
     neighbours. Each device then trains for one epoch on these examples, with the unweighted mean of its neighbours'
-    outputs as targets. This mean does not include the device's own outputs. As in the authors' code, this training
-    minimizes the squared error, averaged over the classes, by plain SGD with the step size `ε`. In the authors'
-    experiments, devices send their outputs on the whole reference set after each local epoch.
+    outputs as targets. The device's own outputs are excluded. As in the authors' code, this training minimizes the
+    squared error, averaged over the classes, by plain SGD with the step size `ε`. In the authors' experiments, devices
+    send their outputs on the whole reference set after each local epoch.
 
     Args:
       population: the devices; their architectures may differ.

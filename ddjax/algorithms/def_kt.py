@@ -21,8 +21,8 @@ def def_kt(population: Population) -> Algorithm:
     """Def-KT, mutual knowledge transfer (Li, Li, Varshney, IEEE Internet of Things Journal 2021).
 
     In each round, disjoint pairs of neighbours are drawn, and the other devices are idle. The sender of a pair takes
-    its local steps and sends its model `θ`. The receiver, whose own model is `φ`, then trains both models on its own
-    data. Both models learn from the labels and from each other. Let `p` be the predicted class probabilities. Then `θ`
+    its local steps and sends its model `θ`. The receiver, whose own model is `φ`, then takes its own local steps with
+    both models, which learn from its labels and from each other. Let `p` be the predicted class probabilities. Then `θ`
     follows the gradient of `−log p_θ(y) + KL(p_φ ‖ p_θ)`, and `φ` follows the gradient of the same loss with `θ` and
     `φ` exchanged. Finally, the receiver keeps the trained `θ` and drops its own model `φ`; the sender keeps `θ` as it
     was sent. A message contains the parameters. Optimizer state is not sent; a received model starts with a fresh
@@ -36,7 +36,7 @@ def def_kt(population: Population) -> Algorithm:
       population: devices of one architecture.
 
     Raises:
-      InputError: the devices have several architectures.
+      InputError: the devices have several architectures. `Algorithm.check` raises this error for regression.
 
     Examples:
       >>> algorithm = ddjax.def_kt(population)
@@ -96,8 +96,8 @@ def draw_pairs(key: jax.Array, network: NetworkRound) -> jax.Array:
 
     A device that sends nothing gets the index `N`. To form the pairs, every device draws an out-neighbour and a random
     number. A device offers its model to that neighbour if its own number is larger than the neighbour's. The device
-    withdraws its offer if it is itself offered a model. Of the remaining offers, a device accepts the one whose sender
-    has the largest number.
+    withdraws its offer if it is itself offered a model. Each receiver accepts the remaining offer with the largest
+    number.
     """
     neighbour_key, priority_key = jax.random.split(key)
     neighbours = network.sent.push_targets(neighbour_key)

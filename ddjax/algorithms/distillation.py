@@ -34,8 +34,8 @@ class State(NamedTuple):
         reference example. Initially, `z` is uniform over classes, or zero for regression. All devices share this
         initial value, so the consensus rule `tracking` needs no initial exchange. `None` with the rule `neighbors`,
         which keeps no estimate.
-      previous: `s^prev` `[N, R, K]`, each device's soft decision on each reference example, from the round in which the
-        example was last drawn; `None` unless the consensus rule is `tracking`.
+      previous: `s^prev` `[N, R, K]`, each device's most recent soft decision on each reference example; `None` unless
+        the consensus rule is `tracking`.
       mixer: state of the mixer, the operation that combines the values of the devices.
       exchange: for each architecture, the state of the mixer that averages parameters; empty if no parameters are sent.
     """
@@ -235,7 +235,7 @@ def _check_consensus(consensus: str, mixer: Mixer) -> None:
 
 
 def _required_stochasticity(mixer: Mixer, consensus: str, parameters_every: int = 0) -> str:
-    """Return which sums of the mixing matrix `W` must be 1, such as `row` (each row) or `doubly` (rows and columns).
+    """Return how the mixing matrix `W` must be stochastic, such as `row` or `doubly`.
 
     A row-stochastic `W` is enough if devices average fresh soft decisions in each round and keep no running estimate.
     """

@@ -47,7 +47,8 @@ class State(NamedTuple):
     Attributes:
       round: `[]` number of rounds done.
       devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
-      duals: the dual variables `μ` of each group, with the same shapes as the group's stacked parameters.
+      duals: the dual variables `μ` of each group, with the same shapes as the group's stacked parameters; `None` for
+        each group if dual variables are switched off.
       curvature: `q₀` `[G]`, the curvature of the distillation loss at each group's initial model. It limits the size of
         the consensus step.
       peak_rate: `[]` the largest learning rate so far.
@@ -86,10 +87,10 @@ def dual_distillation(
 
     `W` is the mixing matrix, and `J_n` is the Jacobian of `f_n` with respect to `θ_n`. `P` is the regularized inverse
     of the Gram matrix of the `b` inputs. The step along `g_n` is a relaxed projection, as in the block Kaczmarz method:
-    it moves toward the parameters whose logits agree with the neighbours' logits. It uses the Polyak step size,
-    computed from the curvature `q_n` in the direction of the disagreement `d_n`. The step therefore needs no tuning and
-    does not depend on the optimizer. If the inputs are token ids, plain reference examples replace the mixtures, and
-    `P` does not depend on them. In regression, `f_n` are the predictions.
+    it moves toward the parameters whose logits agree with the neighbours' logits. Its Polyak step size needs no tuning
+    and does not depend on the optimizer, because it comes from the curvature `q_n` along the disagreement `d_n`. If the
+    inputs are token ids, plain reference examples replace the mixtures, and `P` is a constant matrix. In regression,
+    `f_n` are the predictions.
 
     The updates form an augmented Lagrangian method for the constraint that all devices agree. `μ_n` is `J_nᵀ` times the
     Lagrange multipliers, `γ` is the step size of `μ_n`, and `ℓ` is its rate of decay. Taya, Nishiyama and Sezaki (arXiv
@@ -97,14 +98,14 @@ def dual_distillation(
     architecture, the model is linear in its parameters, and the mixer preserves the mean over devices. In this case,
     `ℓ = 0`, and the update of `μ_n` uses the initial curvature `q₀` in place of `q_n`, so `Σ_n μ_n` stays 0. With one
     local step of SGD and a reference set that spans the inputs, the fixed point then minimizes the mean private loss.
-    If the dual variables are not exact, `γ = ℓ = 0.03`, because the Jacobians of earlier rounds that `μ_n` contains go
-    out of date. On directed graphs, `γ = 0`.
+    In all other cases, `γ = ℓ = 0.03`: `μ_n` must decay, because it is built from old Jacobians. If the mixer applies
+    an asymmetric `W`, as on a directed graph, `γ = 0`.
 
     Some architectures, such as a linear model and a CNN, cannot reproduce each other's logits, and every projection
-    then erases some of what they have learned. `divergence="kl"` requires less agreement. In the distance between
-    logits, it weights the classes by their probabilities, which approximates the KL divergence to second order. With
-    `kl`, `q_n` is never below the initial curvature, and the projection step shrinks in proportion to the learning
-    rate. There are then no dual variables, because the devices need not agree.
+    then erases some of what they have learned. `divergence="kl"` requires less agreement. It weights each logit's error
+    by the probability of its class, and so approximates the KL divergence to second order. With `kl`, `q_n` is never
+    below the initial curvature, and the projection step shrinks in proportion to the learning rate. There are then no
+    dual variables, because the devices need not agree.
 
     Args:
       population: the devices; their architectures may differ.
@@ -120,9 +121,9 @@ def dual_distillation(
         collection or as one string joined by `+`.
 
     Raises:
-      InputError: a name in `ablate` or the divergence is unknown, the devices have proxy models, or the mixer works
-        only on a value that is carried from round to round. `Algorithm.check` raises this error for an unsuitable graph
-        or reference set.
+      InputError: a name in `ablate` or the divergence is unknown, the devices have proxy models, or the mixer needs the
+        same quantity in every round, as `choco` and `push_sum` do. `Algorithm.check` raises this error for an
+        unsuitable graph or reference set.
 
     Examples:
       >>> algorithm = ddjax.dual_distillation(population, ddjax.weighted_average(), reference_batch_size=32)
@@ -247,8 +248,8 @@ def _correct_and_send(
 def _exact_gain(problem: Problem, batch: int) -> float:
     """Return the step size `γ` of the dual variables for models that are linear in their parameters.
 
-    A minibatch spans only a fraction of the input directions that the reference set spans. `γ` is a quarter of an
-    estimate of this fraction, because the updates are unstable if `γ` equals the fraction itself.
+    `batch` inputs span only a fraction of the reference set's input directions. Setting `γ` to this fraction is
+    unstable, so `γ` is a quarter of the estimated fraction.
     """
     size, *shape = problem.reference.shape
     directions = size if jnp.issubdtype(problem.reference.dtype, jnp.integer) else min(size, math.prod(shape))

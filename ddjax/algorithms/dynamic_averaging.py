@@ -40,8 +40,8 @@ class Balancing(NamedTuple):
     Attributes:
       due: `(N) → float`, the number of violations after which all `N` devices average and the counting restarts. A
         violation is a device's report that it is too far from the last common model.
-      grown: `(count, N) → int`, the number of devices whose parameters the coordinator will have after its next
-        requests, if it now has those of `count` devices.
+      grown: `(count, N) → int`, the size to which the next polls enlarge a set of `count` devices that are being
+        averaged.
     """
 
     due: Callable[[int], float]

@@ -16,10 +16,9 @@ from ddjax.types import Activations, Algorithm, Problem, Traffic
 def fed_distill(population: Population, *, extra_loss_weight: float = 1.0) -> Algorithm:
     """Federated distillation (FD; Jeong et al. 2018, algorithm 1), which needs no reference set.
 
-    For each class that a device saw in its local steps, the device sends its mean softmax output on the examples of
-    that class. The server averages these means over the devices, with equal weights. Each device adds a distillation
-    term to the loss of an example: `γ` times the cross-entropy between the device's prediction and the server's average
-    for the example's class.
+    A device sends its mean softmax output for each class that it saw in its local steps. The server averages these
+    means over the devices, with equal weights. Each device adds a distillation term to the loss of an example: `γ`
+    times the cross-entropy between the device's prediction and the server's average for the example's class.
 
     In the paper, the average that a device receives excludes its own outputs. Here and in the benchmark library
     HtFLlib, all devices get the same average. HtFLlib sends logits instead, and uses them as targets without a softmax.

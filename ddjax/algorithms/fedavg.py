@@ -49,7 +49,7 @@ class Clients(NamedTuple):
       received: the parameters that they received, stacked.
       memory: the state that they kept from earlier rounds, such as control variates, stacked.
       examples: `[m]` their numbers of examples.
-      mean_examples: `[]` the mean number of examples per device, over all devices and not only the drawn ones.
+      mean_examples: `[]` the mean number of examples over all `N` devices.
       weights: `[m]` their weights in the server's average.
     """
 
@@ -98,8 +98,8 @@ def fedavg(
     In each round, the server draws `m = max(⌊C · N⌋, 1)` devices and sends them its parameters. Each of these devices
     starts from the server's parameters with a fresh optimizer, and takes its local epochs (`E`,
     `population.local_epochs`) or local steps. The server averages the results with the weights `n_k / Σ n_k`, where
-    `n_k` is the number of examples of a drawn device. (Later versions of the paper also sum over the drawn devices
-    only.) A message in either direction contains the parameters. Every device predicts with the server's parameters.
+    `n_k` is the number of examples of a drawn device. As in later versions of the paper, the sum covers only the drawn
+    devices. A message in either direction contains the parameters. Every device predicts with the server's parameters.
 
     With an optimizer on the server, the algorithm is FedOpt (Reddi et al., ICLR 2021, algorithm 1): the server takes
     one optimizer step, and uses its own parameters minus the average as the gradient. Running statistics, as in

@@ -52,8 +52,8 @@ def fedct(population: Population) -> Algorithm:
     A round needs several local steps. With a single step, FedCT learns nothing: the first pseudo-labels are random
     guesses, and the devices learn them.
 
-    Minibatches are made as in the authors' published `experiment.py`. The paper's pseudocode instead trains on the
-    union of `D_n` and `P_n`.
+    The minibatches are composed as in the authors' published `experiment.py`. The paper's pseudocode instead trains on
+    the union of `D_n` and `P_n`.
 
     Args:
       population: the devices; their architectures may differ.

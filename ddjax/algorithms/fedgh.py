@@ -15,9 +15,9 @@ def fedgh(population: Population, *, server_learning_rate: float = 0.01, server_
     """FedGH (Yi et al., ACM Multimedia 2023, algorithm 1).
 
     The head is the last layer of a model, and the features are the inputs of that layer. A device replaces its head
-    with the server's head, and trains its whole model. For each class in its data, it then sends the mean features of
-    all its examples of that class. The server trains the head by SGD on these means, with their classes as labels. A
-    device predicts with the server's head. Features are average-pooled to the feature width of the narrowest model.
+    with the server's head, and trains its whole model. It then sends the mean features of each class, computed over all
+    its examples. The server trains the head by SGD on these means, with their classes as labels. A device predicts with
+    the server's head. Features are average-pooled to the feature width of the narrowest model.
 
     The server's update follows the paper and the benchmark library HtFLlib. The authors' script for heterogeneous
     models deviates from the paper: it calls the last device's optimizer instead of an optimizer for the head.

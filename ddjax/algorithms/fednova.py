@@ -28,7 +28,7 @@ def fednova(
 
     Args:
       population: devices of one architecture, whose optimizer is SGD.
-      local_momentum: `β` in [0, 1), the momentum of that optimizer.
+      local_momentum: `β` in [0, 0.9999], the momentum of that optimizer.
       fraction: `C` in (0, 1], the fraction of the devices that take part in a round.
       compressor: compression of the updates, as in `ServerLink`.
 

@@ -63,11 +63,11 @@ def fedtgp(
 
     After its local steps, a device computes and sends its prototypes: the mean features of each class, over all its
     examples. The server's prototypes are the outputs of an MLP with one hidden layer, applied to trainable class
-    embeddings. The server trains the MLP and the embeddings by SGD. The loss requires each received prototype to be
-    nearer, by a margin, to the server's prototype of its class than to those of other classes. To set the margin, the
-    server averages the received prototypes by class, and measures the distance from each average to the nearest other
-    average. As in the authors' code, the margin is the largest of these distances. The authors run 100 epochs at the
-    server, with the devices' learning rate.
+    embeddings. The server trains the MLP and the embeddings by SGD. The loss asks that, for each received prototype,
+    the server's prototype of the same class be the nearest one by a margin. To set the margin, the server averages the
+    received prototypes by class, and measures the distance from each average to the nearest other average. As in the
+    authors' code, the margin is the largest of these distances. The authors run 100 epochs at the server, with the
+    devices' learning rate.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.

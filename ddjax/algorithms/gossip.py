@@ -67,13 +67,13 @@ def gossip(
 ) -> Algorithm:
     """Gossip learning (Hegedűs, Danner, Jelasity, DAIS 2019, algorithm 1 with age-weighted merging).
 
-    In a round, which the paper calls a period, every device pushes its current parameters and their age to a uniformly
-    drawn out-neighbour. As in the paper, the age of a model is the number of examples on which it has been trained. A
-    receiver handles its messages one at a time, in random order. For each message, it merges the received model `θ'` of
-    age `t'` with its own model `θ` of age `t`: `θ ← (t θ + t' θ') / (t + t')`, `t ← max(t, t')`. The receiver then
-    takes its local steps, which increase the age. A device that receives no message does not train in that round, and a
-    device that receives two messages trains twice. If no message is lost, the devices train once per round on average.
-    A lost message has no effect on its receiver.
+    In a round, which by default is one period of the paper, every device pushes its current parameters and their age to
+    a uniformly drawn out-neighbour. As in the paper, the age of a model is the number of examples on which it has been
+    trained. A receiver handles its messages one at a time, in random order. For each message, it merges the received
+    model `θ'` of age `t'` with its own model `θ` of age `t`: `θ ← (t θ + t' θ') / (t + t')`, `t ← max(t, t')`. The
+    receiver then takes its local steps, which increase the age. A device that receives no message does not train in
+    that round, and a device that receives two messages trains twice. If no message is lost, the devices train once per
+    period on average.
 
     With a `push_period` above 1, the paper's period is divided into that many rounds. Each device pushes in one round
     of every period; this round is drawn once per device. With a `message_delay`, a message arrives `d` rounds after it
@@ -96,9 +96,9 @@ def gossip(
     return; `networks.Faulty` simulates such churn.
 
     By default, the learning rate schedule is a function of the round. With `schedule_by_age`, it is instead a function
-    of the model's age, divided by the number of examples on which a device trains after one message. If a device takes
-    one step per message, the schedule `inverse_time:1` then gives the step size `η/k` in the model's `k`-th step. This
-    is the paper's choice for linear models.
+    of the model's age, divided by the number of examples that a device trains on per received message. If a device
+    takes one step per message, the schedule `inverse_time:1` then gives the step size `η/k` in the model's `k`-th step.
+    This is the paper's choice for linear models.
 
     Args:
       population: devices of one architecture.

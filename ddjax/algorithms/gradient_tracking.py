@@ -41,10 +41,9 @@ def gradient_tracking(population: Population, mixer: Mixer) -> Algorithm:
     message contains the parameters and `y`, so it is twice as large as in D-SGD. A compressor treats the two as one
     vector.
 
-    The mixer must preserve the mean. `choco` and `push_sum` need a value that is carried from round to round. `y` is
-    such a value, so both mixers work. To compress messages, use `choco`, which makes up for the compression error in
-    later messages. Other mixers that compress are rejected, because the mean of `y` would drift away from the mean
-    gradient.
+    The mixer must preserve the mean. `choco` and `push_sum` work too, because `y` persists from round to round. To
+    compress messages, use `choco`, which has error feedback. Other mixers that compress are rejected, because the mean
+    of `y` would drift away from the mean gradient.
 
     Args:
       population: devices of one architecture.

@@ -85,9 +85,9 @@ def idkd(
 
     After `homogenize_after` rounds of `dsgd`, and only once, every device sends its soft decisions on the reference
     examples about which it is confident. Ideally, these examples come from the distribution of its own data. A device
-    labels an example with the mean of the confident soft decisions that it has for the example, from its neighbours and
-    from itself. From then on, the device draws its minibatches from its own examples and the labelled examples
-    together. Each soft decision is sent as one number per class, together with the 4-byte index of its example.
+    labels an example by averaging the confident soft decisions of its neighbours and itself. From then on, the device
+    draws its minibatches from its own examples and the labelled examples together. Each soft decision is sent as one
+    number per class, together with the 4-byte index of its example.
 
     The `detector` selects the examples about which a device is confident:
 

@@ -42,8 +42,8 @@ def parameter_exchange(population: Population, mixer: Mixer, every: int) -> Para
     Two groups of devices count as one architecture if they share the same `Learner` object. The devices of an
     architecture form a subgraph (see `networks.parts.induced_subgraph`), in which a device without a neighbour keeps
     its parameters. Optimizer state is not sent. If the topology cycles through several graphs, the cycle advances once
-    per exchange instead of once per round. Otherwise, all exchanges would use the same graph whenever `every` is a
-    multiple of the cycle's length.
+    per exchange instead of once per round. Exchanges thus visit every graph, even if `every` is a multiple of the
+    cycle's length.
 
     Args:
       population: the devices.
@@ -155,8 +155,7 @@ def _check_members(members: list[np.ndarray], network: Network, mixer: Mixer) ->
     """Raise `InputError` if devices of the same architecture cannot mix their parameters on this graph.
 
     `members` lists the devices of each architecture. The check fails if no device can reach another device of its
-    architecture. It also fails if the mixer needs doubly stochastic weights, but the links within an architecture do
-    not have such weights.
+    architecture. It also fails if the mixer needs doubly stochastic weights and an architecture's subgraph lacks them.
     """
     submatrices = [matrix[numbers][:, numbers] for matrix in network.sample_matrices() for numbers in members]
     if not mixer.traits & {"central", "relayed"} and not network.draws:

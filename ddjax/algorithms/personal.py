@@ -61,8 +61,8 @@ def build_personalized(
         devices `ids`. `devices` are their personalized models, and `common` are the shared parameters that they
         received.
       part: `(params, problem)` → the part of the parameters that is shared.
-      join: `(common, params) → params`, which combines the newly averaged shared parameters with each device's own
-        parameters at the end of a round, and returns the personalized models.
+      join: `(common, params) → params`, which builds the personalized models at the end of a round from the averaged
+        shared parameters and each device's own.
       compressor: compression of messages to and from the server, as in `ServerLink`.
 
     Raises:

@@ -58,16 +58,17 @@ class AlgorithmEntry(ConfiguredEntry):
     has a mixer.
 
     Attributes:
-      mixes: quantity that the mixer receives, `parameters` or `soft_decisions`; empty if there is no mixer.
+      mixes: quantity that the mixer receives: `parameters`, `logits` or `soft_decisions`; empty if there is no mixer.
       weights: `(mixer, settings) → str`, which returns a key of `networks.checks.STOCHASTIC`. The key says which sums
         of the mixing matrix must be 1, such as `row` for each row.
       fixed: settings whose values this algorithm prescribes, with those values. For example, the algorithm `choco`
         prescribes the setting `mixing`.
-      contents: for each kind of message, a phrase that says what the message contains; the description of a run shows
-        it. The mixer's messages have the kind `value`, and their default phrase is the attribute `mixes`. In a phrase,
-        `{batch}` stands for the number of reference examples per round, `{reference}` for the size of the reference
-        set, `{outputs}` for the number of classes, `{decisions}` for words such as `soft decisions of 10 classes`, and
-        `{logits}` for words such as `logits of 10 classes`. In regression, the last two stand for `predictions`.
+      contents: for each kind of message, a phrase that says what the message contains; ddjax prints the phrase when it
+        describes a run. The mixer's messages have the kind `value`, whose phrase by default names the quantity in
+        `mixes`. In a phrase, `{batch}` stands for the number of reference examples per round, `{reference}` for the
+        size of the reference set, `{outputs}` for the number of classes, `{decisions}` for words such as
+        `soft decisions of 10 classes`, and `{logits}` for words such as `logits of 10 classes`. In regression, the last
+        two stand for `predictions`.
       measure: function in `theory.convergence` that computes convergence diagnostics (`Quantities`) from the
         algorithm's state; `None` if the algorithm has no such function.
       parameter_mixer: name of the argument of `build` that takes a second mixer, for parameters; empty if there is no
@@ -76,15 +77,14 @@ class AlgorithmEntry(ConfiguredEntry):
       sends: quantity that passes through `Population.heard`, where Byzantine devices can corrupt it: `parameters`,
         `logits` or `soft_decisions`; empty if there is none.
       offers: what a new device that joins after the last round receives from the trained devices: `parameters`,
-        `soft_decisions` or `nothing`; empty if the algorithm does not support new devices. By default, the quantity
-        that is mixed or sent.
+        `soft_decisions` or `nothing`; empty if the algorithm does not support new devices. The default is `mixes` or
+        `sends`, with `logits` replaced by `soft_decisions`.
       traits: further properties of the algorithm, as a set of keys of `TRAITS`.
-      refuses: settings that the algorithm rejects, each with the reason. The error message puts the reason after the
-        word `because`.
+      refuses: settings that the algorithm rejects, each with the reason. The reason follows `because` in the error
+        message.
       defaults: this algorithm's own default values, by the name of the setting. A default applies if the setting is 0
         or empty. Each default is a value, or a function of the settings that returns the value.
-      family: heading under which the help lists the algorithm; by default, the heading names the quantity that the
-        algorithm sends.
+      family: heading under which the help lists the algorithm; by default, derived from `offers`.
     """
 
     mixes: str = ""

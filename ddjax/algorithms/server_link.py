@@ -18,13 +18,14 @@ class ServerLink(NamedTuple):
     """Link between each device and a server.
 
     With a compressor, each device sends the difference between its new value and the value that it received. The server
-    sends the difference between its new value and its previous broadcast. Under partial participation, a device may
-    have missed that broadcast, so the server sends its whole value, uncompressed. Both directions use error feedback,
-    as in DoubleSqueeze (Tang et al., ICML 2019): the compression error, or residual, is added to the next message.
+    sends the difference between its new value and its previous broadcast. With partial participation or a faulty
+    network, a device may have missed that broadcast, so the server instead sends its whole value, uncompressed. Both
+    directions use error feedback, as in DoubleSqueeze (Tang et al., ICML 2019): the compression error, or residual, is
+    added to the next message.
 
     Attributes:
       compressor: compression of one message; `None` for none.
-      partial: whether participation is partial, so that a device may miss a round.
+      partial: whether a device may miss a round.
     """
 
     compressor: Compressor | None

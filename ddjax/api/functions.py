@@ -74,7 +74,7 @@ def train(
       **settings: the settings; `flagfile` reads more settings from a flag file.
 
     Returns:
-      A `TrainedRun` with the results and the trained models, of the same type that `load_run` returns for a stored run.
+      A `TrainedRun` with the results and the trained models, as `load_run` returns.
 
     Raises:
       InputError: a setting, the data or the output folder is unsuitable.
@@ -116,7 +116,7 @@ def _is_callback(value: Any) -> bool:
 
 
 class _Reporter(Reporter):
-    """Reporter that shows a sweep's progress and messages, with Python keywords in place of command-line flags."""
+    """Reporter of a sweep's progress and warnings, with Python keywords in place of command-line flags."""
 
     def __init__(self, verbose: bool):
         self._verbose = verbose
@@ -137,11 +137,12 @@ class _Reporter(Reporter):
 def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.DataFrame:
     """Train with every combination of the listed values of the settings, as the command `ddjax sweep` does.
 
-    The keywords are those of `train`, but a list gives several values to try. A list nested in that list counts as one
-    value, and is interpreted as `train` would interpret it. For example, `models=["mlp", ["mlp", Net]]` compares a run
-    in which all devices have `mlp` with a run in which the devices are divided between `mlp` and `Net`. Files are
-    written only if you set `output_dir`; repeating the call then resumes the sweep. After an interrupt, the function
-    returns the finished runs, with a warning. Runs that fail or diverge cause a warning, too.
+    The keywords are those of `train`, but a list gives several values to try. A nested list is one value, with the
+    meaning that it has in `train`. For example, `models=["mlp", ["mlp", Net]]` compares a run in which all devices have
+    `mlp` with a run in which the devices are divided between `mlp` and `Net`. Files are written only if you set
+    `output_dir`; repeating the call then resumes the sweep. After an interrupt, the function returns the finished runs
+    with a warning, or re-raises `KeyboardInterrupt` if there are no results yet. Runs that fail or diverge cause a
+    warning, too.
 
     Args:
       *positional: not accepted; every setting is a keyword.

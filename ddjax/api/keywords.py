@@ -1,4 +1,4 @@
-"""Types of the keywords of `ddjax.train` and `ddjax.sweep`; their defaults and help texts are in `Settings`."""
+"""Types of the keywords of `ddjax.train` and `ddjax.sweep`; `Settings` and `SweepSettings` have their defaults."""
 
 from collections.abc import Sequence
 from os import PathLike

@@ -1,6 +1,6 @@
 """Translation between the Python API and the command line.
 
-Keyword arguments become settings, and command-line flags in messages to the user become keyword names.
+Keyword arguments become settings, and command-line flags in errors and printed text become keyword names.
 """
 
 import contextlib
@@ -44,7 +44,7 @@ _FLAG = re.compile(
 
 
 def in_keywords(message: str) -> str:
-    """Rewrite the command-line flags in a message as Python keywords.
+    """Rewrite the command-line flags in an error or status message as Python keywords.
 
     Examples:
       >>> in_keywords("--rounds=5 does not suit --algorithm=idkd; see --resume")

@@ -13,9 +13,9 @@ def free_accelerator_memory(accelerator: Any) -> int | None:
 
 
 def plannable_memory() -> int | None:
-    """Return how many bytes per accelerator the function that JAX is now tracing may use; `None` for a CPU.
+    """Return the memory budget, in bytes per accelerator, of the function being traced; `None` for a CPU.
 
-    With one process, this is the accelerator's free memory. With several processes, it is the total memory, because
+    With one process, this is the accelerator's free memory. With several processes, it is JAX's memory limit, because
     free memory may differ between processes, and all of them must compile the same computation.
     """
     config: Any = jax.config
