@@ -1,4 +1,4 @@
-"""Spelling of commands in messages, to match how the user started ddjax: as `ddjax train`, or through a script."""
+"""Command names for console output, spelled the way the user started ddjax: as `ddjax train`, or through a script."""
 
 import shlex
 import sys
@@ -13,7 +13,7 @@ def _is_script() -> bool:
 
 
 def command_invocation(name: str) -> str:
-    """Return the start of a command line, in the form in which the user started this process.
+    """Return what the user would type to run a command, judging by how this process was started.
 
     Args:
       name: name of the command, such as `plots`.
@@ -28,7 +28,7 @@ def command_invocation(name: str) -> str:
 
 
 def message_prefix(name: str) -> str:
-    """Return the prefix of a command's messages, such as `ddjax plots`, `python -m ddjax plots` or `plots.py`."""
+    """Return the prefix of a command's warnings, such as `ddjax plots`, `python -m ddjax plots` or `plots.py`."""
     return f"{name}.py" if _is_script() else command_invocation(name)
 
 

@@ -8,7 +8,7 @@ from jax.extend.core import Var
 
 
 def unpadded_bytes(shape: Any) -> int:
-    """Return the size in bytes, without padding, of an array with the shape and dtype of the argument `shape`."""
+    """Return the size in bytes, without padding, of an array or a `jax.ShapeDtypeStruct`."""
     return math.prod(shape.shape) * shape.dtype.itemsize
 
 
@@ -37,7 +37,7 @@ def peak_bytes(jaxpr: Any, shards: int = 1, size: Callable[[Any], int] = unpadde
     memory that the compiler itself needs.
 
     Args:
-      jaxpr: the program.
+      jaxpr: the traced JAX program.
       shards: number of shards on which the code inside `shard_map` runs.
       size: function that counts the bytes of one array (see `byte_counter_for`).
     """

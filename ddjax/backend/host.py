@@ -78,10 +78,7 @@ def _cgroup_directories(controller: str) -> Iterator[Path]:
 
 
 def _read_words(path: Path) -> list[str]:
-    """Return the whitespace-separated words of a file, or an empty list if the file cannot be read.
-
-    For example, the file for a resource limit may not exist in a cgroup that does not set that limit.
-    """
+    """Return the whitespace-separated words of a file, or an empty list if the file is missing or unreadable."""
     try:
         return path.read_text().split()
     except OSError:

@@ -212,7 +212,7 @@ class Layout(NamedTuple):
 
     Attributes:
       indices: `[N, n_max]`, for each device, the numbers of the stored rows that hold its examples.
-      source: `[M']`, for each stored row, the row of `Problem.x` of which it is a copy. Each of the `S` shards stores
+      source: `[M']`, the row of `Problem.x` from which each stored row is copied. Each of the `S` shards stores
         `M' / S` rows. `None` if only the shapes of the arrays are known.
       total: number `M'` of stored rows.
       groups: number of devices with each model architecture (see `place_problem`).
@@ -241,13 +241,12 @@ class Layout(NamedTuple):
 def assign_rows_to_shards(indices: Any, counts: Any, shards: int, groups: tuple[int, ...]) -> Layout:
     """Assign private examples to the shards of the devices that hold them.
 
-    Every shard is padded to as many rows as the fullest shard has. This wastes memory if the numbers of examples differ
-    greatly between devices.
+    Every shard is padded to the size of the fullest shard, which wastes memory under strong quantity skew.
 
     Args:
-      indices: `Problem.private_indices`, an array or its shape.
-      counts: `Problem.private_counts`, an array or its shape; for a shape, every device is assumed to hold
-        `n_max` examples.
+      indices: `Problem.private_indices`, an array or a `jax.ShapeDtypeStruct`.
+      counts: `Problem.private_counts`, an array or a `jax.ShapeDtypeStruct`. Without actual counts, every device is
+        assumed to hold `n_max` examples.
       shards: number of shards.
       groups: number of devices with each model architecture (see `place_problem`).
     """

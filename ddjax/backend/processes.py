@@ -13,7 +13,7 @@ from ddjax.errors import InputError
 
 
 def max_over_processes(number: float) -> float:
-    """Return the maximum of `number` over all processes; it is rounded to float32 if there are several processes."""
+    """Return the maximum of `number` over all processes, rounded to float32 in a multi-process run."""
     if jax.process_count() == 1:
         return number
     return float(multihost_utils.process_allgather(np.float32(number)).max())

@@ -33,7 +33,7 @@ def make_device_mesh(accelerators: Sequence[jax.Device] | None = None) -> Mesh:
 
 
 def shard_count() -> int:
-    """Return the number of accelerators that share the simulated devices in the current mesh (see `jax.set_mesh`)."""
+    """Return the number of accelerators in the current mesh (see `jax.set_mesh`); 1 if no mesh is set."""
     return jax.sharding.get_abstract_mesh().shape.get(AXIS, 1)
 
 

@@ -52,7 +52,7 @@ def choose_mixing_strategy(
       heard: mean in-degree, the number of neighbours from which a device receives values.
       message: number `P` of values that each device holds.
       shards: number of accelerators that share the work.
-      circulant: whether every device `n` receives values from `n + h`, for the same offsets `h`, for example in a ring.
+      circulant: whether the neighbours of every device `n` are `n + h` for one fixed set of offsets `h`, as in a ring.
       itemsize: bytes per number.
 
     Returns:
@@ -73,12 +73,12 @@ def choose_mixing_strategy(
 
 
 def choose_convolution_strategy(platform: str) -> str:
-    """Choose `kernels` (ddjax's CPU kernels), `products` (matrix multiplications) or `native` (XLA) for convolutions.
+    """Choose how to compute convolutions: `kernels` (ddjax's own) on a CPU, and `native` (XLA's) on a GPU or TPU.
 
-    On a CPU, native convolutions take 10 to 60 times as long as matrix multiplications. On a GPU, native convolutions
-    use cuDNN, as in PyTorch; `products` would move twice as many bytes, and be memory-bound. On a TPU, matrix
-    multiplications take twice as long as native convolutions. With 16 or 32 channels, both `products` and `native` use
-    at most a quarter of a TPU's matrix unit.
+    The third strategy, `products`, uses matrix multiplications. On a CPU, `native` takes 10 to 60 times as long as
+    `products`. On a GPU, `native` uses cuDNN, as PyTorch does; `products` would move twice as many bytes, and be
+    memory-bound. On a TPU, `products` takes twice as long as `native`, and with 16 or 32 channels, either strategy uses
+    at most a quarter of the matrix unit.
     """
     return "kernels" if platform == "cpu" else "native"
 
@@ -86,9 +86,8 @@ def choose_convolution_strategy(platform: str) -> str:
 def choose_micro_batch(platform: str, convolutional: bool) -> int:
     """Choose the micro-batch size, the number of examples that a model processes at a time; 0 means the whole batch.
 
-    `convolutional` says whether the model computes convolutions as matrix multiplications of image patches. On a CPU, a
-    small micro-batch keeps these patches in cache; its size comes from measurements. ddjax's CPU kernels copy no
-    patches, so `convolutional` should be false for a model that uses them.
+    A convolutional model on a CPU gets 8, a size found by measurement: the image patches that convolutions copy then
+    stay in cache. Pass `convolutional=False` if the model uses ddjax's CPU kernels, which copy no patches.
     """
     return 8 if convolutional and platform == "cpu" else 0
 
@@ -138,7 +137,7 @@ _LOOP_IN_GRAPH: ContextVar[bool] = ContextVar("cuda_graph", default=False)
 
 @contextlib.contextmanager
 def loop_in_cuda_graph(enabled: bool) -> Iterator[None]:
-    """Set whether simulations created in this `with` block capture their loop over rounds in one CUDA graph."""
+    """Set whether GPU simulations created in this `with` block capture their loop over rounds in one CUDA graph."""
     token = _LOOP_IN_GRAPH.set(enabled)
     try:
         yield
@@ -163,7 +162,7 @@ def loop_compiler_options(platform: str, operations: int) -> dict[str, str]:
 
 
 def one_shot_compiler_options(platform: str) -> dict[str, str]:
-    """Return compiler options for programs that run only once, such as the one that draws the initial state.
+    """Return compiler options for JAX programs that run only once, such as the random initialization.
 
     At LLVM's optimization level 1, such a program compiles on a CPU in a fraction of the time, and the initial state is
     bitwise identical.
@@ -174,9 +173,9 @@ def one_shot_compiler_options(platform: str) -> dict[str, str]:
 def matmul_precision(platform: str, precision: str) -> str:
     """Return JAX's name for the precision of matrix multiplications.
 
-    On a GPU, the result names an exact algorithm, such as "TF32_TF32_F32", because JAX's general names are unreliable
-    there: "tensorfloat32" means float32 in some kernels, and "bfloat16" means TF32. A TPU builds each product from
-    bfloat16 multiplications: one for `bfloat16`, three for `tf32`, and six for `float32`.
+    On a GPU, `tf32` and `bfloat16` map to exact algorithms, such as "TF32_TF32_F32", because JAX's general names are
+    unreliable there: "tensorfloat32" means float32 in some kernels, and "bfloat16" means TF32. A TPU multiplies in
+    bfloat16 passes: one for `bfloat16`, three for `tf32`, and six for `float32`.
 
     Args:
       platform: `cpu`, `gpu` or `tpu`.

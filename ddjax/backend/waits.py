@@ -1,4 +1,4 @@
-"""Labels for slow steps, such as compilation, which a progress display can show."""
+"""Labels that a progress display shows during slow operations, such as compilation."""
 
 import contextlib
 import gc
@@ -12,7 +12,7 @@ _YOUNG_OBJECTS = 100_000  # allocations between two garbage collections; Python'
 
 @contextlib.contextmanager
 def observe_waits(observer: Observer) -> Iterator[None]:
-    """Register `observer` to be told about slow steps, such as compilation, inside this `with` block.
+    """Register `observer` to be told about slow operations, such as compilation, inside this `with` block.
 
     Each `with waiting_for(activity)` block then runs inside the context manager `observer(activity)`.
     """

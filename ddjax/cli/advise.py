@@ -84,7 +84,7 @@ def add_search_defaults(command_line: CommandLine) -> CommandLine:
 
 
 def format_assumed_flags(cells: Sequence[SweepRun], metric: str, limits: Limits, flag_names: frozenset[str]) -> str:
-    """List the omitted flags that describe the user's project, such as `--dataset`, with their assumed values."""
+    """List the assumed values of project flags, such as `--dataset`, that the user did not give in `flag_names`."""
     settings = cells[0].settings
     values = {name: getattr(settings, name) for name in _PROJECT if any(run.values[name] for run in cells)}
     values |= {"partition": settings.partition or TASKS[metric].partition}

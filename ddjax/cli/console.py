@@ -16,8 +16,7 @@ def print_overview(built: Experiment, flag_names: Collection[str] = ()) -> None:
 
     Args:
       built: the experiment.
-      flag_names: names of the settings that the user gave; the overview points out those that have no effect on this
-        experiment.
+      flag_names: names of the settings that the user gave; the overview lists any that have no effect.
     """
     print("\n".join(describe_experiment(built, flag_names)))
 

@@ -2,10 +2,10 @@
 
     ddjax convergence --topology=ring,directed_ring --consensus=tracking --precision=float64
 
-A *study* is the set of runs that this command makes. It computes these quantities exactly, rather than estimating them.
-It takes the flags of `ddjax train`, as comma-separated lists like those of `ddjax sweep`. A *curve* is one combination
-of flags, run with every seed. The study writes into --output_dir: convergence.csv (a row per curve, seed and round),
-devices.csv (a row per curve, seed, round and device), summary.json, summary.md, and figures (PNG and PDF).
+The quantities are computed exactly, not estimated. The command takes the flags of `ddjax train`, as comma-separated
+lists like those of `ddjax sweep`. A *curve* is one combination of flags, run with every seed, and a *study* is the set
+of all curves. The command writes into --output_dir: convergence.csv (a row per curve, seed and round), devices.csv (a
+row per curve, seed, round and device), summary.json, summary.md, and figures (PNG and PDF).
 """
 
 import datetime

@@ -116,9 +116,9 @@ def _print_dataset(source: str, dataset: data.Dataset, examples: RawExamples) ->
 def _load_model(
     model: str, examples: RawExamples, dataset: data.Dataset
 ) -> tuple[Callable[[Sequence[Any]], np.ndarray], Sequence[Any]]:
-    """Load a model, and return a function that maps `B` examples to features `[B, D]`, with the model's origin.
+    """Load a model; return a function that maps `B` examples to features `[B, D]`, and the model's origin.
 
-    The origin is the first four fields of a pretrained model's `Origin`; it is empty for other models.
+    The origin is `(place, revision, digests, prefix)` for a pretrained model (see `Origin`), and otherwise empty.
     """
     if not is_pretrained(model):
         return module_features(model, examples.kind, dataset.x_train.shape[1:], dataset.outputs), ()

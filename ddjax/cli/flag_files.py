@@ -54,12 +54,10 @@ def names_in_files(arguments: Sequence[str]) -> frozenset[str]:
 
 
 def inherited_flags(arguments: Sequence[str]) -> frozenset[str]:
-    """Return the names of the flags that only flag files set, provided the command line overrides any flag of a file.
+    """Return the names of the flags from flag files that are allowed to have no effect.
 
-    If the command line overrides nothing, the result is empty.
-
-    An override can make these flags irrelevant. For example, if the command line replaces a flag file's algorithm, the
-    user does not want the file's settings for the original algorithm.
+    If the command line and a flag file set the same flag, the result has every flag that only flag files set; otherwise
+    it is empty. For example, a user who overrides a file's algorithm no longer wants the settings of that algorithm.
     """
     line_names = _count_flags(arguments)
     replaced = (_count_flags(expand_flag_files(arguments)) - line_names).keys() & line_names.keys()

@@ -195,7 +195,7 @@ def _requested_help(argv: Sequence[str], fields: Mapping[str, Field], summary: s
 def run_guarded(
     body: Callable[[list[str]], int | None], argv: Sequence[str] | None, hint: str = "what was written is kept"
 ) -> int:
-    """Run a command, and end it with a one-line message if the user made a mistake or a signal arrives.
+    """Run a command, and end it with a one-line error message after a user's mistake, divergence or a signal.
 
     A failure to write to stdout or stderr does not stop the command.
 
@@ -205,8 +205,8 @@ def run_guarded(
       hint: end of the message that is printed after an interruption; it says what was saved and how to continue.
 
     Returns:
-      The exit code: 0 for success, 2 for a user's mistake, 3 for a run that diverged, and 128 + `n` after signal number
-      `n`.
+      The exit code: 0 for success, 2 for a user's mistake, a file error or too little memory, 3 for a run that
+      diverged, and 128 + `n` after signal number `n`.
     """
     line = list(sys.argv if argv is None else argv)
     script = Path(line[0]).name
@@ -245,6 +245,6 @@ def _print_error(script: str, message: object, code: int) -> int:
 
 
 def one_line(message: str) -> str:
-    """Put a message on one line, with unprintable characters such as tabs escaped as in Python."""
+    """Put an error message on one line, with unprintable characters such as tabs escaped as in Python."""
     joined = re.sub(r"\s*\n\s*", " ", message.strip())
     return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in joined)

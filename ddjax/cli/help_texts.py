@@ -29,7 +29,7 @@ def full_help(summary: str, fields: Mapping[str, Field]) -> str:
 def main_help(summary: str, fields: Mapping[str, Field]) -> str:
     """Return the text of `--help`, which describes only the main settings and lists the sections of the full help.
 
-    It also describes the settings that the user's code added, or for which it registered new choices.
+    A setting also counts as a main setting if the user's code added it, or registered a new choice for it.
 
     Args:
       summary: what the command does, and an example.

@@ -91,12 +91,10 @@ class Pace:
 
 
 class WaitDisplay:
-    """Display on stderr of the slow step that a run is waiting for, such as compilation, and of the time waited.
+    """Display that names a slow operation, such as compilation, on stderr, with the time that it has taken so far.
 
-    Pass an instance to `observe_waits`.
-
-    In a terminal, it shows one line that disappears after the wait. Otherwise, it prints a line whenever nothing has
-    been printed for ten seconds.
+    Pass an instance to `observe_waits`. A terminal shows one line that disappears after the wait. Without a terminal, a
+    line is printed after every ten seconds of silence.
 
     Attributes:
       said: time (`time.monotonic`) at which the latest line was printed on stderr.
@@ -147,7 +145,7 @@ class Display:
       eval_every: number of rounds between two evaluations; 0 if only the last round is evaluated.
 
     Attributes:
-      waits: display that names slow steps, such as compilation, between progress updates.
+      waits: display that names slow operations, such as compilation, between progress updates.
     """
 
     def __init__(self, rounds: int, start: int, eval_every: int = 0):

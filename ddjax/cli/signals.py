@@ -1,8 +1,7 @@
-"""Handling of signals that ask a command to end.
+"""Handling of the signals SIGINT, SIGTERM, SIGHUP and SIGUSR1, which ask a command to end.
 
-They come from Ctrl-C, the end of a batch job, the preemption of a spot instance, or a closed terminal.
-
-If a job requests it, Slurm sends SIGUSR1 some time before the job ends.
+They come from Ctrl-C, the end of a batch job, the preemption of a spot instance, or a closed terminal. Slurm can be
+told to send SIGUSR1 some time before a job ends.
 """
 
 import contextlib
@@ -64,7 +63,7 @@ def set_interrupt_message(text: str) -> None:
 
 
 def describe_signal(number: int) -> str:
-    """Return a message such as `interrupted (SIGTERM)` for the signal `number`."""
+    """Return a text such as `interrupted (SIGTERM)` for the signal `number`."""
     return f"interrupted ({signal.Signals(number).name})"
 
 
@@ -78,7 +77,7 @@ def handle_signals(script: str, ends: bool, second_raises: bool = False) -> Iter
     Ignored signals stay ignored, as under nohup. Outside the main thread, this function changes nothing.
 
     Args:
-      script: name of the command, for messages.
+      script: name of the command, for use in error messages.
       ends: whether the process ends after the command. If so, a second signal ends the process immediately. The first
         signal also ends the process, after a few seconds, if the command does not poll and the main thread is stuck in
         a long call.

@@ -19,7 +19,7 @@ class _Stream:
 
     Args:
       stream: the stream.
-      name: name of the stream in the message about a failed write; empty for no message.
+      name: name of the stream in the warning about a failed write; empty for no warning.
     """
 
     def __init__(self, stream: Any, name: str = ""):
@@ -69,7 +69,7 @@ def tolerate_output_errors(script: str) -> Iterator[None]:
     """Keep a command running when writing to its stdout or stderr fails.
 
     Args:
-      script: name of the command, for the message that is printed if stdout goes to a full disk.
+      script: name of the command, for the warning that is printed if stdout fails, as on a full disk.
     """
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:  # closed; the next file to be opened must not take its place

@@ -29,7 +29,7 @@ class _Run:
     share: float = 0.0
 
     def seconds_left(self, moment: float) -> float | None:
-        """Compute the seconds until the run ends, at its speed so far; `None` before the first round."""
+        """Compute the seconds until the run ends, at its speed so far; `None` while that speed is unknown."""
         if not self.first or self.share <= self.first[1]:
             return None
         return (moment - self.first[0]) * (1 - self.share) / (self.share - self.first[1])
@@ -60,10 +60,7 @@ class Pace:
         run.first, run.share = run.first or (moment, share), share
 
     def end(self, name: str, moment: float, ran: bool) -> None:
-        """Record that a run has ended.
-
-        Its duration is used to estimate the speed only if `ran` is true, which means that the run finished.
-        """
+        """Record that a run has ended; its duration enters the speed estimate only if it finished (`ran`)."""
         run = self._running.pop(name)
         if ran:
             self._measured.append((self._works[name], moment - run.begun))
@@ -164,9 +161,9 @@ class Display(SweepDisplay):
         """Show that a run has ended.
 
         Args:
-          cell: the run.
+          cell: the run that has ended.
           result: the result in a few words.
-          ran: whether the run finished.
+          ran: whether the run finished in this sweep, so that its duration enters the speed estimate.
         """
         with self._lock:
             self._running.pop(cell.name, None)

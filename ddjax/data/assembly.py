@@ -72,7 +72,7 @@ def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
 
 
 def _read_test_split(splits: Splits, training: str, roles: Roles | None) -> tuple[Any, tuple[str, ...]]:
-    """Read the first split that can serve as the test set and has labels; return it (or `None`) and user messages."""
+    """Read the first test or validation split that has labels; return it (or `None`) and notes for the user."""
     notes: tuple[str, ...] = ()
     read = [training]
     for name in splits.test_splits():

@@ -101,7 +101,7 @@ def unlabeled_dataset(x: np.ndarray, **attributes: Any) -> Dataset:
 
 
 def draw_test_split(rows: int, seed: int, source: str) -> tuple[np.ndarray, np.ndarray, tuple[str]]:
-    """Draw a random fifth of a dataset's `rows` examples as its test set; `source` names the dataset in messages.
+    """Draw a random fifth of a dataset's `rows` examples as its test set; `source` names the dataset in errors.
 
     Returns:
       The training row numbers, the test row numbers, and a message that tells the user about this split.

@@ -22,7 +22,7 @@ class Examples(NamedTuple):
     """Examples of one split, as arrays.
 
     Attributes:
-      path: source of the examples, for messages.
+      path: source of the examples, for use in error messages.
       x: inputs `[M, …]`: numbers, texts, image files or audio clips (see `kind`).
       y: targets `[M, …]` as the files store them; `None` if there are none.
       owner: owner of each example `[M]`, a number or a name; `None` if the owners are unknown.
@@ -55,7 +55,7 @@ class Splits(NamedTuple):
     """Splits of a dataset, each of which is read only if it is used.
 
     Attributes:
-      path: source of the dataset, for messages.
+      path: source of the dataset, for use in error messages.
       readers: name of each split → function that reads it.
       notes: messages to the user, such as the names of files that belong to no split.
     """
@@ -79,10 +79,7 @@ class Splits(NamedTuple):
         return candidates if len(names) > 1 else []
 
     def unused_notes(self, *used: str) -> tuple[str, ...]:
-        """Return a message that tells the user which splits are not read.
-
-        These are the splits that are not in `used`. The result is an empty tuple if all splits are read.
-        """
+        """Return a note for the user that names the splits not in `used`; an empty tuple if all splits are used."""
         unused = [repr(name) for name in self.readers if name not in used]
         return (f"splits that are not read: {join_names(unused)}",) if unused else ()
 
@@ -90,9 +87,8 @@ class Splits(NamedTuple):
 def find_split_word(name: str) -> str:
     """Find the word in a file or folder name that identifies a split, such as `train` in `KDDTrain+`.
 
-    The recognized words are those of `SPLIT_WORDS`. The result is empty if the name contains none of them.
-
-    If a name has several such words, as `dev_7_train` does, a word for training or testing takes precedence.
+    The result is empty if the name contains no word of `SPLIT_WORDS`. If it contains several, as `dev_7_train` does, a
+    word that begins with `train` or `test` takes precedence.
     """
     words = re.findall("[a-z]+", re.sub("(?<=[A-Za-z])(?=[A-Z][a-z])", " ", name).lower())
     words = [word for word in words if word in SPLIT_WORDS]

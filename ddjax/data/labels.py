@@ -48,11 +48,11 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
     Args:
       train: training targets `[M]`, `[M, 1]` or `[M, K]`: texts, Boolean values, integers or floating-point numbers.
       test: test targets `[T, …]` of the same kind.
-      names: name of the training targets and name of the test targets, for messages.
+      names: name of the training targets and name of the test targets, for use in error messages.
       task: `classification` or `regression`; empty to decide from the targets.
 
     Raises:
-      InputError: the targets do not suit the task, there is only one class, the classes have fewer than two training
+      InputError: the targets do not suit the task or have only one value, the classes have fewer than two training
         examples on average, or a class occurs only in the test targets.
     """
     check_task(task)

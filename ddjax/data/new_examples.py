@@ -57,8 +57,8 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
     """Read examples for prediction, and preprocess them in the same way as the training examples.
 
     Args:
-      data: an array `[M, …]`, a list of texts, or any dataset that `ddjax.train` accepts. If the dataset has a test
-        split, only that split is read.
+      data: an array `[M, …]`, a list of texts, or any dataset that `ddjax.train` accepts. Only one split of a
+        dataset is read: the test split, else the validation split, else the training split.
       metadata: metadata of the training data.
       options: settings with which the training data were read.
 
@@ -90,14 +90,14 @@ def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions
     """Read an extra test set, and preprocess its inputs and targets in the same way as the training examples.
 
     Args:
-      data: any dataset that `ddjax.train` accepts. If it has a test split, only that split is read. A `.npz` file must
+      data: any dataset that `ddjax.train` accepts. One split is read, as in `read_new_examples`. A `.npz` file must
         have the arrays `x_test` and `y_test`, or `x` and `y`.
       metadata: metadata of the training data.
       options: settings with which the training data were read.
 
     Raises:
-      InputError: the examples cannot be read, or their classes or their type of input (such as text or images) do not
-        match the training examples.
+      InputError: the examples cannot be read, their classes or their type of input (such as text or images) do not
+        match the training examples, or the task is next-token prediction.
     """
     fitted = Preprocessing.from_metadata(metadata)
     if "next_token" in fitted.inputs:
@@ -172,7 +172,7 @@ def _attributes_for(spec: str | Path, options: ReadOptions) -> dict[str, Any]:
 
 
 def _read_test_split(splits: Splits) -> tuple[Examples | Table, tuple[str, ...]]:
-    """Read the test split, or the training split if there is none; also return messages that say what was not read."""
+    """Read the test split, else the validation split, else the training split; also return notes on unread data."""
     name = next(iter(splits.test_splits()), "") or splits.training_split()
     return splits.readers[name](), splits.notes + splits.unused_notes(name)
 
@@ -181,6 +181,7 @@ def _find_target(table: Table, fitted: Preprocessing, options: ReadOptions) -> s
     """Return the name of the column that holds a table's targets: `options.target_column` if it is set.
 
     Otherwise, choose the first column that was not an input during training, preferring columns of type `ClassLabel`.
+    Raise `InputError` if there is no candidate, or if there are several and the run recorded no table columns.
     """
     if options.target_column:
         return find_column("column", str(options.target_column), table.names)

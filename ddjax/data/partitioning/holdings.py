@@ -36,7 +36,7 @@ def partition_examples(
 
     If examples are partitioned by owner (such as the writer), the new devices are drawn at random, because owners
     differ from each other. In other partitions, the new devices are the last devices. The numbers of examples then do
-    not depend on the seed, which matters because programs are compiled for these numbers.
+    not depend on the seed, which matters because JAX recompiles whenever these numbers change.
 
     Args:
       dataset: dataset with `M` training examples.
@@ -89,10 +89,8 @@ def _split_by_new_owners(
 ) -> list[np.ndarray]:
     """Draw the owners (such as writers) whose examples go to the new devices, which join only after training.
 
-    All other examples go to the devices that train.
-
-    This function is used if there are fewer owners than devices, so that an owner can have examples on several devices.
-    The fraction of owners that are drawn equals the fraction of devices that are new.
+    All other examples go to the devices that train. This function is for fewer owners than devices, where one owner can
+    span several devices. Owners are drawn in proportion to the number of new devices, but at least one is drawn.
 
     Args:
       choice: the chosen partition, which must divide examples by owner.
@@ -120,11 +118,11 @@ def _split_by_new_owners(
 
 
 def index_partition(parts: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Concatenate the devices' row numbers `parts`; return them, each device's positions in them, and its count.
+    """Concatenate the devices' row numbers `parts`, so that only these dataset rows are copied to the accelerator.
 
-    The positions have shape `[N, n_max]` and are padded with zeros; the counts `[N]` are the numbers of examples.
-
-    Only the dataset rows in the concatenation are copied to the accelerator.
+    Returns:
+      The concatenated row numbers; each device's positions in that array, `[N, n_max]`, padded with zeros; and the
+      number of examples of each device, `[N]`.
     """
     rows = np.concatenate(parts)
     sizes = np.array([len(part) for part in parts], np.int32)

@@ -136,8 +136,8 @@ def put_unlisted_first(order: np.ndarray, parts: Sequence[np.ndarray]) -> tuple[
     """Move the examples that a partition file assigns to no device to the front of `order`; also return their number.
 
     `order` is a permutation `[M]` of the training examples, and `parts` holds the indices that the file lists for each
-    device. Validation examples and the reference set are taken from the start of the order, so devices lose examples to
-    them only if there are too few unassigned examples.
+    device. Validation examples and the reference set are taken from the start of the order, so devices lose examples
+    only if there are too few unassigned ones.
     """
     listed = np.isin(order, np.concatenate(parts))
     return order[np.argsort(listed, kind="stable")], int((~listed).sum())
@@ -149,7 +149,7 @@ def select_listed(
     """Look up the examples that a partition file lists for each device, skipping validation and reference examples.
 
     Args:
-      path: path of the file, for messages.
+      path: path of the file, for use in error messages.
       parts: for each device, the indices that the file lists.
       indices: indices `[P]` of the examples that are neither validation nor reference examples.
 

@@ -3,8 +3,8 @@
 A partition function takes the labels `[M]` of the examples; a partition that ignores labels also accepts regression
 targets. A partition by owner, such as `natural`, takes the owner (such as the writer) of each example instead. The
 function returns one array per device: the row numbers of the examples that the device holds. The arrays of the `N`
-devices are disjoint and not empty. Together they contain `total` rows, where `total` is an argument of the function.
-The exceptions are partitions by owner, and `pathological` if it leaves classes out. The partition `indices`, which is
+devices are disjoint and not empty. Together they contain as many rows as the argument `total` says. Partitions by owner
+have no such argument, and `pathological` returns fewer rows if it leaves classes out. The partition `indices`, which is
 read from a file, is in the module `index_files`.
 """
 
@@ -291,8 +291,7 @@ def apply_partition(
       examples_per_device: mean number of examples per device; 0 to divide all `M` examples.
 
     Returns:
-      One array per device: the row numbers of the examples that the device holds. The `N` arrays are disjoint, and each
-        array contains at least one row.
+      One array per device, with the row numbers of its examples. The arrays are disjoint and not empty.
 
     Raises:
       InputError: the name is unknown, the partition needs labels but the targets are for regression, there are too few

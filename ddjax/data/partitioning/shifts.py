@@ -51,10 +51,10 @@ def _device_position(n: int, devices: int) -> float:
 
 
 def apply_shift(spec: str, dataset: Dataset, problem: Problem, tests: int, rng: np.random.Generator) -> None:
-    """Apply a device-specific feature shift to each scaled input of a problem, in place.
+    """Apply device-specific feature shifts to the scaled inputs of a problem, in place.
 
-    Private and local test examples get the shift of the device that holds them. All other examples get the shift of a
-    randomly drawn device.
+    Private and local test examples get the shift of the device that holds them. Each reference example, test example
+    and new device gets the shift of a random training device. An extra test set is not shifted.
 
     Args:
       spec: name of a feature shift in `SHIFTS`, with its arguments.

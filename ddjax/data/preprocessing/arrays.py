@@ -1,4 +1,4 @@
-"""Checks and conversions of inputs that a program or a file supplies as arrays."""
+"""Checks and conversions of inputs that the user's code or a file supplies as arrays."""
 
 import math
 from collections.abc import Mapping
@@ -90,7 +90,7 @@ def as_token_ids(x: np.ndarray, vocabulary_size: int, place: str) -> np.ndarray:
 
 
 def compact_inputs(numbers: np.ndarray) -> np.ndarray:
-    """Cast inputs to a smaller dtype to save memory, but only if the scaled values that models get stay the same."""
+    """Save memory: cast floats to the dtype used for training, and wide integers to uint8 if all are in 0 to 255."""
     if numbers.dtype.kind == "f":
         with np.errstate(over="ignore"):  # infinite numbers are refused later
             return numbers.astype(working_dtype(), copy=False)

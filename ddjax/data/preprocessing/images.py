@@ -16,17 +16,15 @@ if TYPE_CHECKING:
 def decode_images(files: Sequence[Any], path: str, mode: str = "") -> tuple[np.ndarray, tuple[str, ...]]:
     """Decode images into one uint8 array, `[M, height, width]` or `[M, height, width, 3]`.
 
-    Return this array and any messages for the user.
-
-    A photo is turned upright, as its EXIF orientation says. Transparent parts become white.
+    Also return notes for the user. A photo is turned upright by its EXIF orientation. Transparent parts become white.
 
     Args:
       files: `M` paths or open files.
-      path: source of the images, for messages.
+      path: source of the images, for use in error messages.
       mode: `L` (greyscale) or `RGB`; empty to use greyscale only if every image is greyscale.
 
     Raises:
-      InputError: an image cannot be read, the images differ in size, or they do not fit into memory.
+      InputError: an image is unreadable or has over 8 bits per value, the sizes differ, or memory is too small.
     """
     from PIL import ExifTags, Image, ImageOps
 

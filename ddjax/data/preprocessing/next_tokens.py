@@ -30,7 +30,7 @@ def from_documents(
       train: texts for training; a text of more than 48 words becomes several examples.
       test: texts for testing; if there are none, a fifth of the examples is drawn for testing.
       seed: seed for drawing the test examples.
-      source: source of the texts, for messages.
+      source: source of the texts, for use in error messages.
       owner: owner (such as the author) of each training text, as an index into `owners`.
       owners: names of the owners.
       notes: messages to the user, which are put at the start of `Dataset.notes`.
@@ -62,10 +62,10 @@ def _chunk_texts(texts: Sequence[str]) -> tuple[list[str], np.ndarray]:
 
 
 def truncate_evaluation_texts(problem: Problem, seed: int) -> Problem:
-    """Truncate the evaluation texts and the reference texts at random positions; the next token becomes the target.
+    """Replace the evaluation and reference texts by random prefixes, each with the token after it as its target.
 
-    All tokens are equally likely to become a target, except that the first token of a text never does. The number of
-    examples does not change, in total or on any device.
+    Every token except the first of a text is equally likely to become a target, so a text may yield several prefixes or
+    none. The number of examples does not change, in total or on any device.
     """
     rng = np.random.default_rng([seed, 3])  # independent of the draws of the problem
 
