@@ -83,9 +83,9 @@ def make_problem(
       dataset: dataset to divide, or a `spec` of `load_dataset`, such as arrays `(x, y)`.
       network: communication graph, as in `prepare_problem`.
       partition: how the examples are divided among the devices, as a name from `PARTITIONS` with its arguments. If
-        empty, it is `dirichlet` for classification and `iid` for regression. The "Dirichlet" partition of PFLlib,
-        NIID-Bench and Flower is called `class_shares` here. With `indices:FILE`, the validation examples and the
-        reference set are taken, as far as possible, from examples that the file does not list.
+        empty, it is `dirichlet` for classification, and `iid` for regression and next-token prediction. The "Dirichlet"
+        partition of PFLlib, NIID-Bench and Flower is called `class_shares` here. With `indices:FILE`, the validation
+        examples and the reference set are taken, as far as possible, from examples that the file does not list.
       dirichlet_alpha: concentration of the partitions `dirichlet`, `class_shares` and `quantity`.
       examples_per_device: mean number of private examples per device. With the partitions `natural` and `indices`, it
         is the maximum instead. Use 0 to divide all training examples that are not used for the reference set or for
@@ -100,9 +100,10 @@ def make_problem(
       feature_shift: feature shift from `shifts.SHIFTS`, such as `rotation:30`, which changes the inputs of each device
         differently; empty for no shift. Each reference and test example gets the shift of a randomly drawn device.
       reference_source: where the reference set comes from. Leave it empty for the training data, or use `noise` for
-        random inputs or `none` for no reference set. If `reference_dataset` is given, this is its name in messages.
-      reference_dataset: dataset from whose training inputs the reference set is drawn. With `None`, the reference set
-        is drawn from the training data, or is noise if `reference_source` is set.
+        random inputs or `none` for no reference set. If `reference_dataset` is given, error messages call that dataset
+        by this name.
+      reference_dataset: dataset whose training inputs supply the reference set; with `None`, `reference_source`
+        decides.
       reference_classes: names of the classes from which the reference set is drawn; empty for all classes.
       reference_alpha: concentration of the Dirichlet distribution from which the class shares of the reference set are
         drawn; 0 to use the class shares of the training data.
@@ -122,8 +123,7 @@ def make_problem(
       audit: whether each example is assigned to the local test set by an independent random draw, as a
         membership-inference attack requires.
       whole_owners: if true, no owner of examples (such as a writer in FEMNIST) has examples both on a training device
-        and on one of the `new_devices`. It is false when a run that was started with commit de43cb1 of ddjax is
-        resumed.
+        and on one of the `new_devices`. False only serves to resume runs that began with commit de43cb1.
       extra_test: a second test set, which is read, scaled and labelled like the first: arrays `(x, y)`, a pandas
         `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. This set is not used with
         `evaluate_on="validation"`.
@@ -301,8 +301,8 @@ def _with_reference_size(options: SplitOptions, dataset: Dataset, total: int, un
 
     If the reference set is drawn from another dataset, check that this dataset is large enough and has matching inputs.
 
-    `total` is the number of training examples. `unlisted` is the number of these examples that the file of the
-    partition `indices:FILE` gives to no device; with any other partition, it equals `total`.
+    `total` is the number of training examples. With the partition `indices:FILE`, `unlisted` counts those that the file
+    does not list; otherwise, it equals `total`.
     """
     source = options.reference_dataset
     if options.reference_source == "none":

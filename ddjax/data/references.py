@@ -116,7 +116,7 @@ def check_reference_source(dataset: Dataset, source: Dataset, size: int, name: s
     """Check that a reference set of `size` examples for `dataset` can be drawn from the dataset `source`.
 
     Raise `InputError` if `source` is too small, or if its inputs do not match those of `dataset` in columns, shape or
-    dtype. `name` refers to `source` in the message.
+    dtype. The error message calls `source` by `name`.
     """
     inputs, candidates = dataset.x_train, source.x_train
     if not 0 < size <= len(candidates):

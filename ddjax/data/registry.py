@@ -94,7 +94,7 @@ class DatasetEntry(Entry):
 
     @property
     def usage(self) -> str:
-        """How help texts and messages show this entry: as a path such as `FILE.csv`, or as a name with arguments."""
+        """How help texts and errors show this entry: as a path such as `FILE.csv`, or as a name with arguments."""
         return self.form or super().usage
 
 

@@ -61,7 +61,7 @@ def clean_text(text: str) -> str:
 
 
 def quote_text(text: str) -> str:
-    """Quote the beginning of a text for a message."""
+    """Quote a text, shortened to at most 30 characters, for use in an error message."""
     return repr(text if len(text) <= 30 else f"{text[:29]}…")
 
 
@@ -69,7 +69,7 @@ def decode_utf8(values: np.ndarray, name: str) -> np.ndarray:
     """Decode an array of UTF-8 bytes; return other arrays unchanged.
 
     Raises:
-      InputError: the bytes are not UTF-8; the message refers to the array as `name`.
+      InputError: the bytes are not UTF-8; the error message calls the array `name`.
     """
     try:
         return np.char.decode(values, "utf-8") if values.dtype.kind == "S" else values
@@ -87,7 +87,7 @@ def no_text(texts: Sequence[str]) -> np.ndarray:
 
 
 def _parse_plain_numbers(texts: Sequence[str]) -> np.ndarray | None:
-    """Convert texts to finite numbers `[M]` in a single step; return `None` if any text is not a finite number."""
+    """Convert texts to finite numbers `[M]` in one NumPy call; return `None` if any text is not a finite number."""
     try:
         values = np.array(texts, float)
     except ValueError:

@@ -14,7 +14,7 @@ class Former(NamedTuple):
     """Description of the fields that a class had in commit de43cb1, and of how they map to its current fields.
 
     Attributes:
-      where: text for the deprecation warning that names the current fields which replace the removed ones.
+      where: names of the replacement fields, as the deprecation warning prints them.
       order: names of all fields that the class had in that commit, in positional order.
       defaults: default value of each removed field, by name.
       fold: function `(former, present) → values` that translates removed fields to current fields. `former` holds the

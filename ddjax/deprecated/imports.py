@@ -29,9 +29,9 @@ def present_name(old: str) -> str:
 
 
 def _resolve(old: str) -> Any:
-    """Return the object that replaces the deprecated name `old`, and emit a `DeprecationWarning`.
+    """Return the object that the deprecated name `old` now stands for, and emit a `DeprecationWarning`.
 
-    The warning is attributed to the code two stack frames up, which used the deprecated name.
+    The warning points at the user's code, two stack frames up.
     """
     module, _, name = old.rpartition(".")
     missing = AttributeError(f"module {f'ddjax.{module}'.rstrip('.')!r} has no attribute {name!r}")

@@ -31,7 +31,8 @@ class RawExamples(NamedTuple):
         strings, uint8 images `[height, width, channels]`, audio clips `[S]` with values from −1 to 1, or rows of
         numbers.
       sample_rate: sample rate of the audio, in Hz.
-      scale: value of a white pixel, or the largest amplitude that the audio format can store; 0 for other examples.
+      scale: value of a white pixel, or the largest amplitude that the audio format can store; 0 if the examples are
+        neither pixel arrays nor audio.
     """
 
     kind: str
@@ -46,7 +47,7 @@ def raw_examples(dataset: Dataset) -> RawExamples:
     """Return the examples of a dataset as they were before preprocessing.
 
     Raises:
-      InputError: the dataset has images, but some pixels are negative.
+      InputError: the dataset has images, but a pixel is negative or larger than 65,535.
     """
     raw, scale = dataset.raw, 0.0
     train: Any = raw.train if raw else dataset.x_train
@@ -82,9 +83,7 @@ def read_raw(kind: str, scale: float, x: Any) -> list[Any]:
 
 
 class FeatureExtractor(NamedTuple):
-    """Record of how the command `ddjax features` turned a dataset's raw examples into features.
-
-    With this record, the features of new examples can be computed in the same way.
+    """Record of how `ddjax features` computed a dataset's features, so that it can be repeated for new examples.
 
     Attributes:
       model: name of a pretrained model, or of a PyTorch model in a Python file that was passed with `--include`.

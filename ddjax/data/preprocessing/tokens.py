@@ -31,8 +31,7 @@ def tokenize(train: Sequence[str], test: Sequence[str]) -> tuple[np.ndarray, np.
       test: `T` test texts.
 
     Returns:
-      Token ids `[M, L]` of the training texts and `[T, L]` of the test texts, both int32, and messages that describe
-        the tokenization to the user.
+      Token ids `[M, L]` of the training texts and `[T, L]` of the test texts, both int32, and notes for the user.
     """
     cut = _split_words(train)
     longest = max(map(len, cut), default=0)
@@ -47,10 +46,7 @@ def tokenize(train: Sequence[str], test: Sequence[str]) -> tuple[np.ndarray, np.
 
 
 def text_attributes(train: Sequence[str], test: Sequence[str], notes: Sequence[str] = ()) -> dict[str, Any]:
-    """Tokenize the texts, and return the result as keyword arguments for `Dataset`.
-
-    The messages in `notes` are placed before the tokenizer's own messages to the user.
-    """
+    """Tokenize the texts, and return keyword arguments for `Dataset`; the tokenizer's notes come after `notes`."""
     x_train, x_test, about = tokenize(train, test)
     raw = Raw(train, test, notes=about)
     return {"x_train": x_train, "x_test": x_test, "tokens": True, "notes": (*notes, *about), "raw": raw}
@@ -170,7 +166,7 @@ def _hash_word(word: str) -> int:
 
 
 def ids_reader(dataset: Dataset, standardize: str) -> Callable[[np.ndarray, np.ndarray], np.ndarray]:
-    """Return a function `(x, rows) → x[rows]` as int32; raise `InputError` unless the inputs are valid token ids."""
+    """Return a function `(x, rows) → x[rows]` as int32; raise `InputError` for invalid ids or any scaling."""
     _check_tokens(dataset)
     if standardize not in ("", "none"):
         raise InputError(f"token ids are not standardized; leave out --standardize={standardize}")

@@ -37,7 +37,7 @@ class Encoded(NamedTuple):
 
     Attributes:
       x: inputs `[M, …]`.
-      notes: messages to the user about anything that may be unexpected.
+      notes: remarks for the user about anything that may be unexpected.
       used: names of the columns of a table from which the inputs come.
       missing: mask `[M, P]` of the values of a table that were replaced by medians; `None` for other inputs.
     """
@@ -126,10 +126,10 @@ class Preprocessing(NamedTuple):
         return x, (*encoded.notes, *(self._outlier_notes(x[:_SAMPLE]) if self.input_scaling.how != "none" else ()))
 
     def encode_targets(self, y: np.ndarray, name: str) -> np.ndarray:
-        """Encode or scale targets `[M, …]` in the same way as the training targets; `name` is used in messages.
+        """Encode or scale targets `[M, …]` like the training targets; error messages call them `name`.
 
         Raises:
-          InputError: a class is unknown, or the targets have the wrong shape.
+          InputError: a class is unknown, or the targets have the wrong shape or are not finite.
         """
         names = "the training set", name
         if self.classes:
@@ -314,8 +314,7 @@ def _format_columns(names: Sequence[str]) -> str:
 def _check_range(path: str, x: np.ndarray, dtype: np.dtype) -> None:
     """Raise `InputError` if the pixels `x` seem to have another range than the training pixels of type `dtype`.
 
-    This is the case if `x` has fractions but the training pixels were integers, or if `x` is uint8 but the training
-    pixels were floating-point numbers.
+    The ranges seem to differ if `dtype` is an integer type but `x` has fractions, or a float type but `x` is uint8.
     """
     if dtype.kind in "iu" and x.dtype.kind == "f" and (x != np.round(x)).any():
         raise InputError(

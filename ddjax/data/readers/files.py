@@ -91,7 +91,7 @@ def open_files(
 ) -> Splits:
     """Find the files of a dataset with `find_files`, and return its splits without reading them yet.
 
-    When a split is needed, it is read by `read(name, files)`, where `name` identifies the split in messages.
+    When a split is needed, it is read by `read(name, files)`, where `name` identifies the split in errors.
     """
     files, skipped = find_files(path, file_format, one_split)
     readers = {}
@@ -111,7 +111,7 @@ def open_files(
 
 
 def devices_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
-    """If the files hold the training data of several devices, return a message that tells the user so."""
+    """If the files hold the training data of several devices, return a note that tells the user so."""
     count = len({file.device for file in files})
     if count < 2 or SPLIT_WORDS.get(find_split_word(files[0].split)) != "train":
         return ()
@@ -139,7 +139,7 @@ def _select_format(root: Path, everything: Sequence[Parts], file_format: str) ->
 def _check_one_format(path: str, everything: Sequence[Parts], members: Sequence[Parts]) -> None:
     """Raise `InputError` if a folder with dataset files (`members`) also holds a table in another format.
 
-    Such a table is allowed if its name differs from that of a dataset file only in the suffix.
+    A copy of a dataset file is allowed, such as `a.csv` beside `a.parquet`.
     """
     stems = {(parts[:-1], split_suffix(parts[-1])[0]) for parts in members}
     folders = {folder for folder, _ in stems}
@@ -266,8 +266,7 @@ def _name_splits(path: str, marks: Mapping[Parts, _Mark]) -> dict[Parts, str]:
 def _name_devices(splits: Mapping[Parts, str], file_format: str) -> dict[Parts, str]:
     """Return the name of the device to which each file belongs.
 
-    The name is the file's folder, its name without the suffix, or both, depending on what distinguishes the files of
-    the same split.
+    A device is named after the file's folder, the file's stem, or both: whichever tells the files of a split apart.
     """
     devices = {}
     for split in set(splits.values()):

@@ -22,8 +22,8 @@ def read_images(request: ReadOptions, path: str) -> Dataset:
     The class folders are either directly in `path`, or in its subfolders `train` and `test` (or `val`).
 
     All images must have the same size. They are read as greyscale if all of them are greyscale, and as RGB otherwise.
-    Transparent parts become white. Files in formats that Pillow does not support are skipped, and a message to the user
-    lists them. If there is neither a `test` nor a `val` folder, a fifth of the training images is drawn for testing.
+    Transparent parts become white. Files in formats that Pillow does not support are skipped, and a note lists them. If
+    there is neither a `test` nor a `val` folder, a fifth of the training images is drawn for testing.
 
     If `request.paths` is true, the inputs are the paths `[M]` of the images, and the images may differ in size.
 

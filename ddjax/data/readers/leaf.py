@@ -22,9 +22,7 @@ from ddjax.phrases import format_count
 
 
 def read_leaf(request: ReadOptions, path: str) -> Dataset:
-    """Read a dataset in LEAF's JSON format, with the keys `users` and `user_data`, from a file or a folder.
-
-    Each user is recorded as the owner of their examples.
+    """Read a file or a folder in LEAF's JSON format (`users`, `user_data`); each user owns their examples.
 
     The words `train` and `test` in the names of folders or files indicate the splits. If there are no test files, a
     fifth of the examples is drawn for testing.

@@ -85,7 +85,7 @@ def wrap_dataset(data: Any, choose_name: Callable[[str], str]) -> WrappedDataset
 
 
 def open_objects(data: Any, ignore_columns: str = "") -> Splits:
-    """Return the splits (training, test, …) of in-memory data of any type that `wrap_dataset` accepts."""
+    """Return the splits (training, test, …) of in-memory data; `ddjax.train` lists the accepted types."""
     return _collect(data).splits(ignore_columns)
 
 

@@ -38,7 +38,7 @@ def read_npz(
 
     Inputs are integers, Boolean values or finite floating-point numbers `[M, …]` of any shape, or texts `[M]`.
     `labels.read_targets` decides whether targets are classes or numbers. If images seem to have their channels first,
-    the channels are moved to the last axis, and a message tells the user so. Texts become token ids (see
+    the channels are moved to the last axis, and a note tells the user so. Texts become token ids (see
     `tokens.tokenize`). Audio clips `[M, samples]` become log-mel spectrograms (see `audio.log_mel`) if the archive or
     the caller gives a `sample_rate`. An optional array `owner` `[M]` contains the owner of each training example, as a
     number or a name. If the archive has an array `vocabulary_size`, integer inputs `[M, L]` are token ids below that
@@ -52,7 +52,7 @@ def read_npz(
       sample_rate: sample rate of audio, in Hz; 0 to use the array `sample_rate` of the archive, if there is one.
       owner_key: name of the array of owners; empty for `owner`.
       seed: seed of the random split of `(x, y)`.
-      streamed: whether large training inputs are read from disk on every access, so that they need not fit into memory.
+      streamed: whether large, uncompressed training inputs are read from disk on every access instead of being loaded.
 
     Raises:
       InputError: the file is missing or cannot be read, an array is missing, or a shape, dtype or value is wrong.
@@ -220,8 +220,7 @@ def _stream_array(path: str, name: str) -> Streamed | None:
     def member(checked: bool = True) -> Any:
         """Open the array's file in the archive as a binary stream.
 
-        `checked` means that the checksum has already been verified. An uncompressed array is then read directly from
-        disk, without `zipfile`.
+        If `checked` is true, an uncompressed array is read directly from disk, without verifying its checksum.
         """
         archive = zipfile.ZipFile(Path(path).expanduser())
         place = archive.getinfo(f"{name}.npy")

@@ -47,7 +47,7 @@ class _PlainUnpickler(pickle.Unpickler):
 
 
 def load_plain_pickle(stream: IO[bytes], source: str) -> Any:
-    """Load a pickle of Python 2 or 3 from a stream; `source` names the file in messages.
+    """Load a pickle of Python 2 or 3 from a stream; `source` names the file in error messages.
 
     Raises:
       InputError: the pickle is damaged, or it holds other objects than NumPy arrays and plain containers.

@@ -126,7 +126,7 @@ def _read_cifar_folder(train: Sequence[str], test: str, meta: str, label: str, f
 
 
 def _order_cifar10_batches(labels: np.ndarray, file: Path) -> np.ndarray:
-    """Return the row permutation that takes the five training batches from the Hub's order to torchvision's order."""
+    """Return the row permutation that reorders the Hub's five training batches as in torchvision."""
     batches = np.array_split(np.arange(len(labels)), 5)
     by_start = {tuple(labels[rows[:4]].tolist()): rows for rows in batches}
     if by_start.keys() != set(_CIFAR10_FIRST_LABELS):
@@ -169,8 +169,8 @@ def read_shakespeare(request: ReadOptions, roles: int = 0) -> Dataset:
 
     Inputs are token ids `[M, 80]`: the id of a character is its class label plus 1, because models use the id 0 for
     padding. Consecutive examples overlap in 79 characters, so a random split would test on the training text. As in
-    LEAF, the test set is therefore the last fifth of each role's examples, without the first 79 of them, which overlap
-    the training text. A role that has no test example is left out.
+    LEAF, the test set is therefore the last fifth of each role's examples, minus the 79 examples that overlap the
+    training text. A role that has no test example is left out.
 
     Args:
       request: options for reading the dataset.
@@ -283,7 +283,7 @@ def _download(name: str, repository: str, file: str, request: ReadOptions, remed
 
 @contextlib.contextmanager
 def _reading(path: Path) -> Iterator[None]:
-    """Return a context manager that turns the errors from reading the damaged file `path` into an `InputError`."""
+    """Turn errors from reading the file `path` in a `with` block into an `InputError`."""
     try:
         yield
     except InputError:

@@ -36,10 +36,10 @@ def read_csv(
     r"""Read a table with a header as a dataset; without a separate test table, a fifth of the rows is held out.
 
     `csv_files.read_table` finds the separator and the header. `columns.parse_columns` decides what a column holds,
-    and `labels.read_targets` decides whether the targets are classes or numbers. All other columns are inputs. A column
-    of numbers or dates becomes one input; the median over the training rows replaces missing numbers. A column of texts
-    is one-hot encoded, with one input for each distinct text in the training rows; a missing text is encoded as all
-    zeros. Texts that differ only in leading, trailing or doubled spaces count as the same text.
+    and `labels.read_targets` decides whether the targets are classes or numbers. All columns but the target are inputs.
+    A column of numbers or dates becomes one input; the median over the training rows replaces missing numbers. A column
+    of texts is one-hot encoded, with one input for each distinct text in the training rows; a missing text is encoded
+    as all zeros. Texts that differ only in leading, trailing or doubled spaces count as the same text.
 
     A column without a name, such as that of the row numbers that pandas writes, is ignored.
 

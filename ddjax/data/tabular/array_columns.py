@@ -18,7 +18,7 @@ from ddjax.phrases import install_hint
 
 
 class _EmbeddedFile(io.BytesIO):
-    """Content of a file stored in a table cell; `str` gives the cell's location, for messages."""
+    """Content of a file stored in a table cell; `str` gives the cell's location, for error messages."""
 
     def __init__(self, content: bytes, table: Table, name: str, row: int):
         super().__init__(content)

@@ -38,7 +38,7 @@ class ParsedColumn(NamedTuple):
       kind: `numbers`, `dates` or `texts`.
       numbers: the numbers; dates are days since 1970-01-01.
       missing: whether each value is missing, `[M]` bool.
-      note: message to the user about how the column was parsed; empty if there is nothing unusual.
+      note: remark for the user about how the column was parsed; empty if there is nothing unusual.
       unsure: `(row number, description of both readings)` for a date whose day and month could be swapped; `None` if no
         date is ambiguous.
       form: format of the values, if they are not plain numbers. For dates, it is a `strptime` format or `ISO8601`. For
@@ -57,9 +57,9 @@ def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[
     """Decide for each of these columns whether it holds numbers, dates or other texts.
 
     If the file format stores types, as Parquet does, numeric columns stay numbers, while categorical columns and
-    strings of digits (such as postcodes) are categories. Other texts are parsed as dates or as numbers with units where
-    possible. If the decimal separator of a column is ambiguous, it is inferred from the other columns. For example,
-    `1.234` is 1234 in a table that also contains `2,5`.
+    strings of digits (such as postcodes) are categories if they have few distinct values. Other texts are parsed as
+    dates or as numbers with units where possible. If the decimal separator of a column is ambiguous, it is inferred
+    from the other columns. For example, `1.234` is 1234 in a table that also contains `2,5`.
 
     Args:
       table: the table.
@@ -267,8 +267,8 @@ def _read_quantities(name: str, texts: Sequence[str], numbers: Numbers, signs: s
 def read_as_trained(texts: Sequence[str], form: str, sign: str) -> Numbers:
     """Parse new values of a numeric or date column in the format that the column had in training.
 
-    The new values may have another format if that format is unambiguous. For example, if the training dates were
-    written like 31/01/2024, the new date 2024-01-31 is accepted, and the ambiguous 01/02/2024 is read as 1 February.
+    New dates may have another format if that format is unambiguous. For example, if the training dates were written
+    like 31/01/2024, the new date 2024-01-31 is accepted, and the ambiguous 01/02/2024 is read as 1 February.
 
     Args:
       texts: texts `[M]` that `clean_text` has normalized.

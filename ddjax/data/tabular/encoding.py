@@ -26,7 +26,7 @@ def fit_columns(
 ) -> tuple[tuple[Column, ...], list[str]]:
     """Decide from the training rows `train` how each column except the target is encoded.
 
-    Return the encoding of each column, and messages for the user.
+    Return the encoding of each column, and notes for the user.
 
     For a numeric column, `Column.filled` (the replacement for missing values) is left as NaN; `impute_median` later
     sets it to the median.
@@ -77,7 +77,7 @@ def fit_columns(
 def encode_columns(
     table: Table, parsed: Mapping[str, ParsedColumn], columns: Sequence[Column], rows: str = "rows"
 ) -> tuple[np.ndarray, list[str]]:
-    """Encode all rows of a table as inputs `[M, P]`, with NaN for missing numbers; also return messages for the user.
+    """Encode all rows of a table as inputs `[M, P]`, with NaN for missing numbers; also return notes for the user.
 
     Args:
       table: training rows, test rows or new rows.
@@ -127,8 +127,8 @@ def _quote_cell(table: Table, name: str, row: int) -> str:
 def _check_values(table: Table, name: str, column: ParsedColumn) -> None:
     """Raise `InputError` if a column cannot be used as an input or as the target.
 
-    This is the case if the column is empty, mixes texts with numbers or dates, has dates whose day and month are
-    ambiguous, or has an extremely large number.
+    A column is unusable if it is empty, mixes texts with numbers or dates, has dates whose day and month are ambiguous,
+    or has an extremely large number.
     """
     strange, place = column.numbers.strange, f"{table.path}: column {name!r}"
     if column.missing.all():

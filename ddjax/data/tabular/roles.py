@@ -36,9 +36,10 @@ class Roles(NamedTuple):
 def assign_roles(table: Table, options: ReadOptions) -> Roles:
     """Determine the role of each column.
 
-    If exactly one column holds images, audio or lists of numbers, that column is the input. A text column is the input
-    if the only other column is a target of type `ClassLabel`. The target is `options.target_column`. If that is empty,
-    the target is the only `ClassLabel` column, or else the only column besides the input.
+    The input is `options.input_key` or, by default, the only column of images, audio or lists of numbers (for
+    next-token prediction, of sentences). A text column is the input if the only other column is a `ClassLabel` target.
+    The target is `options.target_column`. If that is empty, the target is the only `ClassLabel` column, or else the
+    only column besides the input.
 
     Raises:
       InputError: a column named in `options` is missing or has two roles, or the input or the target is unclear.

@@ -23,7 +23,7 @@ class Part(NamedTuple):
     """Consecutive rows of a table that come from one file, or from one in-memory object.
 
     Attributes:
-      path: path of the file, for messages.
+      path: path of the file, for error messages.
       lines: position of each row in the file.
       unit: unit of `lines`: `line` (counted from 1) or `row` (counted from 0).
       columns: names of the columns that the file has; `None` if any row may leave out any column, as in JSON.
@@ -43,14 +43,14 @@ class Table(NamedTuple):
     """Typed columns, and the origin of their rows.
 
     Attributes:
-      path: path of the file or folder, for messages.
+      path: path of the file or folder, for error messages.
       data: the columns.
       parts: one `Part` for each source file, in row order; it records where the rows came from.
       untyped: names of the columns that come from a text format, such as CSV; their types are inferred from their
         values.
       unnamed: names that ddjax or pandas gave to columns without a name.
       classes: maps each column of the Hugging Face type `ClassLabel` to the class names of its labels 0, 1, ….
-      notes: messages to the user about how the files were read.
+      notes: remarks for the user about how the files were read.
     """
 
     path: str
@@ -72,7 +72,7 @@ class Table(NamedTuple):
         return sum(len(part.lines) for part in self.parts)
 
     def at(self, row: int) -> str:
-        """Describe for a message where a row came from, such as `line 3 of test.csv`."""
+        """Return where a row came from, such as `line 3 of test.csv`, for use in an error message."""
         for part in self.parts:
             if row < len(part.lines):
                 break
@@ -166,7 +166,7 @@ def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
     """Make the table of one file, or of one in-memory object.
 
     Args:
-      path: source of the rows, for messages.
+      path: source of the rows, for error messages.
       data: the columns, with the metadata in which Hugging Face `datasets` stores class names.
       ignore_columns: names of unused columns, joined by `+`; all other column names must be unique.
 
@@ -288,7 +288,7 @@ def find_column(kind: str, name: str, columns: Collection[str]) -> str:
     """Find a column by its name; letter case counts only if it tells two columns apart.
 
     Raises:
-      InputError: there is no such column; the message refers to the column as `kind`.
+      InputError: there is no such column; the error calls it an unknown `kind`, such as `owner column`.
     """
     if (column := match_ignoring_case(name, columns)) not in columns:
         raise unknown_name_error(kind, name, columns)

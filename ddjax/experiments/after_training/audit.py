@@ -36,9 +36,10 @@ def run_membership_audit(
 
     The attacker knows each device's soft decisions on the reference set, and distills them into a student, a freshly
     initialized model of the same architecture. The student thereby also learns about the device's training examples
-    (Jagielski et al., NeurIPS 2023, "Students parrot their teachers"). If devices send parameters, the attacker also
-    sees two models per device: the model in `state`, after parameter averaging, and the model that the device sends
-    after the local training steps of one more round.
+    (Jagielski et al., NeurIPS 2023, "Students parrot their teachers"). If devices send parameters in every round, the
+    attacker also sees two models per device: the averaged model in `state`, and the model that the device sends after
+    one more round of local training. If `parameters_every` is above 1, a copy of the run continues until just before
+    the next parameter exchange, and the attacker sees one model per device, from that round.
 
     The attack scores an example by the log-odds of its label (in regression, by a function of the squared error). The
     log-odds are computed with the model of the device that holds the example or, if no parameters are sent, with that
@@ -49,8 +50,7 @@ def run_membership_audit(
     it adds a second score with equal weight: the increase of the log-odds from the first model to the second, relative
     to other examples with the same device and label.
 
-    For classification with DP-SGD, the result also has an empirical lower bound on the privacy parameter `ε`, which
-    `canary_epsilon_bound` computes.
+    For classification with DP-SGD, the result's lower bound on `ε` comes from `canary_epsilon_bound`.
 
     Args:
       resolved: settings of the run.
@@ -124,10 +124,7 @@ def run_membership_audit(
 
 
 def _devices_at_round_start(population: Population, state: PyTree) -> tuple[Device, ...]:
-    """Return the state in which the devices begin the next round.
-
-    If the algorithm has a global model, each device begins with a copy of it.
-    """
+    """Return the devices as they begin the next round; if `state` holds only a global model, each gets a copy."""
     if hasattr(state, "devices"):
         return state.devices
     restart = population.groups[0].learner.restart  # the server holds the model
@@ -182,10 +179,7 @@ def _with_adam(learner: Learner) -> Learner:
 
 
 def _describe_audit_power(run: Experiment) -> Iterator[str]:
-    """Yield a message that says whether the audit is strong enough to refute the run's differential privacy guarantee.
-
-    The message gives the largest lower bound on `ε` that the audit can reach. Without a guarantee, nothing is yielded.
-    """
+    """If the run uses DP-SGD, yield a line that tells the user whether the audit is strong enough to refute `ε`."""
     settings, problem = run.settings, run.problem
     if not settings.epsilon:
         return
