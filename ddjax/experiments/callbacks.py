@@ -66,9 +66,10 @@ class Checkpointer(Callback):
             self._checkpoints.save(run.snapshot, run.evaluation)
 
     def on_interrupt(self, run: RunState) -> None:
-        """Save a checkpoint when the run is interrupted.
+        """Save a checkpoint.
 
-        A multi-process run saves none once training has ended, because some processes may then never call this.
+        After training has ended, a multi-process run saves no checkpoint: all processes must save together, and some
+        may never call `on_interrupt`.
         """
         if not run.summary or jax.process_count() == 1:
             self._checkpoints.save(run.snapshot, run.evaluation)
@@ -81,7 +82,7 @@ class TensorBoardWriter(Callback):
         self._scalars = scalars
 
     def on_evaluation(self, run: RunState) -> None:
-        """Log the evaluation's values from `metrics.csv` as scalars, and the devices' scores as a histogram."""
+        """Log the new row of `metrics.csv` as scalars, and the devices' scores as a histogram."""
         self._scalars.add(run.rows[-1], drop_nan(run.evaluation.score))
 
     def on_end(self, run: RunState) -> None:

@@ -64,7 +64,7 @@ class ObjectNames:
         return self._names[id(value)]
 
     def name_models(self, models: Any, devices: int) -> str:
-        """Convert a model, a list of models or a mapping model → count into the text of the setting `models`."""
+        """Return the setting `models` for a model, a mapping model → count, or a list that splits `devices` evenly."""
         if isinstance(models, Mapping):
             return "+".join(f"{self.name('models', model)}:{count}" for model, count in models.items())
         if not isinstance(models, list | tuple):

@@ -26,9 +26,8 @@ _BESIDE = {"data", "messages", "models", "steps"}
 def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> tuple[tuple[jax.Array, jax.Array], Any]:
     """Return the class that each device predicts for each test example, and its probability for the last class.
 
-    The result is two pairs `(predicted classes, probabilities)`. The first pair is for the shared test set: `[N, T]`
-    arrays for `N` devices and `T` examples. The second pair holds `[P]` arrays for the `P` examples of all local test
-    sets, each predicted by the device that holds it. It is `None` if there are no local test sets.
+    The result is two pairs `(classes, probabilities)`. The first holds `[N, T]` arrays for the shared test set. The
+    second holds `[P]` arrays for all local test examples, each predicted by its owner; `None` without local test sets.
     """
     devices, predict = problem.private_counts.shape[0], partial(algorithm.predict, state)
 

@@ -42,7 +42,7 @@ def score_new_devices(
       taken over the shared models, not the personalized ones.
     - `soft_decisions`: a new model with the host's architecture. It learns the mean soft decisions of its neighbours on
       the reference set, as if they were labels, with the optimizer and the learning rates of the run. It takes as many
-      steps as a device of the run took on average. Each step uses `reference_batch_size` reference examples.
+      steps as a device of the run took on average. Each step uses one reference minibatch.
     - `nothing`: an untrained model with its initial parameters.
 
     Args:
@@ -93,7 +93,7 @@ def score_new_devices(
 def _build_new_devices(
     resolved: ResolvedSettings, simulation: Simulation, population: Population, hosts: np.ndarray
 ) -> Population:
-    """Build the new devices, each with the architecture of its host, the device next to which it joins."""
+    """Build the new devices; each is attached to an existing device in `hosts`, and gets its architecture."""
     groups, problem = device_groups(resolved.settings), simulation.problem
     numbers = np.repeat(np.arange(len(groups)), [group.size for group in groups])[hosts]
     sizes = np.bincount(numbers, minlength=len(groups)).tolist()
@@ -108,8 +108,8 @@ def _neighbour_averager(
 ) -> Mean:
     """Return a function that averages per-device values `[N, …]` over the neighbours of each new device.
 
-    `hosts` holds the existing device to which each new device is attached. The neighbours are taken from the graph of
-    the last of the `round` completed rounds.
+    `hosts` holds the existing device to which each new device is attached. `round` rounds have been completed,
+    and the graph of the last one defines the neighbours. With a server, the mean is over all devices.
     """
     if not simulation.message_bytes.peer:
         return lambda x: jnp.broadcast_to(x.mean(0), (len(hosts), *x.shape[1:]))

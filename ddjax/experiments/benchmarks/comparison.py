@@ -16,11 +16,11 @@ def load_baseline(path: str, planned: Sequence[tuple[Target, Case]]) -> list[dic
     """Load the saved results of an earlier benchmark, one dictionary per row of its table.
 
     Args:
-      path: file that `--save` or `--output` wrote.
+      path: file that `--save` or `--output` wrote in a benchmark with `--target`.
       planned: pairs of target accelerators and workload that will be compared with the saved results.
 
     Raises:
-      InputError: the file does not exist, is not a saved benchmark, or has no row for any of the `planned` pairs.
+      InputError: the file does not exist, is not a saved benchmark, or has none of the `planned` pairs.
     """
     try:
         rows = json.loads(Path(path).expanduser().read_text())

@@ -43,7 +43,7 @@ class Operation(NamedTuple):
     inner: Counter[str]
 
     def has(self, kind: str) -> bool:
-        """Return whether the operation has the opcode `kind`, or is a fusion that contains an operation with it."""
+        """Return whether the operation has the opcode `kind`, or is a fusion that contains this opcode."""
         return self.kind == kind or kind in self.inner
 
 

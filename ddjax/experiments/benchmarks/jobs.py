@@ -34,8 +34,7 @@ def planning_jobs(planned: Iterable[tuple[Target, Case]]) -> list[Job]:
 def run_in_fresh_process(compute_row: Callable[[], dict], include: Iterable[str] = ()) -> dict:
     """Call `compute_row` in a new process, and return its result, one row of a benchmark's table.
 
-    In this way, rows share no configuration, cache or peak memory. The process first imports the Python files that
-    `include` lists.
+    Rows thus share no configuration, cache or peak memory. The process first imports the Python files in `include`.
 
     Raises:
       MemoryError: the process was killed.

@@ -62,7 +62,7 @@ class TimedSimulation:
 def build_baseline(name: str, case: Case, problem: Problem) -> Callable[[int], float]:
     """Build the baseline simulator `name`, which runs the workload `case` on the same hardware as ddjax.
 
-    The returned function runs a given number of rounds, and returns the seconds that they take.
+    The returned function runs `n` rounds, and returns the seconds that they take.
     """
     if name == "naive_jax":
         from ddjax.experiments.benchmarks import naive_jax
@@ -124,7 +124,7 @@ def calibrate_rounds(run: Callable[[int], float], seconds: float) -> int:
 
 
 def measure_peak_rates() -> tuple[float, float]:
-    """Measure the FLOP/s of a large matrix multiplication and the bytes per second of a large copy, on all devices."""
+    """Measure the FLOP/s of a large matrix multiplication and the bytes per second of a large copy, on all chips."""
     devices = jax.devices()
     side, length = (2048, 2**26) if devices[0].platform == "cpu" else (8192, 2**28)
     layout = NamedSharding(Mesh(devices, ("devices",)), PartitionSpec("devices"))

@@ -32,7 +32,7 @@ _READ = (
 
 
 def problem_shapes(case: Case, network: Network) -> Problem:
-    """Return a problem like that of `workloads.random_problem`, with shapes instead of data and the graph `network`."""
+    """Return the array shapes of `workloads.random_problem`, in a problem whose graph is `network`."""
 
     def shape(*dimensions: int, dtype: Any = jnp.float32) -> Any:
         return jax.ShapeDtypeStruct(dimensions, dtype)

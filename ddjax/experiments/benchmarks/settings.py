@@ -30,7 +30,7 @@ _LISTS = ("convolution", "precision")  # single values in other commands
 
 @dataclasses.dataclass(frozen=True)
 class BenchmarkSettings:
-    """Settings of a benchmark. Those that it shares with training, such as the number of cores, are in `Settings`."""
+    """Settings of a benchmark. Settings of the process, such as the number of cores, are in `Settings`."""
 
     work: str = _lists("local_sgd,distillation,dsgd", f"Workloads to measure or plan: {', '.join(WORK)}.")
     models: str = _lists("linear,mlp", "Models, or groups with counts, as in linear:8+mlp:8.", registry=MODELS)

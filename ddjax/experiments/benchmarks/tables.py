@@ -105,10 +105,7 @@ PLANNED_LEGEND = (
 
 
 def describe_row(row: dict) -> list[str]:
-    """Return the lines that explain one workload's results.
-
-    They give its execution strategies, its speed relative to the baselines, and the error if compilation failed.
-    """
+    """Describe a workload's execution strategies, its speed against the baselines, and any compiler error."""
     workload = f"{row['work']} {row['models']} {row['devices']}×{row['batch_size']}"
     lines = textwrap.wrap(f"{workload}, execution {row['forms_picked']}", 118, subsequent_indent="  ")
     for name in row.get("baselines", []):

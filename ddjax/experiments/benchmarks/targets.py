@@ -1,4 +1,4 @@
-"""Target accelerators: hardware for which XLA can compile a run, given only an installed compiler."""
+"""Target accelerators: XLA can compile for them without the hardware, if their compiler is installed."""
 
 import importlib.util
 import os

@@ -1,7 +1,7 @@
 """Baselines `torch_batched` and `torch_compile`: the devices' dense models, stacked, with hand-written gradients.
 
 One batched matrix multiplication serves all devices, and each parameter update is fused with the computation of its
-gradient. For `torch_compile`, PyTorch compiles the round.
+gradient. For `torch_compile`, PyTorch compiles the SGD step.
 """
 
 import itertools
@@ -74,7 +74,7 @@ class Network:
         return errors
 
     def _step(self, x, y, reference, targets):
-        """Take one SGD step on every device, and return the devices' soft decisions on the reference minibatch."""
+        """Take one SGD step on every device; return the soft decisions on `reference`, or `None` without it."""
         passes = self._forward(x)
         private = (passes[-1][1].softmax(2) - F.one_hot(y, workloads.CLASSES)) / y.shape[1]
         work, s = [(passes, self._errors(passes, private))], None

@@ -76,7 +76,7 @@ class Case(NamedTuple):
         return build_topology(self.topology or "ring", self.devices, product=self.mixing_product)
 
     def graph(self) -> Topology:
-        """Build the same graph as `network`, but always in sparse form, so that no `[N, N]` array is made."""
+        """Build the same graph as the method `network`, but always in sparse form, without an `[N, N]` array."""
         by_links = self.mixing_product if self.mixing_product not in ("", "dense") else "gather"
         return build_topology(self.topology or "ring", self.devices, product=by_links)
 
@@ -217,8 +217,8 @@ def device_step_costs(case: Case) -> tuple[float, float]:
 
     For the traffic, parameters and gradients are each read and written once. Minibatches are read once, and all devices
     share one read of the reference minibatch. Mixing reads the messages of a device and its neighbours once, and writes
-    the result once. For `fedavg`, the count covers all steps of one local epoch, and adding the device's parameters to
-    the server's average. Activations are left out, because they may stay in cache. An evaluation is a forward pass over
+    the result once. For `fedavg`, the count covers one local epoch and the device's contribution to the
+    server's average. Activations are left out, because they may stay in cache. An evaluation is a forward pass over
     the test set and the reference set; it reads parameters once, and inputs once for all devices.
     """
     b = case.reference_batch_size or 0

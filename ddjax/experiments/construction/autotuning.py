@@ -65,13 +65,12 @@ class Tuning(NamedTuple):
 
 
 class TuningOptions(NamedTuple):
-    """Options of autotuning: how it reports progress, when it stops, and whether it reuses recorded strategies.
+    """Options of autotuning.
 
     Attributes:
       say: function that is called with a line of progress before each candidate.
       interrupted: function that is polled during the search. The search ends if it returns true in any process.
-      recorded: for a resumed run, the strategies that it used before. They are reused, and nothing is timed. `None` for
-        other runs.
+      recorded: earlier strategies of a resumed run, which are reused without any timing; `None` for other runs.
     """
 
     say: Callable[[str], None] = lambda text: None
@@ -182,10 +181,7 @@ class _Search(Generic[E]):
         return max_over_processes(math.inf if self._options.interrupted() else time.monotonic() - self._start)
 
     def challenge(self, **changes: Any) -> bool:
-        """Time a candidate: the fastest strategies so far, modified by `changes`.
-
-        If the candidate is faster, it becomes the new best, and the result is true.
-        """
+        """Time the best strategies with `changes` applied; at a speedup of 2 % or more, keep them and return true."""
         changes = {name: value for name, value in changes.items() if name in self._names}
         strategies = {**self.strategies, **changes}
         if not changes or strategies in self._tried:
@@ -294,10 +290,7 @@ def _mixing_products(simulation: Simulation) -> list[str]:
 
 
 def _offers_cuda_graph(simulation: Simulation) -> bool:
-    """Return whether autotuning should try to run all rounds in one CUDA graph.
-
-    It should on NVIDIA GPUs, unless the user already configures CUDA graphs in `XLA_FLAGS`.
-    """
+    """Return whether to try one CUDA graph for all rounds: on NVIDIA GPUs, unless `XLA_FLAGS` configures graphs."""
     configured = "xla_gpu_enable_command_buffer" in os.environ.get("XLA_FLAGS", "")
     return bool(cuda_compute_capability(simulation.mesh.local_devices[0])) and not configured
 

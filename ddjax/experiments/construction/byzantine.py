@@ -29,14 +29,15 @@ class ThreatModel(NamedTuple):
     def through(self, mixer: Mixer, decisions: bool = False) -> Mixer:
         """Wrap a mixer so that the Byzantine devices send the attack's messages instead of their own.
 
-        `decisions` says whether the messages are probability vectors.
+        `decisions` says whether the messages are probability vectors. Data poisoning leaves the mixer unchanged.
         """
         return mixer if self._sends_honestly else with_byzantine(mixer, self._lie(decisions), self._byzantine)
 
     def heard(self, decisions: bool, rule: Callable | None) -> Callable[..., Any]:
         """Return the function that determines what a server receives from the devices under this attack.
 
-        The function is used as `Population.heard`; see `mixing.server.make_server_receiver`.
+        `rule` is the server's aggregation rule, and `decisions` says whether the messages are probability vectors. The
+        result is used as `Population.heard`; see `mixing.server.make_server_receiver`.
         """
         if self._sends_honestly:
             return make_server_receiver(None, None, rule)
@@ -90,10 +91,7 @@ def count_byzantine_devices(settings: Settings) -> int:
 
 
 def draw_byzantine_devices(settings: Settings, seed: Any) -> ThreatModel:
-    """Choose the Byzantine devices at random.
-
-    With the same seed, a larger Byzantine fraction gives a superset of the devices that a smaller one gives.
-    """
+    """Choose the Byzantine devices at random; with the same seed, a larger fraction only adds devices."""
     if not (count := count_byzantine_devices(settings)):
         return ALL_HONEST
     drawn = draw_without_replacement(jax.random.key(seed), settings.devices, count)

@@ -28,7 +28,7 @@ _SMALLER_ROUND = "a smaller --device_chunk or --micro_batch, fewer devices, a sm
 
 
 def check_and_describe_memory(simulation: Simulation) -> str:
-    """Return a line that states the memory that a run needs; raise `InputError` if its peak memory is not available.
+    """Describe a run's memory needs in one line; raise `InputError` if the run does not fit at its peak.
 
     Call this before the run's state is allocated. The peak is first estimated from array shapes, which is too rough to
     reject a run. If that estimate comes near the available memory, the run is compiled, and the compiler's memory
@@ -47,7 +47,7 @@ def check_and_describe_memory(simulation: Simulation) -> str:
 
 
 def _shards_in_one_memory(simulation: Simulation) -> list[jax.Device]:
-    """Return JAX devices that draw on one memory: all local CPU devices, or only the first accelerator."""
+    """Return JAX devices that share one memory: all CPU devices of this process, or its first accelerator."""
     shards = simulation.mesh.local_devices
     return shards if shards[0].platform == "cpu" else shards[:1]
 
@@ -81,8 +81,8 @@ def _planned_temporaries(simulation: Simulation, program: str) -> int:
 def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, groups: list[DeviceGroup]) -> None:
     """Reject a run that does not fit into host memory, before its dataset is generated.
 
-    Host memory must hold the generated dataset and the copy that is divided among the devices at the same time. On a
-    CPU, it must later hold the problem and the state of the algorithm.
+    Only large synthetic datasets in single-process runs are checked. Host memory must hold both the dataset and the
+    devices' copy of it. On a CPU, it must later hold the problem and the state of the algorithm.
 
     Args:
       resolved: settings of the run.

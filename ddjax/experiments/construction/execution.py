@@ -159,9 +159,9 @@ def silence_stdout() -> None:
 
 
 def _keep_memory() -> None:
-    """Let glibc keep memory that XLA frees, because XLA asks for it again in the next step.
+    """Let glibc keep memory that XLA frees, because XLA soon asks for it again.
 
-    Otherwise, the kernel clears new pages in each step, which takes a fifth of the time of a short run with `cnn`.
+    Otherwise, the operating system keeps clearing new pages, which takes a fifth of a short run with `cnn`.
     """
     with contextlib.suppress(OSError, AttributeError, TypeError):  # other platforms have no such function
         mallopt = ctypes.CDLL(None).mallopt
@@ -180,7 +180,7 @@ def _enable_compilation_cache() -> None:
 
 
 def _extend_collective_timeout() -> None:
-    """Raise XLA's timeout for collective operations on a CPU to one hour.
+    """Raise XLA's timeout for collective operations on a CPU to one hour, unless `XLA_FLAGS` sets it.
 
     The default of 40 s is too short for a busy or suspended machine.
     """

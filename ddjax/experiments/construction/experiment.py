@@ -108,7 +108,7 @@ class Experiment(NamedTuple):
 
 @contextlib.contextmanager
 def _advise_on_divergence(settings: Settings) -> Iterator[None]:
-    """If the block raises `DivergedError`, add advice on which step sizes and loss weights to lower."""
+    """If the `with` block raises `DivergedError`, add advice on which step sizes and loss weights to lower."""
     try:
         yield
     except DivergedError as error:
@@ -124,7 +124,7 @@ def build(
     *,
     tuning_options: TuningOptions | None = None,
 ) -> Experiment:
-    """Build an experiment. This function writes no results, and ignores the output settings.
+    """Build an experiment. No results are written, even if `output_dir` is set.
 
     Args:
       settings: settings of the experiment.
@@ -220,10 +220,7 @@ def _build_experiment(
     def assemble(
         resolved: ResolvedSettings, topology: Topology, problem: Problem, placed: Problem | None
     ) -> Experiment:
-        """Build the simulation, and return the experiment.
-
-        `placed` is a copy of `problem` that is already on the accelerators, or `None` if there is no such copy.
-        """
+        """Build the experiment; `placed` is a copy of `problem` that is already on the accelerators, or `None`."""
         speeds = None
         if profiles:  # the operations of a convolution do not depend on its execution strategy
             plain = resolved._replace(settings=dataclasses.replace(effective, convolution="native"))

@@ -85,7 +85,7 @@ def _build_compressor(spec: str) -> Compressor | None:
 
 
 def for_parameters(settings: Settings) -> Settings:
-    """Return the settings with `parameter_mixing` and `parameter_compressor` in place of `mixing` and `compressor`."""
+    """Replace `mixing` and `compressor` with `parameter_mixing` and `parameter_compressor`, where these are set."""
     return dataclasses.replace(
         settings,
         mixing=settings.parameter_mixing or settings.mixing,
@@ -94,12 +94,12 @@ def for_parameters(settings: Settings) -> Settings:
 
 
 def _mixer_defaults(mixes: str, settings: Settings) -> Mapping[str, Any]:
-    """Return the default settings that the chosen mixer has for mixing the quantity `mixes`, such as `parameters`."""
+    """Return the chosen mixer's default settings; `mixes` says what is mixed, such as `parameters`."""
     return MIXERS.parse(settings.mixing).entry.usual.get(mixes, {}) if mixes else {}
 
 
 def build_mixer(mixes: str, settings: Settings, values: Hyperparameters) -> Mixer | None:
-    """Build the mixer for the quantity `mixes`, such as `parameters`; `None` if the algorithm mixes nothing."""
+    """Build the mixer; `mixes` says what is mixed, such as `parameters`. Return `None` if `mixes` is empty."""
     if not mixes:
         return None
     choice = MIXERS.parse(settings.mixing)
@@ -159,7 +159,7 @@ def _parse_number_pair(settings: Settings, name: str, form: str) -> tuple[float,
 def consensus_step_size(resolved: ResolvedSettings, mixer: Mixer | None, topology: Topology) -> float | None:
     """Return the consensus step size `ζ`; `None` if the run does not use one.
 
-    Unless the user sets it, it is ¾ of the largest step size at which the consensus is stable, but at most 0.5.
+    By default, `ζ` is ¾ of the largest step size at which the consensus is stable, but at most 0.5.
     """
     if "consensus_step_size" not in resolved.used:
         return None
@@ -322,7 +322,7 @@ def build_algorithm(
     values: Hyperparameters,
     black: float = 0.0,
 ) -> Algorithm:
-    """Build the devices and their mixers, and pass them to the algorithm's factory with the settings that it takes."""
+    """Build the devices and their mixers, and then the algorithm."""
     entry, settings, _ = resolved
     senders = draw_byzantine_devices(settings, values.get("seed"))
     devices = build_population(resolved, problem, outputs, groups, values, senders, black)
@@ -370,7 +370,7 @@ def _factory_arguments(resolved: ResolvedSettings, problem: Problem, values: Hyp
 def _average_model(
     population: Population, scored: jax.Array | None, state: Any
 ) -> Callable[[jax.Array], jax.Array] | None:
-    """Return the prediction function of a model whose parameters are the mean over the devices in the mask `scored`.
+    """Average the parameters of the devices in the mask `scored`, and return the prediction function of that model.
 
     The result is `None` if the state holds no per-device models.
     """

@@ -68,7 +68,7 @@ def device_groups(settings: Settings) -> list[DeviceGroup]:
 
 
 def group_labels(settings: Settings) -> list[str]:
-    """Return the names of the groups of devices in tables and messages."""
+    """Return the names of the groups of devices for tables and console output."""
     views = settings.feature_views > 1
     return [group.model + f" (view {group.view[0] + 1})" * views for group in device_groups(settings)]
 
@@ -100,7 +100,7 @@ def _tokenizer_name(model: str) -> str:
 
 
 def tokenizer_names(settings: Settings) -> list[str]:
-    """Return the distinct tokenizers of the devices' models, in the order in which the inputs hold their tokens.
+    """Return the distinct tokenizers of the devices' models, in the order of their token columns in the inputs.
 
     A tokenizer is named after its pretrained model. An empty string stands for the built-in tokenizer.
     """

@@ -30,7 +30,7 @@ def record_models(settings: Settings) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def use_recorded(config: Mapping[str, Any], places: Mapping[str, str]) -> Iterator[None]:
-    """Within the block, build pretrained models in the same way as a stored run built them.
+    """Within the `with` block, build pretrained models as a stored run built them.
 
     Args:
       config: content of the run's `config.json`.
@@ -59,9 +59,8 @@ def use_recorded(config: Mapping[str, Any], places: Mapping[str, str]) -> Iterat
 def is_legacy() -> bool:
     """Return whether the run in the enclosing `use_recorded` block predates ddjax's records of pretrained models.
 
-    The checkpoints and trained models of such a run depend on how that older version of ddjax behaved. The run
-    therefore keeps that version's preprocessing, adapters, choice of local layers in FedBN, and handling of
-    `--weights`.
+    Such a run keeps the older version's preprocessing, adapters, choice of local layers in FedBN, and handling of
+    `--weights`, because its checkpoints and trained models depend on them.
     """
     return _legacy.get()
 

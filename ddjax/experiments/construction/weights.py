@@ -36,7 +36,7 @@ def read_schema(path: str) -> dict[str, Any] | None:
 
 
 def compare_inputs(path: str, stored: Mapping[str, Any], schema: Mapping[str, Any]) -> list[str]:
-    """Return messages for the user about how the run's inputs differ from those on which loaded weights were trained.
+    """Return notes for the user on how the run's inputs differ from the training inputs of the loaded weights.
 
     `stored` describes the inputs of the weights in `path`, and `schema` those of the run (see `describe_schema`).
 

@@ -87,7 +87,7 @@ def describe_strategies(
 
 
 def _mixing_strategy(simulation: Simulation, messages: PyTree) -> str | None:
-    """Name the strategies for multiplying by the mixing matrix, joined by `+`; `None` if each round has a new graph."""
+    """Name the strategies for multiplying by `W`, joined by `+`; `None` with faults or a new graph in each round."""
     network = simulation.problem.network
     network = network.matrices if isinstance(network, Cycle) else network
     if isinstance(network, Dense):

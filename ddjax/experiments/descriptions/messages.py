@@ -23,7 +23,7 @@ _DIRECTIONS = {"peer": "to a neighbour", "up": "to the server", "down": "from th
 
 
 def fault_lines(experiment: Experiment) -> Iterator[str]:
-    """Yield one line that lists the simulated faults; yield nothing if there are none.
+    """Yield one line that lists the simulated faults, if there are any.
 
     For rates that are drawn per device or per link, the line gives their mean and range.
     """
@@ -121,7 +121,7 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
 
 
 def compare_with_model_size(count: int, model: int) -> str:
-    """Say in words how a message of `count` bytes compares with the largest model, which has `model` bytes."""
+    """Compare in words a message of `count` bytes with the largest model, of `model` bytes."""
     ratio = float(f"{count / model:.2g}")
     if ratio == 1:
         return f"as large as the largest model, {format_bytes(model)}"

@@ -93,10 +93,9 @@ FONTS = (
 def choose_looks(curves: Sequence[tuple[str, str]]) -> list[int]:
     """Choose a colour and a line style for each curve of a figure, encoded as one integer, its "look".
 
-    Look `k` has colour `k % 7` and line style `k // 7`. An algorithm has the same look in every figure. If it has
-    several curves, the one with the shortest description gets that look, and the others get unused looks. Where
-    possible, the choice among the unused looks depends only on the curve's algorithm and description, so that it is
-    usually the same in every figure.
+    Look `k` has colour `k % 7` and line style `k // 7`. A built-in algorithm has a fixed look, which goes to its curve
+    with the shortest description. Every other curve gets an unused look. Where possible, that look depends only on the
+    curve's algorithm and description, so that it is usually the same in every figure.
 
     Args:
       curves: the algorithm of each curve, and a description of its settings, which is empty for the defaults.
@@ -125,8 +124,8 @@ def metric_label(metric: str, evaluated_on: Iterable[str]) -> str:
 def default_style(changes: Mapping[Any, Any] | None = None) -> Iterator[None]:
     """Use Matplotlib's own defaults while figures are made and saved; restore the user's style afterwards.
 
-    Characters that Matplotlib's own font lacks come from one of `FONTS`. If no installed font has them, one message is
-    logged instead of a warning for each character.
+    Characters that Matplotlib's own font lacks come from one of `FONTS`. If no installed font has them, one warning is
+    logged for all of them.
 
     Args:
       changes: parameters of Matplotlib that differ from the defaults.

@@ -94,7 +94,7 @@ class Drawing(NamedTuple):
 
 
 def format_mean(mean: float, half: float = math.nan) -> str:
-    """Format a mean to three significant figures, as in `0.912 ± 0.01`.
+    """Format a mean to three significant figures, as in `0.912 ± 0.01`, or as an integer from 1000 on.
 
     `half` is half the width of the confidence interval, and is left out if it is NaN. A NaN mean gives a dash.
     """

@@ -199,10 +199,7 @@ def color_scale(scores: np.ndarray, metric: str) -> tuple[colors.Normalize, str]
 
 
 def assign_markers(models: Iterable[str]) -> dict[str, str]:
-    """Return model name → plot marker.
-
-    The name `no score`, which stands for devices without a score, gets its marker after all real models.
-    """
+    """Return model name → plot marker; the placeholder name `no score` comes last."""
     return dict(zip(sorted(dict.fromkeys(models), key=UNSCORED.__eq__), itertools.cycle(MARKERS), strict=False))
 
 

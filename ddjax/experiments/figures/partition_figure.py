@@ -50,8 +50,7 @@ def draw_partition(counts: np.ndarray, sizes: np.ndarray, names: list[str], kind
       counts: `[K, N]` number of examples of each class on each device.
       sizes: `[N]` number of examples on each device.
       names: names of the `K` classes.
-      kind: label for the classes in the figure. The value `target` means that they are ordered bins of a regression
-        target.
+      kind: label of the class axis; `target` if the classes are ordered bins of a regression target.
       title: title of the figure.
     """
     (classes, devices), shares, device_label = counts.shape, counts / np.maximum(sizes, 1), "device"

@@ -37,8 +37,8 @@ def add_setting(
     """Define a new setting, usable as a flag, as a keyword of `ddjax.train` and `Settings`, and in sweeps.
 
     An algorithm or a mixer receives the value if its registry entry lists the setting, as in
-    `settings={"parameter": name}`. A run in which no component uses the setting rejects it. A second call from the same
-    module or notebook replaces the definition.
+    `settings={"parameter": name}`. Changing the setting is an error in a run that does not use it. A second call from
+    the same module or notebook replaces the definition.
 
     Args:
       name: name of the flag and the keyword, in lowercase letters, digits and underscores.

@@ -61,7 +61,7 @@ def include_files(paths: Iterable[str]) -> None:
 
 
 def _is_copy(path: Path) -> bool:
-    """Return whether an identical file was already included from another folder, such as a run's folder."""
+    """Return whether a file with this name and content was included from another folder, such as a run's folder."""
     digest = _source_digest(path)
     return any(path.name == file.name and digest == vars(module)["__digest__"] for file, module in _included.items())
 
@@ -76,7 +76,7 @@ def _add_lookup_folder(text: str) -> str:
 
 @contextlib.contextmanager
 def _prepend_import_path(folder: Path) -> Iterator[None]:
-    """Put a folder first on `sys.path` within the block, and last afterwards, so that deferred imports still work."""
+    """Put a folder first on `sys.path` in the `with` block, and last afterwards, so that deferred imports work."""
     if folders := {path.parent for path in _included} - {folder}:
         names = {path.stem for path in folder.iterdir()}
         for name in [name for name in sys.modules if name.partition(".")[0] in names and _import_root(name) in folders]:
@@ -116,7 +116,7 @@ class NamedObject(NamedTuple):
     Attributes:
       registry: registry in which the object is listed, such as that of models or of datasets.
       entry: registry entry that holds the object's name and builds the object.
-      digest: digest of the object's content or code. Runs with different digests count as different runs.
+      digest: hash of the object's content or code; it tells apart runs that use different objects of the same name.
     """
 
     registry: Registry

@@ -68,8 +68,8 @@ class Field:
       shared: if true, giving the setting to a run that does not use it prints a notice instead of raising an error. One
         flag file can then serve several algorithms.
       sweep: whether a sweep accepts a list of values for the setting, a single value, or no value.
-      alters: key of `ALTERED` that names what the setting changes in a way that can invalidate post-training
-        measurements, such as `messages` for Byzantine attacks. Empty for most settings.
+      alters: what the setting changes, as a key of `ALTERED`, such as `messages` for Byzantine attacks. Such a change
+        can invalidate post-training measurements. Empty for most settings.
     """
 
     name: str

@@ -46,8 +46,8 @@ class Measurement(Entry):
         By default, one line is printed per column.
       reported: `(metric, axis label of the metric) → {name of the figure: Measure}`, the quantities that a report
         shows.
-      beside: run variants with which the measurement can be combined, as keys of `fields.ALTERED`, such as `steps` for
-        DP-SGD. A setting that selects any other variant in `ALTERED` is rejected.
+      beside: changes to a run under which the measurement stays valid, as keys of `fields.ALTERED`, such as `steps` for
+        DP-SGD. A setting that makes any other change in `ALTERED` is rejected.
       refuse: `(ResolvedSettings) → reasons` why the measurement does not work with these settings.
       check: `(experiment)`, called before the first round; raises `InputError` if the measurement does not work with
         the experiment.
@@ -102,7 +102,7 @@ def without_measurements(settings: Any) -> Any:
 
 
 def measurement_conflicts(resolved: Any) -> Iterator[str]:
-    """Yield a message for each setting that is incompatible with an enabled measurement."""
+    """Yield an error message for each setting that is incompatible with an enabled measurement."""
     settings = resolved.settings
     for spec, entry, _ in enabled_measurements(settings):
         flag = f"--{spec}" if hasattr(settings, spec) else f"--metrics={spec}"

@@ -48,7 +48,7 @@ class ResolvedSettings(NamedTuple):
     Attributes:
       entry: registry entry of the algorithm.
       settings: the settings, including the values that the algorithm fixes, such as `mixing` for `choco`.
-      used: names of the settings that affect the results; the values of all other settings make no difference.
+      used: names of the settings that the run uses, except those that the algorithm fixes.
     """
 
     entry: AlgorithmEntry
@@ -66,8 +66,8 @@ def check_entries() -> None:
     """Check the settings that the registered algorithms, mixers and other components refer to.
 
     Raises:
-      InputError: a component names an unknown setting, or takes as an argument a setting such as the seed. Runs that
-        differ in such a setting share one compiled program, so the component would not see the new value.
+      InputError: a component names an unknown setting, or takes a seed, data, evaluation or output setting as an
+        argument. Runs that differ in such a setting share one compiled program, which would keep the first value.
     """
     settings = setting_fields(Settings)
     baked = (Role.HYPERPARAMETER, Role.PROGRAM, Role.EXECUTION)
@@ -87,7 +87,7 @@ def check_entries() -> None:
 def entry_parameters(entry: AlgorithmEntry, settings: Settings) -> dict[str, str]:
     """Return argument name → setting name, for the arguments of an algorithm's factory that come from settings.
 
-    This includes the arguments of any components that these settings select.
+    This includes the arguments of the selected consensus rule and detector.
     """
     names = dict(entry.settings)
     for setting, registry in _OF_ALGORITHMS.items():
@@ -165,11 +165,7 @@ def has_own_learning_rate(optimizer: str) -> bool:
 
 
 def _needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
-    """Return whether the run needs a reference set.
-
-    It does if the algorithm or the membership-inference audit uses one, or if a setting such as `reference_size` is
-    set.
-    """
+    """Return whether the algorithm, `--audit` or a setting such as `reference_size` needs a reference set."""
     learns = "labels" in entry.traits or {"reference_batch_size", "distillation_weight", "detector"} & {*entry.names}
     described = settings.reference_size or settings.reference_classes or settings.reference_alpha
     return bool(learns or described or settings.audit)
@@ -205,7 +201,7 @@ def describe_setting_users(name: str) -> str:
 def used_by(field: Field) -> str:
     """Return the sentence "Used by …" for `--help`, which lists the algorithms and flag values that use a setting.
 
-    It is empty if the setting's own help text already names them, or if every training run uses the setting.
+    It is empty for dataset options, settings of local training, and help sections such as `Run` or `Output`.
     """
     choices = describe_setting_users(field.name)
     sections = ("Data", "Mixing and other algorithms", "Distillation", ADDED_SECTION)
@@ -255,10 +251,10 @@ def _choice_ignoring(name: str, resolved: ResolvedSettings) -> str:
 
 
 def check_settings(settings: Settings) -> ResolvedSettings:
-    """Resolve settings, and reject any setting that differs from its default but has no effect on the run.
+    """Resolve settings, and reject any unused setting that differs from its default, unless it is `Field.shared`.
 
     Raises:
-      InputError: a setting has no effect; the message names the algorithms and flag values that would use it.
+      InputError: settings conflict, or a setting has no effect; the error then says what would use it.
     """
     resolved = resolve_settings(settings)
     fixed = resolved.entry.fixed
