@@ -41,9 +41,7 @@ from ddjax.types import working_dtype
 def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -> Iterator[str]:
     """Yield the lines that are printed at the start of a run to show how ddjax interpreted the settings and the data.
 
-    Args:
-      experiment: the experiment.
-      present: names of the settings that the user gave; the lines list any of them that have no effect.
+    `present` names the settings that the user gave; those without effect are listed as not used.
     """
     settings = experiment.settings
     sizes = experiment.population.parameter_counts()
@@ -277,10 +275,7 @@ def _describe_inputs(metadata: Metadata) -> list[str]:
 
 
 def _describe_views(metadata: Metadata, views: int) -> list[str]:
-    """Return a line for each feature view (subset of the input columns) that lists the columns in the view.
-
-    There are no lines if `views` is 1, because all devices then see all columns.
-    """
+    """List the input columns of each feature view (subset of the columns) on a line; no lines if `views` is 1."""
     shape, names = tuple(metadata["inputs"]["shape"]), []
     for column in metadata["columns"]:
         if column["kind"] == "number":

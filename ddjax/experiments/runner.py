@@ -50,8 +50,6 @@ class RunState:
 class Callback:
     """Base class for code that is called at fixed points of a run; a subclass overrides the methods that it needs.
 
-    Each `on_…` method receives the `RunState`.
-
     An exception in a method ends the run and reaches the caller, so a callback can raise Optuna's `TrialPruned`.
     """
 
@@ -82,7 +80,7 @@ class Callback:
 
 
 class MetricsLogger(Callback):
-    """Callback that passes `RunState.metrics` of each evaluation to a function, which returns `True` to stop training.
+    """Callback that passes each evaluation's `RunState.metrics` to `function`, which may return `True` to stop.
 
     The metrics of the last round are passed only after the measurements that follow training, such as the
     membership-inference attack of `audit`, have been added to them.
@@ -116,11 +114,11 @@ def run_experiment(
 
     Args:
       experiment: the experiment.
-      callbacks: callbacks, which are called in this order.
+      callbacks: notified of each event, in this order.
       folder: output folder of the run, which callbacks see as `RunState.folder`; `None` if there is none.
       resume: snapshot and last evaluation from which to continue.
       earlier_rows: rows of `metrics.csv` before the evaluation in `resume`.
-      interrupted: function that is called about every half second; if it returns true, the run ends unfinished.
+      interrupted: polled about every half second; if it returns true, the run ends unfinished.
 
     Raises:
       DivergedError: a device diverged (see `simulation.iterate`).

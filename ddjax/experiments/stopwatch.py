@@ -36,10 +36,9 @@ class Clock:
         self._since, self._phase = moment, phase
 
     def move(self, seconds: float, origin: str, target: str) -> None:
-        """Reassign `seconds` of the measured time from the activity `origin` to the activity `target`.
+        """Reassign `seconds` of the measured time from the phase `origin` to the phase `target`.
 
-        At most the time recorded for `origin` is moved. If `origin` is active, its current interval is not yet
-        recorded.
+        At most the time recorded for `origin` is moved, which excludes an interval that is still running.
         """
         seconds = min(seconds, self._seconds[origin])
         self._seconds[origin] -= seconds

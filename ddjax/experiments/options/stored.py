@@ -20,8 +20,8 @@ def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     version number. Settings that were introduced after the flags were stored are not added, because their defaults
     reproduce the older behaviour.
 
-    `learning_rate` keeps its value. The old default, 0.05, means the same in all formats and for all data. The current
-    default, 0, selects 0.05 for classification but may select less for regression.
+    A stored `learning_rate` of 0.05, the old default, is not changed to the current default, 0, which may select a
+    smaller rate for regression.
 
     Args:
       flags: setting → value, as stored in `config.json`, in `sweep.json` or in a row of `results.csv`; `None` or an

@@ -33,7 +33,7 @@ class Pair(NamedTuple):
 
 
 def compare_with_local(sweep: Sweep, curves: Curves) -> tuple[Curves, list[Panel]]:
-    """Compare each run with the `local` run that has the same seed and agrees in all flags that both use.
+    """Compare each run with its baseline: the `local` run with the same seed and otherwise the same settings.
 
     Returns:
       The updated `curves`, and a list with one figure that plots each device's score in both runs. The table
@@ -80,10 +80,8 @@ def compare_with_local(sweep: Sweep, curves: Curves) -> tuple[Curves, list[Panel
 def fraction_harmed(pair: Pair, metric: str) -> float:
     """Compute the fraction of devices that score significantly better with local than with collaborative training.
 
-    A difference is significant if it exceeds two standard errors.
-
-    For each device, the per-example score differences between the two runs are summed. If both runs are equally good,
-    the standard error of this sum is the root of the sum of squared differences (as in McNemar's test). Earlier
+    For each device, the per-example score differences between the two runs are summed. The sum is significant if it
+    exceeds two standard errors, each the root of the sum of squared differences (as in McNemar's test). Earlier
     versions of ddjax did not store scores per example. For their runs, the two accuracies are treated as independent
     estimates, and the standard error is unknown if the metric is `mse`.
 

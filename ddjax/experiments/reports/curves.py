@@ -53,9 +53,8 @@ def _is_determined_by(runs: pd.DataFrame, name: str, by: list[str]) -> bool:
 def find_curves(sweep: Sweep, x: str = "") -> Curves:
     """Group the runs into plotted curves, with the flag `x` on the x axis; if `x` is empty, choose it automatically.
 
-    If all values of `x` begin with the same name, as in `flip:0.1` and `flip:0.2`, the number after the name is used.
-    The flag may also have a single value in some runs and be switched off in other runs of the same algorithm, as in
-    `--epsilon=0,8`. The runs in which it is switched off are then plotted at x = 0.
+    Values with a common prefix, such as `flip:0.1` and `flip:0.2`, are plotted at the number after the colon. A flag
+    that is either off or has one value, as in `--epsilon=0,8`, can also be `x`; "off" is then plotted at 0.
 
     Raises:
       InputError: the flag `x` is not numeric, or has only one value.
@@ -136,11 +135,11 @@ def _label_curves(first_runs: pd.DataFrame, naming: list[str]) -> list[str]:
 def summarize_seeds(cells: pd.DataFrame, measures: Iterable[str]) -> pd.DataFrame:
     """Aggregate the table of runs `cells` over seeds, into one row per plotted curve and x value.
 
-    A row has the mean of each column in `measures`, and the numbers of `done`, `diverged` and `failed` runs.
+    A row counts the `done`, `diverged` and `failed` runs. For each column in `measures`, such as `accuracy`, it has the
+    mean over the `done` runs, `± accuracy` (see `confidence_interval`), `least accuracy` and `most accuracy`.
 
-    For a measure such as `accuracy`, a row also has `± accuracy` (see `confidence_interval`), and `least accuracy` and
-    `most accuracy`, the extremes over seeds. The traffic needed to reach a target accuracy (columns `to …`) is NaN
-    unless all seeds that ran reached the target.
+    A column such as `to 0.9` holds the traffic needed to reach 90 % accuracy. Its mean is NaN if any seed diverged or
+    finished without reaching that accuracy.
     """
     rows = []
     for (curve, x), group in cells.groupby(["curve", "x"], dropna=False):
@@ -163,10 +162,9 @@ def _seed_range(values: np.ndarray) -> tuple[Any, Any]:
 def pick_target(cells: pd.DataFrame) -> list[float]:
     """Pick a target accuracy for comparing the traffic of plotted curves; return it in a list, which may be empty.
 
-    The target is the largest multiple of 0.05 that at least two curves reach. A curve reaches an accuracy if the runs
-    of all its seeds do so at the same x value.
-
-    Curves whose runs send no messages are ignored. If only one curve remains, it alone must reach the target.
+    The target is the largest multiple of 0.05 that at least two curves reach. A curve reaches an accuracy if, at some x
+    value, all its seeds end with at least that accuracy. Curves without traffic are ignored; if only one curve has
+    traffic, that curve sets the target.
     """
     ran = cells[(cells["status"] != "failed") & ~cells["curve"].isin(silent_curves(cells))]
     least = ran.fillna({"accuracy": 0}).groupby(["curve", "x"], dropna=False)["accuracy"].min()
@@ -188,9 +186,8 @@ def add_bytes_to_target(sweep: Sweep, curves: Curves, goals: list[float]) -> Cur
 def summarize_by_round(sweep: Sweep, cells: pd.DataFrame, metric: str) -> pd.DataFrame:
     """Return the metric and the costs for each plotted curve and round, averaged over seeds.
 
-    A round is included only if it was evaluated with every seed.
-
-    The costs are `megabytes` and, with `--clock`, simulated times and energies.
+    A round is included only if it was evaluated with every finished seed. The costs are `megabytes` and, with
+    `--clock`, simulated times and energies.
     """
     costs = ["megabytes", *simulated_cost_labels(sweep.evaluations)]
     parts = []

@@ -40,12 +40,8 @@ def draw_graphs(sweep: Sweep, curves: Curves) -> tuple[Panel, Drawing] | None:
 
     The run with the largest value on the report's x axis and the smallest seed represents its curve.
 
-    Args:
-      sweep: measurements of the sweep.
-      curves: curves of the sweep.
-
     Returns:
-      The figure; `None` if no scores of devices are stored, or if there are too many curves.
+      The figure; `None` if no scores of devices are stored, or if there are more than 24 curves.
 
     Raises:
       InputError: a table of scores is damaged.

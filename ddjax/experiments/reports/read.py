@@ -34,7 +34,7 @@ class Sweep(NamedTuple):
         values as in `cells`, except `time`. With `--clock`, a row also has the simulated times and energies, such as
         `seconds_phones`.
       targets: target accuracies that were given with `--target_accuracy`.
-      folders: run name → folder, for each run that stored the scores of its devices.
+      folders: run name → folder, for each run that has a `devices.csv`.
       picked: names of the flags that `--select` tuned.
     """
 
@@ -144,7 +144,7 @@ def _read_sweep(folder: Path) -> Sweep:
 def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.DataFrame, frozenset[str]]:
     """Return the runs whose hyperparameters `--select` chose for unlimited traffic, and the names of the tuned flags.
 
-    Runs that were chosen only for a limited communication budget are dropped, because the sweep itself plots them.
+    Runs that were chosen only for a limited communication budget are dropped; `sweeps.frontier` plots them.
     """
     columns = list(choices)
     picked = columns[columns.index("validation") + 1 :]

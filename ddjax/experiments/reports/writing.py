@@ -73,7 +73,7 @@ def write_report(
       x: numeric setting on the x axis; empty to choose one automatically.
       target_accuracies: targets for the mean accuracy over devices; the report gives the traffic needed to reach each.
         The default is the `--target_accuracy` of the sweeps.
-      say: function that receives lines that summarize the sweeps, before the figures are drawn.
+      say: called with each line of a short summary of the sweeps, before the figures are drawn.
 
     Returns:
       The path of the HTML page.

@@ -35,7 +35,7 @@ def csv_text(rows: Iterable[Mapping[str, Any]]) -> str:
 
 
 def escape_formula(value: Any) -> Any:
-    """Put a text in quotation marks if a spreadsheet would compute it as a formula; return other values unchanged."""
+    """Quote a string that a spreadsheet would evaluate as a formula; return other values unchanged."""
     if not isinstance(value, str) or not _FORMULA.match(value):
         return value
     try:
@@ -66,8 +66,8 @@ class FolderLock:
       path: path of the folder.
 
     Raises:
-      InputError: the path is a file, the folder cannot be made, a running process has locked it, or it is not empty and
-        `resume` is false.
+      InputError: the path is a file, the folder cannot be created, or another process holds the lock. Unless `resume`
+        is true, a folder that is not empty is an error too.
     """
 
     def __init__(self, output_dir: str, default: str, resume: bool = False, hint: str = ""):
@@ -122,7 +122,7 @@ class FolderLock:
         self._file = file
 
     def release(self) -> None:
-        """Release the lock, and remove any folders that were created when it was acquired and are still empty."""
+        """Release the lock, and remove the folders that this object created if they are still empty."""
         with contextlib.suppress(OSError):
             (self.path / _LOCK).unlink()
             for folder in self._made:
@@ -185,12 +185,7 @@ def atomic_output_path(path: Path) -> Iterator[Path]:
 
 
 def truncate_file(path: Path, length: int) -> None:
-    """Truncate a file, completely or not at all, and flush it to disk.
-
-    Args:
-      path: file to truncate.
-      length: number of bytes to keep, counted from the beginning.
-    """
+    """Truncate a file to its first `length` bytes, completely or not at all, and flush it to disk."""
     with errors_with_filename(path), path.open("r+b") as file:
         file.truncate(length)
         os.fsync(file.fileno())

@@ -15,8 +15,8 @@ def changed_reading(before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
 
     Returns:
       A phrase with the old and the new interpretation, such as
-      `column 'day' was read as 48 categories (2024-01-01, …), and is now read as numbers around 19750`; empty if the
-      metadata are the same.
+      `column 'day' was read as 48 categories (2024-01-01, …), and is now read as numbers around 19750`; empty if no
+      interpretation has changed.
 
     Examples:
       >>> from ddjax.experiments.storage.readings import changed_reading

@@ -46,7 +46,7 @@ def build_config(experiment: Experiment) -> dict:
 
 
 def automatic_settings(experiment: Experiment) -> dict[str, Any]:
-    """Return setting → value for the settings that ddjax chose automatically because they were left at 0 or empty."""
+    """Return setting → value for the settings that ddjax chose: those left at 0 or empty, and autotuned ones."""
     (entry, effective, used), examples = experiment.resolved, experiment.facts["examples"]
     values = {
         "learning_rate": experiment.learning_rate,
@@ -82,10 +82,7 @@ def package_versions() -> dict[str, str]:
 
 
 def _device_model_labels(settings: Settings) -> np.ndarray:
-    """Return the name of each device's model, `[N]`.
-
-    If devices see different subsets of the input features (feature views), the name also says which view it uses.
-    """
+    """Return the `[N]` names of the devices' models, with the feature view (subset of the inputs) if views differ."""
     return np.repeat(group_labels(settings), [group.size for group in device_groups(settings)])
 
 

@@ -103,7 +103,7 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
 
 
 def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
-    """Return the execution strategies that `autotune` picked when the run that is now resumed began.
+    """When resuming a run, return the execution strategies that `autotune` picked at its start.
 
     The result is `None` if no run is resumed, or if the run was not autotuned on this hardware.
     """
@@ -145,12 +145,7 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
 
     The path of an input file may differ, because `check_data` compares the file's content instead.
 
-    Args:
-      settings: settings with which to resume the run.
-      config: content of the run's `config.json`; see `saved_config`.
-
-    Raises:
-      InputError: a setting differs; the message names the first such setting.
+    `config` is the result of `saved_config`. The error message names the first setting that differs.
     """
     saved, elsewhere, picked = config["flags"], find_moved_files(settings, config), config.get("picked", {})
     fields = setting_fields(settings)
@@ -182,7 +177,7 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
 
 
 def find_moved_files(settings: Settings, config: Mapping[str, Any]) -> dict[str, str]:
-    """Return setting → saved value for the settings that differ from the saved run's only in the paths of files."""
+    """Return setting → saved value for each changed setting that may only name a moved file; contents are not read."""
     data, saved = config.get("data", {}), config["flags"]
     files = ("dataset", "reference_dataset", "extra_test")
     names = [name for name in files if saved[name] in data.get("files", ())]
@@ -216,7 +211,7 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
       config: content of the run's `config.json`.
 
     Returns:
-      A message that tells the user which input files have moved but are unchanged; empty if there are none.
+      A note for the user on the input files that have moved but are unchanged; empty if there are none.
 
     Raises:
       InputError: the data or the graph have changed since the run began, or this version reads them differently.
@@ -260,10 +255,7 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
 
 
 def note_changed_messages(experiment: Experiment, snapshot: Snapshot, last: Evaluation) -> str:
-    """If message sizes have changed since the resumed run was saved, return a warning that gives both byte counts.
-
-    The result is an empty string otherwise.
-    """
+    """Return a warning if this version counts the traffic of a resumed run differently; otherwise an empty string."""
     total = accounting.count_bytes(
         snapshot.messages, experiment.simulation.message_bytes, experiment.problem.network
     ).total

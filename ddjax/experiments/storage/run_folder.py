@@ -36,9 +36,6 @@ class RunFolder:
     If there are several processes, only process 0 checks the folder and writes into it. It broadcasts the results of
     its checks to the other processes.
 
-    Args:
-      settings: settings of the run.
-
     Attributes:
       path: path of the folder.
       checkpoints: checkpoints of the run.
@@ -160,12 +157,7 @@ class RunFolder:
             raise InputError(f"cannot write to output_dir {str(self.path)!r}: {error.strerror}") from None
 
     def add(self, row: dict, devices: Sequence[dict]) -> None:
-        """Append the results of one evaluation to `metrics.csv` and `devices.csv`.
-
-        Args:
-          row: row of `metrics.csv`.
-          devices: rows of `devices.csv`, one per device.
-        """
+        """Append one evaluation: `row` to `metrics.csv`, and the rows `devices` (one per device) to `devices.csv`."""
         if self._writes:
             _append_rows(self._metrics, [row])
             _append_rows(self._devices, devices)

@@ -63,11 +63,7 @@ class Scalars:
         self._writer.flush()
 
     def close(self, figures: Iterable[Path] = ()) -> None:
-        """Add figures to the event file, and close it.
-
-        Args:
-          figures: PNG files to add.
-        """
+        """Add the PNG files `figures` to the event file, and close it."""
         if not self._writer:
             return
         from PIL import Image

@@ -18,7 +18,7 @@ from ddjax.types import Problem
 
 
 class Curve(NamedTuple):
-    """Convergence curve: the quantities measured over the rounds for one configuration, which is run with every seed.
+    """Convergence curve: the measurements of one configuration, over rounds and seeds.
 
     Attributes:
       label: settings that distinguish the curve from the others.
@@ -97,7 +97,7 @@ def step_sizes(settings: Settings, name: str, rounds: np.ndarray) -> np.ndarray:
 
 
 def is_time_invariant(cell: SweepRun, topology: Topology) -> bool:
-    """Return whether every round applies the same update, which is a linear map if the models are linear.
+    """Return whether every round applies the same map to the state; for linear models, this map is linear.
 
     This holds only if each round takes one SGD step on all data with a constant step size, and uses the same mixing
     matrix. The consensus step size is not checked and may still vary.

@@ -23,10 +23,10 @@ def prepare_curve(
 
     Args:
       cells: one run per seed.
-      describe_data: function that returns the lines that describe the data of an experiment; `None` for no lines.
+      describe_data: returns a description of an experiment's data, as lines; `None` for no description.
 
     Returns:
-      The runs with the derived settings filled in, the derived settings by name, and the lines that describe the data.
+      The runs with the derived settings filled in, the derived settings by name, and the description of the data.
 
     Raises:
       InputError: a setting is wrong, or `learning_rate` or `rounds` is 0 but cannot be derived for this configuration.
@@ -72,7 +72,7 @@ def prepare_curve(
 def consensus_rule(cell: SweepRun, experiment: Experiment) -> tuple[str, np.ndarray, float]:
     """Return a run's consensus rule (its setting `consensus`), its mixing matrix and its consensus step size.
 
-    For algorithms other than `distillation`, such as `local`, the rule `neighbors` is returned.
+    `local` is treated as the rule `neighbors` with a distillation weight of 0.
     """
     consensus = cell.settings.consensus if cell.settings.algorithm == "distillation" else "neighbors"
     return consensus, experiment.topology.matrices[0].toarray(), experiment.consensus_step_size or 0.0

@@ -24,7 +24,7 @@ def fit_slope(x: np.ndarray, values: np.ndarray, window: tuple[float, float], sc
 
 
 def mask_rounding_noise(curve: Curve, name: str) -> np.ndarray:
-    """Return the `[S, T]` values of a quantity, with NaN for values so small that rounding may disturb the fit."""
+    """Return a quantity's `[S, T]` values; if theory predicts linear convergence, rounding noise becomes NaN."""
     values = curve.values[name]
     if "predicted_rate" not in curve.facts:
         return values
@@ -34,7 +34,7 @@ def mask_rounding_noise(curve: Curve, name: str) -> np.ndarray:
 
 
 def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
-    """Fit the convergence rate of each measured quantity over the rounds from `window[0]` to `window[1]`.
+    """Fit the convergence rate of each quantity but `objective`, over the rounds `window[0]` to `window[1]`.
 
     The key `of_devices` holds the rates of the squared gradient norm for each seed and device.
     """
@@ -56,9 +56,8 @@ def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
 def fit_dependence(curves: Sequence[Curve]) -> list[dict[str, Any]]:
     """Fit how the quantities measured in the last round depend on the graph's spectral gap and on the device count.
 
-    Each of `curves` holds the measurements of one configuration. A log-log slope is fitted to each set of at least
-    three configurations that differ only in the graph, or only in the number of devices. Configurations that converged
-    to the exact solution are left out.
+    A log-log slope is fitted to each set of at least three configurations that differ only in the graph, or only in the
+    number of devices. Configurations that converged to the exact solution, or have no known spectral gap, are left out.
     """
     names = ("gradient_norm_sq_mean", "consensus_error", "distance_to_solution")
     fits = []

@@ -169,10 +169,7 @@ def _build_measure(cell: SweepRun, experiment: Experiment, solved: bool) -> Call
 
 
 def _distance_to_centralized(problem: Problem, coefficients: np.ndarray) -> np.ndarray:
-    """Compute the relative distance between the devices' linear models and the minimizer of their mean loss.
-
-    The result has shape `[T]`, with one distance per measured round.
-    """
+    """Compute the relative distances `[T]` of the devices' linear models to the minimizer of their mean loss."""
     equations = least_squares.normal_equations(problem, coefficients.shape[-1])
     solution = least_squares.shared_model_solution(equations)
     return least_squares.relative_distance(
@@ -188,8 +185,8 @@ def compare_with_solution(
     There is one distance per measured round. The dictionary of theoretical values is filled only for distillation with
     full batches and constant step sizes.
 
-    `predicted_distance` is the distance from the iteration's fixed point to the solution. If the two coincide, there is
-    also `predicted_rate`, the logarithm of the factor by which the distance shrinks per round.
+    `predicted_distance` is the distance from the iteration's fixed point to the solution. With the consensus rule
+    `tracking` it is 0, and `predicted_rate` is the logarithm of the factor by which the distance shrinks per round.
     """
     if convergence_measure(cell) is measure_averaging:
         return _distance_to_centralized(experiment.problem, coefficients), {}

@@ -42,11 +42,10 @@ def plan_curves(
     Args:
       cells: all runs of the study.
       study: settings of the study.
-      describe_data: function that returns the lines that describe the data of an experiment.
+      describe_data: returns a description of an experiment's data, as lines.
 
     Raises:
-      InputError: a setting is wrong or cannot be derived, or `--window`, over which rates are fitted, contains fewer
-        than two measured rounds.
+      InputError: a setting is wrong or cannot be derived, or fewer than two measured rounds lie in `--window`.
     """
     curves = [
         PlannedCurve(*prepare_curve([cells[i] for i in indices], describe_data))

@@ -74,7 +74,7 @@ def study_fields() -> dict[str, Field]:
     most of which accept a list of values.
 
     Output and evaluation settings are left out, because a study stores no individual runs and does not use the test
-    set. Settings that belong only to algorithms that studies do not support are also left out.
+    set. Settings of Byzantine attacks and of unsupported algorithms are also left out.
     """
     flags = setting_fields(StudySettings)
     sweep = {

@@ -95,15 +95,11 @@ def execute_run(
     Args:
       settings: settings of the run.
       mesh: accelerators that execute the run.
-      like: simulation of an earlier run on these accelerators whose compiled code this run can reuse; `None` if there
-        is none.
+      like: earlier simulation on these accelerators whose compiled code can be reused, or `None`.
       report: function that receives the run's progress about every half second; it may raise `Stopped` to end the run.
 
     Returns:
       The outcome, even if the run fails, and the compiled simulation (`None` if the run failed).
-
-    Raises:
-      Stopped: `report` raised this exception.
     """
     reporter, trained, private = _Reporter(report), None, ""
     tables: dict[str, str] = {}

@@ -59,7 +59,7 @@ def connect_cluster(
       todo: runs to execute.
       check: called with path → digest of the files that the runs read, as each worker sees them; raises `InputError` if
         a digest is wrong.
-      warn: called with a message when a worker dies, when a worker is rejected, or when the sweep waits for one.
+      warn: called with a warning when a worker dies or is rejected, or when the sweep waits for a worker.
 
     Raises:
       InputError: Dask is not installed, no scheduler answers at the address, or the local worker does not start.

@@ -103,11 +103,11 @@ def plan_or_continue(
 ) -> tuple[SweepSettings, list[SweepRun]]:
     """Expand a command line into the runs of a sweep, which may continue an existing sweep.
 
-    If the earliest version of ddjax began that sweep, the flags keep their meanings from that version (see `legacy`).
+    A sweep begun with the earliest version of ddjax is continued with the old meanings of its flags: for example,
+    `fedmd` stands for `server_distillation` (see `legacy`).
 
     Returns:
-      The settings and the runs. If the command names no folder, but such an old sweep with the same runs exists, the
-      returned `sweep_dir` is the folder of that sweep.
+      The settings and the runs. If an old sweep is continued, the settings' `sweep_dir` is its folder.
     """
     if settings.sweep_dir:
         path = resolve_sweep_folder(settings.sweep_dir, [])
@@ -227,7 +227,7 @@ def select(
 
 
 def _describe_failed_runs(results: pd.DataFrame) -> str:
-    """Return a message that says how many test runs of each algorithm diverged or failed; empty if none did."""
+    """Return a note on how many test runs of each algorithm diverged or failed; empty if none did."""
     rows = results[(results["bytes_budget"] == math.inf) & (results["lost"] > 0)]
     counts = ", ".join(f"{row.algorithm} {row.lost}" for row in rows.itertuples())
     return f"runs on the test set that diverged or failed are left out of the means: {counts}" if counts else ""
@@ -241,18 +241,18 @@ def execute(
     stage: str = "",
     reporter: Reporter = SILENT,
 ) -> tuple[int, list[SweepRun]]:
-    """Execute the unfinished runs among `cells`, and store their results in the folder `path`.
+    """Execute the unfinished runs of this process's `--shard`, and store their results.
 
     Return the exit code and all runs. Each returned run has the name under which the folder stores it.
 
     Args:
-      cells: the runs.
-      path: the folder.
-      command_line: the command line.
+      cells: all runs of the sweep.
+      path: folder of the sweep.
+      command_line: parsed flags.
       settings: settings of the sweep.
       stage: text that the progress display appends to the remaining time, such as `" for the trials"`; empty if these
         runs are the whole sweep.
-      reporter: receiver of messages and progress.
+      reporter: receiver of notes and progress.
     """
     precision = plan.process_precision(cells)
     number, count = plan.parse_shard(settings.shard)

@@ -16,9 +16,8 @@ _SYSTEM = ("algorithm", "consensus")  # settings that tell lines apart; other se
 def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
     """Plot each algorithm's test score against its traffic, from the table that `selection.test_table` returns.
 
-    Each experimental condition, such as a dataset or a number of devices, gets its own figures.
-
-    An algorithm that sends nothing is drawn as a horizontal line.
+    Each experimental condition, such as a dataset or a number of devices, gets its own figures. An algorithm that
+    sends nothing is drawn as a horizontal line.
 
     Returns:
       File name → content of the file.

@@ -123,8 +123,8 @@ def plan_runs(
 ) -> list[SweepRun]:
     """Expand lists of setting values into the distinct runs of a sweep, ordered so that the seed changes fastest.
 
-    A run drops each setting that its algorithm does not use, and runs that are then identical are merged:
-    `--algorithm=local,dsgd --topology=ring,torus` makes three runs.
+    Runs that differ only in settings that they do not use are merged: `--algorithm=local,dsgd --topology=ring,torus`
+    makes three runs, because `local` uses no topology.
 
     Args:
       lists: setting → its values as texts, or one text that separates them by commas.
@@ -202,8 +202,7 @@ def process_precision(cells: Iterable[SweepRun]) -> str:
     """Return the precision with which to start JAX for these runs: float64 if they use it, otherwise float32.
 
     Raises:
-      InputError: some runs use float64 and others do not, which is impossible because JAX enables float64 for the whole
-        process.
+      InputError: only some of the runs use float64, which JAX enables for the whole process.
     """
     precisions = {run.settings.precision for run in cells}
     if "float64" not in precisions:

@@ -89,11 +89,11 @@ def adapt_to_task(cells: Sequence[SweepRun], flag_names: frozenset[str]) -> tupl
 def fit_rounds_to_limits(
     cells: Sequence[SweepRun], limits: Limits, *, say: Callable[[str], None] = lambda line: None
 ) -> tuple[list[SweepRun], tuple[float, float]]:
-    """Give each run as many rounds as the limits allow, and drop runs that cannot finish any training within them.
+    """Give each run as many rounds as the limits allow, and drop runs that exceed the limits from the start.
 
     Args:
       cells: candidate runs.
-      limits: limits of the project.
+      limits: limits on traffic, time and optimizer steps.
       say: function that receives a line with the number of rounds of each configuration.
 
     Returns:

@@ -1,4 +1,4 @@
-"""Interfaces through which a sweep reports its messages and its progress."""
+"""Interfaces through which a sweep reports its notes and its progress."""
 
 import contextlib
 import warnings
@@ -25,7 +25,7 @@ class SweepDisplay:
 
 
 class Reporter:
-    """Receiver of a sweep's messages and progress; this base class ignores all but warnings, which go to `warnings`.
+    """Receiver of a sweep's notes and progress; this base class only passes warnings to `warnings.warn`.
 
     Attributes:
       command: how the sweep was started, for `sweep.json`.
@@ -36,7 +36,7 @@ class Reporter:
     own_process = False
 
     def say(self, text: str) -> None:
-        """Show a message about what the sweep will run or what it has found."""
+        """Show a note on what the sweep will run or what it has found."""
 
     def warn(self, text: str) -> None:
         """Report something that went wrong, although the sweep continues."""

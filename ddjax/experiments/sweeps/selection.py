@@ -32,7 +32,7 @@ class Choice(NamedTuple):
       lost: number of these trials in which a run diverged or failed.
       value: value of the column that `--select` names, averaged over the seeds of the trials.
       picked: setting → selected value, for the settings that had several values in the trials.
-      cell: one of the validation runs with the selected settings.
+      cell: a `SweepRun` of the winning trial, from which the runs on the test set copy their settings.
     """
 
     system: dict[str, Any]
@@ -132,10 +132,7 @@ def choose_best_settings(
 
 
 def restore_audit(choices: list[Choice], cells: Iterable[SweepRun]) -> list[Choice]:
-    """If the sweep's runs `cells` enable `audit` (a membership-inference attack), enable it in the `choices` too.
-
-    It was switched off during the hyperparameter trials.
-    """
+    """Re-enable `audit` (a membership-inference attack), which trials skip, in `choices` if the sweep asks for it."""
     if not any(run.settings.audit for run in cells):
         return choices
     pairs = [(choice, dataclasses.replace(choice.cell.settings, audit=True)) for choice in choices]
@@ -215,7 +212,7 @@ def format_full_run_rows(table: pd.DataFrame) -> str:
 
 
 def describe_uneven_trials(choices: Sequence[Choice]) -> str:
-    """If algorithms were tuned with different numbers of trials, return a message that tells the user so."""
+    """If algorithms were tuned with different numbers of trials, return a note that says so."""
     counts = {_describe_algorithm(choice.system): choice.trials for choice in choices}
     if len(set(counts.values())) < 2:
         return ""
@@ -225,10 +222,9 @@ def describe_uneven_trials(choices: Sequence[Choice]) -> str:
 
 
 def describe_edge_choices(choices: Sequence[Choice], trials: Sequence[SweepRun]) -> str:
-    """Return a message that lists the selected hyperparameter values that lie at an end of their search range.
+    """Return a note on the selected hyperparameter values at an end of their search range; empty if there are none.
 
-    Only hyperparameters for which at least three values were tried count. The result is empty if there are none to
-    list.
+    Only non-zero values that were selected for unlimited traffic, from at least three tried values, are listed.
     """
     edges = []
     for choice in (choice for choice in choices if choice.budget == math.inf):

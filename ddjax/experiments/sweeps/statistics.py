@@ -11,20 +11,14 @@ from scipy import stats
 def total_traffic_bytes(results: pd.DataFrame) -> pd.Series:
     """Return the total traffic for each row of `results`: the bytes sent by all devices and the server.
 
-    The total includes the bytes needed to distribute the reference sets.
-
-    Earlier versions of ddjax did not record those bytes, so they count as 0 in older results.
+    The total includes the distribution of the reference sets, unless an earlier version of ddjax did not record it.
     """
     reference = pd.Series(results.get("bytes_reference", 0), results.index)
     return results["bytes_sent_total"].astype(float) + pd.to_numeric(reference).fillna(0)
 
 
 def confidence_interval(values: np.ndarray) -> tuple[Any, Any]:
-    """Return the mean over seeds and half the width of its 95 % t-interval (NaN for fewer than two seeds).
-
-    Args:
-      values: `[seeds, …]` values of the seeds.
-    """
+    """Return the mean of `[seeds, …]` values and the half-width of its 95 % t-interval (NaN below two seeds)."""
     count = len(values)
     if count < 2:
         return (values[0] if count else math.nan), np.full(values.shape[1:], math.nan)[()]

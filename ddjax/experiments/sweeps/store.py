@@ -97,14 +97,7 @@ class Store:
         return digests
 
     def check_data(self, digests: Mapping[str, str]) -> None:
-        """Refuse a run whose data or graph comes from a file that has changed since other runs were executed.
-
-        Args:
-          digests: path → digest, for each file that the run reads.
-
-        Raises:
-          InputError: a file has changed.
-        """
+        """Raise `InputError` if a file in `digests` (path → digest) has changed since other runs read it."""
         for path, digest in digests.items():
             if self._digests.setdefault(path, digest) != digest:
                 raise InputError(

@@ -68,8 +68,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
       config: content of its `config.json`.
       read: function that converts new examples to model inputs.
       included: whether the user's Python files that define architectures have been imported.
-      places: name that the run stored for a pretrained model → its current folder or Hugging Face Hub name, if the
-        model has moved.
+      places: stored name → new folder or Hugging Face Hub name, for each pretrained model that has moved.
       objects: models that were passed to the run as Python objects instead of by name.
       contents: in-memory results of a run that has just ended, which are used instead of the folder's files.
 
@@ -132,7 +131,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     def label(self, device: str | int) -> str | int:
         """Return the label by which tables identify `device`, which is normally `device` itself.
 
-        If `device` is a number that is also the name of another device's data owner, its own owner's name is returned.
+        If the number is ambiguous, as for device 3 when user `3` is on device 5, the name of device 3's owner is used.
         """
         if isinstance(device, str) or self._numbers.get(str(device), device) == device:
             return device
@@ -252,8 +251,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
 
         The predictions are class probabilities, or regression values in the original units of the targets.
 
-        `device` is as in `TrainedRun.predict`, and `n` is 1 unless `device` is `each`, in which case it is the number
-        of devices.
+        `device` is as in `TrainedRun.predict`. `n` is the number of devices if `device` is `each`, and otherwise 1.
         """
         models, metadata = self.select(device), self._config["data"]
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
