@@ -45,8 +45,7 @@ class Caller(NamedTuple):
     """Functions and options through which a run interacts with the command or program that started it.
 
     Attributes:
-      say: function that is called with text for the user: the description of the run, and messages about its output
-        folder.
+      say: function that is called with text for the user: the run's description, and notes on it.
       warn: function that is called if something goes wrong although the run continues.
       interrupted: function that is called about every half second; if it returns true, the run ends unfinished.
       own_process: true if a ddjax command started the run, and false if a user's program did. A command always writes
@@ -100,7 +99,7 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
       request: the settings.
       callbacks: additional callbacks. They are called after the built-in callbacks that write the output folder.
       caller: the command or program that starts the run.
-      clock: clock that measures the wall time of each stage of the run; `PHASES` lists the stages.
+      clock: measures the wall time of each stage in `PHASES`.
 
     Raises:
       InputError: a setting, a file or the folder is unsuitable.
@@ -190,9 +189,9 @@ def _train(
 
 
 def _mesh_as_in_command(settings: Settings) -> tuple[jax.sharding.Mesh | None, str]:
-    """Return the JAX mesh that the command `ddjax train` would use, and a message for the user.
+    """Return the JAX mesh that the command `ddjax train` would use, and a note for the user.
 
-    If JAX was started with too few CPU devices for that mesh, the message says so. Otherwise it is empty.
+    The mesh is `None` on accelerators and in multi-process runs. The note is empty unless JAX has too few CPU devices.
     """
     if jax.default_backend() != "cpu" or jax.process_count() > 1:
         return None, ""

@@ -35,12 +35,12 @@ def calibrate_dp_noise(
     examples. The device clips the gradient of each drawn example to the norm `C`, adds Gaussian noise with standard
     deviation `σ C` to the sum, and divides by the expected number of drawn examples (DP-SGD; Abadi et al., CCS 2016).
     Google's library `dp-accounting` finds `σ` for each device. Two datasets are adjacent if one results from the other
-    by replacing a single example with a null example whose gradient is 0 (zero-out adjacency). Both datasets have the
-    same number of examples, which is public, because sampling, noise and steps depend on it. `other_epsilons` computes
-    `ε` for other notions of adjacency.
+    by replacing a single example with a null example whose gradient is 0 (zero-out adjacency). The number of examples
+    is treated as public, because the sampling rate and the noise depend on it. `other_epsilons` computes `ε` for other
+    notions of adjacency.
 
-    By post-processing, everything that is computed from these steps, from public examples, and from what other devices
-    send has the same guarantee. The gradient of the distillation loss therefore needs no noise.
+    By post-processing, the guarantee extends to anything computed from the noisy gradients, public examples and other
+    devices' messages. The gradient of the distillation loss therefore needs no noise.
 
     Args:
       problem: the problem.
@@ -94,8 +94,7 @@ def check_no_dp_sgd(population: Population, name: str, reason: str) -> None:
     Args:
       population: the devices.
       name: name of the algorithm.
-      reason: why the privacy guarantee would not hold, as a clause that the error message puts after the word
-        "because".
+      reason: why the privacy guarantee would not hold; it follows "because" in the error message.
 
     Raises:
       InputError: a learner uses DP-SGD.
@@ -107,8 +106,8 @@ def check_no_dp_sgd(population: Population, name: str, reason: str) -> None:
 def other_epsilons(protection: Protection, steps: int, delta: float) -> tuple[float, dict[int, float]]:
     """Compute the `ε` that the calibrated DP-SGD noise gives under replace-one adjacency, and for group privacy.
 
-    The accountant computes tight bounds for the steps of the device with the fewest examples, which is the device with
-    the largest sampling rate.
+    Each `ε` is a tight bound over the whole run. It is computed for the device with the largest sampling rate, that is,
+    with the fewest examples.
 
     Args:
       protection: parameters of DP-SGD, from `calibrate_dp_noise`.
@@ -116,9 +115,9 @@ def other_epsilons(protection: Protection, steps: int, delta: float) -> tuple[fl
       delta: `δ`.
 
     Returns:
-      The `ε` under replace-one adjacency, and a mapping from the group size `k` to the `ε` of group privacy. Group
-      privacy covers replacing `k` examples, such as all examples of one person on a device, by null examples, whose
-      gradient is 0.
+      The `ε` under replace-one adjacency, and a mapping from the group size `k` (2, 5 or 10) to the `ε` of group
+      privacy. Group privacy protects `k` examples of a device together, such as those of one person, under zero-out
+      adjacency.
     """
     rates, noise, spent = map(to_host, (protection.rate, protection.noise_multiplier, protection.epsilon))
     device = rates.argmax()

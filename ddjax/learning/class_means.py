@@ -50,7 +50,7 @@ def to_class_means(sums: jax.Array, counts: jax.Array) -> ClassMeans:
 
 
 def average_class_means(sent: ClassMeans, former: ClassMeans) -> ClassMeans:
-    """Average, for each class, the means that the devices have `sent`, with equal weights.
+    """Average the `sent` class means `[N, K, d]` over the devices that have the class, with equal weights.
 
     A class for which no device has sent a mean keeps its mean from `former`.
     """
@@ -113,7 +113,7 @@ def fit_to_class_means(
 def count_class_means(kind: str, active: jax.Array, sent: ClassMeans, received: ClassMeans) -> Traffic:
     """Count the messages that each device sends to and receives from the server; each class mean is one message.
 
-    Only the devices marked in `active` `[N]` receive messages. `kind` is the name under which the messages are counted.
+    Only the devices marked in `active` `[N]` receive messages. `kind` is the key of the counts in the `Traffic`.
     """
     return Traffic(
         up={kind: sent.present.sum(1, jnp.int32)}, down={kind: active * received.present.sum(dtype=jnp.int32)}

@@ -74,7 +74,7 @@ def noisy_gradient(
       add_up: `(params, x, y, weight) → ((loss, None), gradient)`, which sums the losses and the clipped gradients over
         one slice of the sample.
       params: parameters of the device.
-      sample: the sample.
+      sample: the examples drawn for this step.
     """
 
     def add(carry: tuple[jax.Array, PyTree]) -> tuple[jax.Array, PyTree]:

@@ -24,8 +24,8 @@ class Group(NamedTuple):
     Attributes:
       learner: the model, loss and optimizer that all these devices use.
       size: number of devices.
-      chunk: number of simulated devices that each JAX device computes at a time, with `vmap`. `None` means all devices
-        on a CPU, and as many as fit in memory on an accelerator.
+      chunk: number of simulated devices that each JAX device computes at a time, with `vmap`. With `None`, a CPU takes
+        all its simulated devices at once, and an accelerator takes as many as fit in memory.
 
     Examples:
       >>> group = ddjax.Group(learner, size=8)
@@ -44,7 +44,7 @@ class Group(NamedTuple):
 
         `carried` and `arguments` are pytrees with a leading device axis, and each call gets the slice of one device.
         `carried` is updated in place, a chunk of devices at a time, so memory never holds it twice. The function must
-        not close over a traced array; `shared` holds the values that are the same for all devices.
+        not close over a traced array; pass values that are the same for all devices in `shared`.
 
         Returns:
           The updated `carried` and the outputs, both with a leading device axis.

@@ -98,8 +98,7 @@ class Heads:
       population: the given population, changed so that each last layer is trained on the pooled features.
 
     Raises:
-      InputError: a last layer is not a dense layer with a bias, or has as many inputs as outputs. The error message
-        includes the name `algorithm`.
+      InputError: a last layer is not a dense layer with a bias, or has as many inputs as outputs.
     """
 
     def __init__(self, population: Population, problem: Problem, algorithm: str):

@@ -55,15 +55,14 @@ class Phase(NamedTuple):
 
     Attributes:
       loss: `[N]` loss on the private minibatch, measured before each step and summed over the steps.
-      distillation_loss: `[N]` divergences from the distillation targets, summed in the same way.
+      distillation_loss: `[N]` divergence from the distillation targets or, without targets, the value of the
+        `LossTerm`; also summed over the steps.
       steps: `[N]` int32, number of optimizer steps taken.
       soft_decisions: `[N, b, K]` soft decisions on the reference minibatch in the last step; `None` if no distillation
         targets were given.
-      gradients: each device's mean gradient over the steps, as one stacked pytree per group of devices. These are the
-        gradients before the function `correct` of `Population.train` changes them; `None` if no such function was
-        given.
-      collected: each device's results of `LossTerm.collect`, summed over the steps; `None` if there is no such
-        function.
+      gradients: each device's mean gradient over the steps, as one stacked pytree per group of devices. They are
+        recorded before the argument `correct` of `Population.train` is applied; `None` without that argument.
+      collected: each device's results of `LossTerm.collect`, summed over the steps; `None` if nothing is collected.
     """
 
     loss: jax.Array
@@ -155,8 +154,8 @@ class Population:
     def init(self, key: jax.Array, common: bool = False) -> tuple[Device, ...]:
         """Initialize all devices; return one `Device` for each group in `self.groups`, with a leading device axis.
 
-        If `common` is true, all devices get the same parameters, drawn with `key`. Otherwise, device `n` draws its
-        parameters with `fold_in(key, n)`.
+        If `common` is true, all devices of a group get the same parameters, drawn with `key`. Otherwise, device `n`
+        draws its parameters with `fold_in(key, n)`.
         """
 
         def start(learner: Learner, key: jax.Array, carry: tuple, device: jax.Array):
@@ -191,11 +190,12 @@ class Population:
             between devices.
           devices: parameters and optimizer states, as one stacked `Device` for each group in `self.groups`.
           problem: problem with the private data.
-          reference: `[b, …]` the reference minibatch.
+          reference: `[b, …]` minibatch of the reference set.
           targets: `[N, b, K]` distillation targets on the reference minibatch; `None` to learn only from the private
             data.
-          active: `[N]` bool, the devices that take steps; by default `problem.network.training`.
-          correct: function that changes the gradient before each update, and that must not close over a traced array.
+          active: `[N]` bool, the devices that take steps; by default `problem.network.training`, or else all devices.
+          correct: `(key, gradient, params, correction) → gradient`, applied before each optimizer step. It must not
+            close over a traced array.
           corrections: per-device values that are passed to `correct`, as one stacked pytree for each group.
           mask: `[N, b]` bool, which examples of the reference minibatch each device has access to; all if `None`.
           term: additional term in the private loss.

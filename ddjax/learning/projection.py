@@ -14,7 +14,7 @@ _RIDGE = 0.3
 
 
 def draw_mixtures(key: jax.Array, problem: Problem, count: int) -> jax.Array:
-    """Draw `count` inputs, each of which is a random linear combination of two reference examples.
+    """Draw `[count, …]` inputs, each a random linear combination of two reference examples around the batch mean.
 
     The weights are `cos φ` and `sin φ` with `φ` uniform in `[0, π/2]`. Unlike those of mixup (Zhang et al., ICLR 2018),
     they preserve the covariance of the inputs. Token ids cannot be combined, so for texts the function returns unmixed
@@ -56,7 +56,7 @@ def center_logits(learner: Learner, outputs: jax.Array, weights: jax.Array | flo
 
 
 def class_weights(logits: jax.Array, targets: jax.Array) -> jax.Array:
-    """Compute class weights `[…, K]`, with mean 1, for the squared distance between `logits` and the logits `targets`.
+    """Compute class weights `[…, K]`, with mean 1, for the squared distance between `logits` and target logits.
 
     With these weights, the squared distance approximates the KL divergence, up to a constant factor.
     """
@@ -75,8 +75,8 @@ def pull_back(
     """Backpropagate an output error; return the gradient `g = Jᵀ P e` and the curvature `‖g‖² / ⟨e, P e⟩`.
 
     `e` is the `error` `[b, K]` of the model's outputs on `x`, `J` is the Jacobian of these outputs with respect to
-    `params`, and `P` is the matrix `whitening`. Both `e` and `J` are centred over the classes, and scaled by the square
-    roots of the class `weights`. For running statistics, as in BatchNorm, `g` holds their change instead of a
+    `params`, and `P` is the matrix `whitening`. Both `e` and `J` are centred (see `center_logits`), and scaled by the
+    square roots of the class `weights`. For running statistics, as in BatchNorm, `g` holds their change instead of a
     derivative.
     """
     error, transpose = jax.vjp(lambda error: weights**0.5 * center_logits(learner, error, weights), error)
@@ -93,7 +93,7 @@ def measure_curvature(
     """Estimate the curvature of the whitened squared error of the outputs on `x`, in a random direction.
 
     The function perturbs `params` slightly at random, and passes the resulting change of the outputs to `pull_back` as
-    the error. It returns the curvature that `pull_back` computes.
+    the error. It returns the curvature that `pull_back` computes, or 1 if that curvature is not positive.
     """
     flat, unflatten = ravel_pytree(learner.trained(params))
     shifted = fill_missing(unflatten(flat + 0.01 * jax.random.normal(key, flat.shape, flat.dtype)), params)

@@ -21,8 +21,8 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
     """Wrap a learner so that each device also trains a proxy model, which it uses for all communication.
 
     Model and proxy take every step on the same examples and with the same targets. The other devices receive the
-    proxy's soft decisions. If the setting `parameters_every` is used, they also receive the proxy's parameters. The
-    device's main model learns from other devices through the distillation targets. Only the main model is evaluated.
+    proxy's soft decisions and, if `parameters_every` is set, its parameters. The device's main model learns from other
+    devices through the distillation targets. Only the main model is evaluated.
 
     The idea of a proxy comes from ProxyFL (Kalra et al., Nature Communications 2023), which has no reference set: model
     and proxy learn from each other on the private examples, and in every round each device passes its proxy on to

@@ -118,8 +118,8 @@ class PureModel:
             models.
 
         Raises:
-          InputError: `weight` is given, but the layers that keep running statistics ignore it; or the model has a
-            BatchNorm layer without running statistics.
+          InputError: `weight` is given, and the model has running statistics, but no layer uses the weights; or the
+            model has a BatchNorm layer without running statistics.
         """
         module: Any = self._module(self._in_training, params, key, stream)
         with weighted_examples(weight) as readers, allow_kernels(self._allows_kernels):

@@ -103,7 +103,7 @@ def distill_on_reference(
     epochs: int,
     active: jax.Array | None = None,
 ) -> tuple[tuple[Device, ...], jax.Array]:
-    """Train each device on the reference examples alone for `epochs` epochs.
+    """Train each device for `epochs` epochs on the reference examples, without its private examples.
 
     The examples are reshuffled and divided into minibatches for each epoch.
 
@@ -115,7 +115,7 @@ def distill_on_reference(
       problem: the problem, which is needed only to convert `round` into the step count of learning rate schedules.
       reference: `[b, …]` reference examples.
       targets: `[N, b, K]`, the targets of each device on these examples.
-      compare: function that computes the loss of each example; it must not close over a traced array.
+      compare: `(outputs, targets) → [B]`, the loss of each example; it must not close over a traced array.
       epochs: number of epochs.
       active: `[N]` bool, the devices that take part; all devices if `None`. The other devices do not change.
 
@@ -156,8 +156,8 @@ def train_on_union(
     """Run one round of local training, on minibatches that are drawn from private and reference examples together.
 
     The loss is the cross-entropy with the labels of private examples and the soft labels of reference examples. A
-    device whose `mask` is all false trains as in `population.train`. If the population uses `local_steps`, such a
-    device even draws the same minibatches as in `population.train`.
+    device whose `mask` is all false trains as in `population.train`, on the very same minibatches unless `local_epochs`
+    is set.
 
     Args:
       population: the devices. Its `local_steps` or `local_epochs` determines how long they train.

@@ -20,9 +20,9 @@ def stable_step_size(
     the distillation weight `ρ`, step sizes are stable up to about `1 / (λ + R²/B + 4 ρ (λ + R²/b))` (Défossez and Bach,
     AISTATS 2015). The factor 4 is needed because the distillation targets `z` are not fixed. They track the soft
     decisions `s` through the update `z ← W z + ζ (s − z)`, where `W` is the mixing matrix and `ζ` the consensus step
-    size. Compared with fixed targets, this update multiplies the largest stable `ρ` by `1 − ζ / (1 + λ_min(W))`, which
-    is at least 1/4 for the usual `ζ`. For linear models, only the terms with `R²` are approximate. For other models,
-    the limit is less reliable, because the curvature changes during training.
+    size. Compared with fixed targets, such targets shrink the largest stable `ρ` by the factor
+    `1 − ζ / (1 + λ_min(W))`, which is at least 1/4 for the usual `ζ`. For linear models, only the terms with `R²` are
+    approximate. For other models, the limit is less reliable, because the curvature changes during training.
 
     Args:
       learner: learner of a regression model.
@@ -30,9 +30,6 @@ def stable_step_size(
       distillation_weight: `ρ`.
       batch_size: `B`; 0 for all examples.
       reference_batch_size: `b`; 0 for all examples.
-
-    Returns:
-      The step size.
 
     Raises:
       InputError: the model has running statistics, as in BatchNorm.

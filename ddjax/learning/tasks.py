@@ -29,10 +29,8 @@ class Task(NamedTuple):
         target, and `s`. The compared value is `log s` in classification, and `f` in regression.
       divergence: function that maps a name, such as `kl`, to a `losses.Divergence`. It raises `InputError` for an
         unknown divergence.
-      start: `(K) → float`, the initial value of every entry of the distillation targets and of the stored soft
-        decisions.
-      bounds: the smallest and the largest value that an entry of a distillation target may have. These targets are
-        clipped to these bounds.
+      start: `(K) → float`, the initial value of each entry of distillation targets and stored soft decisions.
+      bounds: `(lowest, highest)`, the range to which the entries of distillation targets are clipped.
       measure: `(s […, B, K], y [B, …]) → […, B]`, the metric for each single example. Its mean over examples is the
         reported metric.
       targets: `(y [M, …], K) → [M, K]`, the targets for a squared loss, as a NumPy array; labels become one-hot

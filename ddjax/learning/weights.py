@@ -50,7 +50,7 @@ def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem)
 def find_unmatched_weights(
     learner: Learner, weights: Mapping[str, Any], problem: Problem
 ) -> tuple[list[str], list[str]]:
-    """Return the names of the parameters that `with_weights` would initialize randomly, and of the unused `weights`.
+    """Return two lists of names: the parameters that `with_weights` initializes randomly, and the unused weights.
 
     Raise `InputError` in the same cases as `with_weights`.
     """

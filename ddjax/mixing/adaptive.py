@@ -22,8 +22,8 @@ def adaptive(forgetting: float = 0.05) -> Mixer:
     rule uses no labels. Unlike in the paper, the device's own weight stays at its entry `W[n, n]` of the mixing matrix.
     Otherwise a device would soon give all weight to its own value, because this value changes little between two
     mixings. The weights in each row sum to 1, but the weights in a column need not, so mixing does not preserve the
-    mean over devices. If all devices are honest, the rule hurts learning: a device ignores the neighbours that differ
-    from it, from which it could learn the most. The computation covers all pairs of devices, even if `W` is sparse.
+    mean over devices. If all devices are honest, the rule hurts learning: a device ignores dissimilar neighbours,
+    although it could learn the most from them. The computation covers all pairs of devices, even if `W` is sparse.
 
     Args:
       forgetting: `ν` in (0, 1], the weight of the newest squared distance.

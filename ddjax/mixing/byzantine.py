@@ -55,8 +55,8 @@ class AttackEntry(Entry):
 
     `build` is `(share, *arguments) → attack`, where `share` is the fraction of Byzantine devices. An attack is either a
     function `(key, honest) → value`, which returns the message of one Byzantine device, or a `PerReceiverAttack`. If
-    the devices exchange soft decisions, the attack's message is projected onto the simplex, so that no receiver can
-    detect the attack by checking that the message is a probability vector.
+    the devices exchange soft decisions, the attack's message is projected onto the simplex, so that receivers cannot
+    reject it as an invalid probability vector.
 
     Attributes:
       certain: whether a soft decision from the attack is made one-hot, instead of being projected onto the simplex. All
@@ -213,7 +213,7 @@ def with_byzantine(inner: Mixer, lie: Attack, liars: jax.Array) -> Mixer:
 
     Args:
       inner: mixer that is attacked.
-      lie: the attack, `(key, honest) → value`, as in `AttackEntry`.
+      lie: the attack, `(key, honest) → value` or a `PerReceiverAttack`; see `AttackEntry`.
       liars: `[N]` bool, the Byzantine devices. To exclude them from evaluation, put the mask `~liars` under the name
         `scored` in `Algorithm.extras`.
 

@@ -45,7 +45,7 @@ def check_mixing(mixer: Mixer, network: Network, weights: str = "", lossless: st
 def largest_step_size(mixer: Mixer, network: Network, matrices: Sequence[scipy.sparse.csr_array]) -> float:
     """Compute the consensus step size `ζ` below which distillation is stable with this mixer.
 
-    The limit applies when the distillation targets are updated by the consensus rule named `gradient`.
+    The limit applies to the consensus rule named `gradient`. It is 1 for a mixer without the trait `linear`.
 
     Args:
       mixer: the mixer.

@@ -113,9 +113,8 @@ def top_k(part: float) -> Compressor:
 def random_k(part: float) -> Compressor:
     """Keep `k` uniformly drawn entries; the others become 0.
 
-    For a message of `P` numbers, `δ = k / P`, where `δ` is the contraction factor:
-    `E‖compress(x) − x‖² = (1 − δ) ‖x‖²`. The sender and the receiver derive the choice of entries from a shared seed,
-    so only values are sent.
+    For a message of `P` numbers, `E‖compress(x) − x‖² = (1 − δ) ‖x‖²` with the contraction factor `δ = k / P`. The
+    sender and the receiver derive the choice of entries from a shared seed, so only values are sent.
 
     Args:
       part: how many entries to keep. A value of at least 1 is the number `k`, and a value below 1 is the fraction
@@ -139,8 +138,8 @@ def random_subset(key: jax.Array, shape: tuple[int, ...], k: int) -> jax.Array:
 def top_k_mask(x: jax.Array, k: int) -> jax.Array:
     """Find the mask of the `k` largest entries of a non-negative `x` `[P]`; ties go to the lower index.
 
-    XLA's `top_k` is used only on a CPU and for small `k`, because its time grows with `k` on a CPU, and it sorts the
-    whole array on accelerators. In all other cases, the function calls `top_k_mask_by_bits`.
+    XLA's `top_k` sorts the whole array on accelerators, and slows down with `k` on a CPU. The function therefore calls
+    `top_k_mask_by_bits` instead, except for small `k` on a CPU.
     """
     if sharding.mesh_platform() == "cpu" and k < 1000:
         _, indices = jax.lax.top_k(x, k)

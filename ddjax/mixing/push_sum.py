@@ -20,9 +20,9 @@ def push_sum() -> Mixer:
     et al., ICML 2019, algorithm 1). A message contains the numerator and the weight. When parameters are mixed, the
     weight is a single number. When soft decisions are mixed, there is one weight per reference example.
 
-    In the algorithm `distillation` with the consensus rule `gradient`, a device adds its local update `δ` to its
-    distillation targets after mixing, not before. The next round therefore trains on the estimate `u / w + δ` instead
-    of `(u + δ) / w`. The mean over devices is still preserved.
+    In the algorithm `distillation` with the consensus rule `gradient`, a device moves its distillation targets toward
+    its own soft decisions by a step `δ`. This step comes after mixing. The next round therefore trains on the estimate
+    `u / w + δ` instead of `(u + δ) / w`. The mean over devices is still preserved.
 
     Examples:
       >>> mixer = ddjax.push_sum()

@@ -26,14 +26,13 @@ class MixerEntry(ConfiguredEntry):
     `build` is `(*arguments, **settings) → Mixer`.
 
     Attributes:
-      contents: mapping from the name of each message type to a text that describes the message. In this text, the
-        placeholder `{value}` stands for the quantity that is mixed, such as the parameters.
+      contents: mapping from each message type to a description for the user, in which the placeholder `{value}` stands
+        for the quantity that is mixed, such as the parameters.
       usual: default values of settings, as `usual[quantity][setting]`. `quantity` is what the devices mix: `parameters`
         or `soft_decisions`.
       rule: `(*arguments) → rule`, which builds an aggregation rule (see `inboxes.mixer_from_rule`) that a server can
         use in place of the mean. `None` unless the mixer has such a rule and treats all senders equally.
-      fewest: function of `*arguments` that returns the smallest number of devices per round with which a server can
-        apply this rule.
+      fewest: `(*arguments) → int`, the number of participating devices that a server needs to apply this rule.
     """
 
     uses: tuple[str, ...] = ON_GRAPH

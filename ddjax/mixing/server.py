@@ -89,8 +89,8 @@ def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Call
 
     The function is stored as `Population.heard`, and has the signature
     `(key, round, x, reached, senders=slice(None)) → x`. Its argument `x` contains the messages `[m, …]` that the
-    devices `senders` would send if all were honest, and `reached` marks the devices that the server reaches. The server
-    then averages the result.
+    devices `senders` would send if all were honest, and `reached` `[N]` marks the devices that the server reaches
+    (`None` for all). The server then averages the returned messages.
 
     Args:
       lie: the attack, as in `byzantine.AttackEntry`.

@@ -20,7 +20,7 @@ _SUM, _MEAN = RELAYED + "sum", RELAYED + "mean"
 def tree(compressor: Compressor | None = None, members: np.ndarray | None = None) -> Mixer:
     """Tree all-reduce: average exactly, with `2 (N − 1)` messages along a shortest-path tree of the graph.
 
-    The first device is the root of the tree. Each device adds the sums of its subtrees to its own `x`, and sends the
+    The first of the `members` is the root. Each device adds the sums of its subtrees to its own `x`, and sends the
     result toward the root. The mean travels back on the same links. If only some devices mix, the others relay
     messages.
 

@@ -3,10 +3,10 @@
 On a CPU, XLA runs a convolution 10 to 60 times slower than necessary if the convolution is inside a loop, or if `vmap`
 turns it into a grouped convolution; matrix multiplications keep their speed in both cases. Here, a convolution is
 `fold ∘ matmul ∘ spread`. *Spread* collects the pixels in a window and stacks them as channels. *Fold*, the transpose of
-*spread*, adds each channel back to the pixel from which *spread* takes this channel. Each of the two spatial axes of
-the kernel is handled by either *spread* or *fold*. Spreading along both axes is im2col. The alternative, *row-out*,
-spreads only along the columns of the kernel, computes the results of all kernel rows in one matrix multiplication, and
-folds these results along the rows. *Row-out* moves less memory than im2col if there are many input channels.
+*spread*, adds each stacked channel back to its source pixel. Each of the two spatial axes of the kernel is handled by
+either *spread* or *fold*. Spreading along both axes is im2col. The alternative, *row-out*, spreads only along the
+columns of the kernel, computes the results of all kernel rows in one matrix multiplication, and folds these results
+along the rows. *Row-out* moves less memory than im2col if there are many input channels.
 """
 
 import functools

@@ -50,8 +50,8 @@ class TrainedRun:
       include: the user's Python files that define the run's model architectures. The run's folder holds copies of these
         files, but the copies are never imported automatically, because a folder from someone else could then execute
         code.
-      say: function that is called with each message to the user, for example on how new examples were read. By default,
-        it issues a warning.
+      say: function that shows a note to the user, for example on how new examples were read. By default, it issues a
+        warning.
       models: needed only if the files of pretrained models have moved since the run. Repeat the value of the run's
         `--models` flag, with the new paths.
       objects: the models that were passed to `ddjax.train` as Python objects instead of by name.
@@ -221,7 +221,7 @@ class TrainedRun:
         The PyTorch model expects the scaled inputs that the method `tensor` returns, not the raw examples.
 
         The result has every key of the model, so strict loading works. Adapters are merged into their weights, a tied
-        weight appears under all its names, and frozen parameters and buffers get their values from the model's
+        weight appears under all its names, and frozen parameters and constant buffers get their values from the model's
         constructor. If the model is defined in a Python file, pass that file to `load_run` in `include`. Without the
         file, the result has only the tensors that the run trained, each under one name.
 
@@ -241,7 +241,7 @@ class TrainedRun:
         Args:
           data: new examples.
           device: name or number of the device whose model takes the examples. Needed only if devices differ in their
-            architectures or in the input columns that they see.
+            architectures or input columns. If `None`, all columns are kept, in the layout of the run's first model.
         """
         import torch  # an optional extra
 
@@ -320,7 +320,7 @@ class RunCollector(Callback):
     def on_interrupt(self, run: RunState) -> None:
         """Keep the results and the models of an interrupted run.
 
-        The models are first evaluated in their current state, so that the reported metrics belong to these models.
+        The models are evaluated first, because they may have been trained further since the last evaluation.
         """
         if run.summary:  # an error after the last round, which reaches the caller
             return

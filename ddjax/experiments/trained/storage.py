@@ -34,7 +34,7 @@ class Trained(NamedTuple):
 
     Attributes:
       model: name of the architecture in the registry `MODELS`.
-      view: `(i, k)` if the input features are split into `k` subsets and these models see only subset `i`.
+      view: `(i, k)` if these models see only subset `i` of `k` subsets of the input features; `(0, 1)` for all.
       devices: indices of the `n` devices that own these models; empty if this is a server's global model.
       owners: for each of these devices, the names of the data owners (such as people or sites) whose examples it holds.
         A server's model lists the names for all devices. Empty if the dataset names no owners.
@@ -70,9 +70,9 @@ class Selection(NamedTuple):
 
     Attributes:
       devices: indices of these devices. If all devices share a server's model, the only index is 0.
-      trained: number of models that the run trains; 0 if the algorithm's state has no parameters, as with a closed-form
-        solution.
-      megabytes: total size of all trained models.
+      trained: number of trained models, excluding those of Byzantine devices; 0 if the algorithm has no model
+        parameters, as with a closed-form solution.
+      megabytes: total size of these trained models, whether saved or not.
     """
 
     devices: np.ndarray
@@ -94,7 +94,7 @@ class Selection(NamedTuple):
 def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Selection:
     """Select the devices whose models are saved: all of them, or every k-th device.
 
-    Every k-th device is selected if all models together would exceed the size limit `--model_megabytes`.
+    Every k-th device is selected if all models together exceed `--model_megabytes`, and none if a single model does.
 
     Args:
       experiment: the experiment.
