@@ -36,7 +36,7 @@ def is_pretrained(name: str) -> bool:
 
 @contextlib.contextmanager
 def _report_load_errors(name: str) -> Iterator[None]:
-    """Turn errors raised while loading a model into `InputError`, and silence log messages about its weights."""
+    """Turn errors raised while loading a model into `InputError`, and silence warnings, such as those on weights."""
     level = logging.root.manager.disable
     logging.disable(logging.WARNING)
     try:
@@ -55,10 +55,7 @@ def _report_load_errors(name: str) -> Iterator[None]:
 
 
 def load_pretrained(name: str) -> "Pretrained":
-    """Load the pretrained model `name`, or return it from a cache if this process has already loaded it.
-
-    `hub_files.find_origin` determines the location and the version of the model.
-    """
+    """Load a pretrained model, once per process, from the location and version that `find_origin` gives."""
     return _load_once(name, find_origin(name))
 
 
@@ -112,11 +109,11 @@ class Pretrained:
       tokenizer: tokenizer of the package `transformers`, for texts.
       processor: image processor or audio feature extractor of the package `transformers`.
       prefix: text that precedes each input text.
-      origin: location, revision and digests of the files that were loaded.
+      origin: location, revision and hashes of the files that were loaded.
 
     Raises:
-      InputError: the model cannot be loaded, does not accept this `kind` of example, or its files have changed since
-        the run began.
+      InputError: the model cannot be loaded, does not accept this `kind` of example, or its files differ from those
+        that an enclosing `hub_files.pin_origins` block records.
     """
 
     def __init__(self, name: str, kind: str = ""):

@@ -20,9 +20,8 @@ class Origin(NamedTuple):
       digests: `(file name, hash)` pairs for the files of the model's configuration, tokenizer and preprocessing; empty
         if the hashes are not known.
       prefix: text that precedes each input text; `None` to use the model's default prefix.
-      legacy: whether the run was started by an older ddjax version, which did not record this information. Those
-        versions normalized colors for fine-tuning with only the image processor's mean and standard deviation. Models
-        trained that way need the same normalization.
+      legacy: whether the run was started by an older ddjax version, which did not record this information. To
+        match that run, fine-tuning then normalizes colors with only the image processor's mean and standard deviation.
     """
 
     place: str
@@ -48,8 +47,7 @@ def pin_origins(origins: Mapping[str, Origin]) -> Iterator[None]:
 def find_origin(name: str) -> Origin:
     """Return the location and version from which to load the pretrained model `name`.
 
-    If an enclosing `pin_origins` block has an origin for `name`, that origin is returned. Otherwise `name` is read as
-    the path of a folder or as a name on the Hugging Face Hub.
+    An enclosing `pin_origins` block takes precedence. Otherwise `name` is a folder or a name on the Hugging Face Hub.
     """
     return _pinned.get({}).get(name) or Origin(resolve_place(name))
 
@@ -122,10 +120,10 @@ class ModelFiles:
     def verify(self, files: Iterable[str]) -> tuple[tuple[str, str], ...]:
         """Check that the model's files are unchanged, and return their `(file name, hash)` pairs.
 
-        The check covers `files` and the files that this object has read so far. Files that do not exist are skipped.
+        The check covers `files` and the files read so far. It is skipped for a recorded commit, which cannot change.
 
         Raises:
-          InputError: the hashes differ from those recorded in the model's `Origin`.
+          InputError: a file was changed, added or removed since the model's `Origin` recorded the hashes.
         """
         if self._origin.revision and self._origin.digests:  # a commit never changes
             return self._origin.digests

@@ -38,7 +38,7 @@ def require_numeric(x: jax.Array) -> jax.Array:
 
 
 def token_ids(x: jax.Array) -> jax.Array:
-    """Check that the inputs `x` are token ids `[B, L]`, as some models require, and return `x`.
+    """Check that the inputs `x` are token ids `[B, L]`, and return `x`.
 
     Raises:
       InputError: the inputs are floating-point numbers, or they are not sequences.
@@ -87,7 +87,7 @@ def make_conv(
 def average_pool(x: jax.Array) -> jax.Array:
     """Average over blocks of 2×2 pixels; if the height or width is odd, the last row or column is dropped.
 
-    Unlike max pooling, average pooling is smooth, as convergence proofs require of the model.
+    Convergence proofs assume a smooth model. Average pooling is smooth, and max pooling is not.
     """
     b, h, w, c = x.shape
     return x[:, : h // 2 * 2, : w // 2 * 2].reshape(b, h // 2, 2, w // 2, 2, c).mean((2, 4))

@@ -65,10 +65,7 @@ class DeepMLP(nnx.Module):
 
 @functools.cache
 def mlp_entry(name: str) -> ModelEntry | None:
-    """Make the model registry entry for an MLP whose name lists its hidden widths, such as `mlp_32_16`.
-
-    Return `None` if `name` does not follow this pattern.
-    """
+    """Make the registry entry for an MLP named after 1 to 5 hidden widths, as in `mlp_32_16`; otherwise `None`."""
     if not re.fullmatch(r"mlp(_[1-9]\d{0,4}){1,5}", name):
         return None
     widths = tuple(map(int, name.split("_")[1:]))

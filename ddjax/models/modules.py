@@ -151,10 +151,9 @@ class Source:
 def _channel_arguments(source: Source, input_shape: tuple[int, ...], layout: _Layout, outputs: int) -> dict[str, int]:
     """Return the keyword arguments that pass the number of input channels to the constructor of a model.
 
-    For tabular data, the number of columns takes the place of the number of channels. The names `num_channels` and
-    `n_channels` are ambiguous, because some models use them for the width of a hidden layer. If the model still accepts
-    the inputs when such an argument differs from the number of input channels, the argument is taken to be a width and
-    is left out of the result.
+    For tabular data, only arguments without a default are set, and they get the number of columns. Some models use
+    `num_channels` or `n_channels` for the width of a hidden layer. Such an argument is left out. It is recognized by
+    trying a value other than the number of input channels: if the model still accepts the inputs, it is a width.
     """
     names = [name for name in _CHANNELS if name in source.parameters and not layout.tokens]
     arguments = {name: layout.shape[0] for name in names if len(layout.shape) > 1 or source._requires(name)}
@@ -267,8 +266,7 @@ MODELS.find = _find_unregistered_entry
 def add_networks(module: ModuleType) -> None:
     """Register the models that the Python module `module` defines.
 
-    Each public PyTorch or Flax NNX module class counts as a model. So does each public function that needs no arguments
-    from the user.
+    Models are the public PyTorch or Flax NNX module classes, and the public functions without `required_arguments`.
     """
     present = {entry.name: entry for entry in MODELS.additions()}
     for name, value in [*vars(module).items()]:
@@ -290,12 +288,12 @@ def module_features(
     """Return a function that computes features `[B, D]` with a user's PyTorch model.
 
     The model must be defined in a Python file that was passed to `--include`. The model gets texts as a list, images
-    `[B, C, H, W]` from 0 to 1, audio clips `[B, S]` from −1 to 1, token ids `[B, L]`, or rows of numbers `[B, P]`. It
-    returns a tensor `[B, …]`.
+    `[B, C, H, W]` from 0 to 1, audio clips `[B, S]` from −1 to 1, token ids `[B, L]`, or rows of numbers `[B, P]`. The
+    model must return a tensor `[B, …]`, which is flattened to give the features.
 
     Args:
       name: name of the model in `MODELS`.
-      kind: `texts`, `images`, `sounds`, `token ids` or `rows of numbers`.
+      kind: type of the examples: `texts`, `images`, `sounds`, `token ids` or `rows of numbers`.
       input_shape: shape of one example, from which the constructor gets the number of channels.
       outputs: number of classes, which the constructor gets if it has such an argument.
 

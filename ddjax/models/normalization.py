@@ -23,8 +23,7 @@ def weighted_examples(weight: jax.Array | None) -> Iterator[list[None]]:
     """Make `batch_norm` weight the examples of a minibatch by `weight` `[B]`, which is 0 for padding.
 
     The weights apply to models that are called, or traced, inside the `with` statement. `None` gives all examples the
-    same weight. The context manager yields a list that gains an element whenever a layer reads the weights, so the
-    caller can tell whether the model uses them.
+    same weight. The context manager yields a list, which stays empty unless a layer reads the example weights.
     """
     readers: list[None] = []
     token = _WEIGHTS.set((weight, readers))
@@ -135,8 +134,7 @@ def normalize_channels(
 def weight_of_values(x: jax.Array, where: jax.Array | None) -> jax.Array | None:
     """Return the weight of each element of `x` in the batch statistics, as an array that broadcasts to `x`.
 
-    The result is the product of `where` and the example weights set by `weighted_examples`. It is `None` if neither is
-    given.
+    The result is the product of `where` and the weights set by `weighted_examples`, or `None` if neither is given.
     """
     weight, readers = _WEIGHTS.get((None, []))
     readers.append(None)
@@ -157,10 +155,7 @@ class BatchNorm(nnx.BatchNorm):
     def __call__(
         self, x: jax.Array, use_running_average: bool | None = None, *, mask: jax.Array | None = None
     ) -> jax.Array:
-        """Normalize `x` `[B, …]` with either the running statistics or the statistics of this minibatch.
-
-        In the second case, the running statistics are updated.
-        """
+        """Normalize `x` `[B, …]` per channel; if batch statistics are used, also update the running statistics."""
         scale, bias = (None if part is None else part[...] for part in (self.scale, self.bias))
         options: dict[str, Any] = {"axis": self.axis, "epsilon": self.epsilon}
         if self.use_running_average if use_running_average is None else use_running_average:

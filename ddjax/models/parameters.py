@@ -49,7 +49,7 @@ def load_weights(path: str) -> dict[str, np.ndarray]:
     """Read a `.safetensors` file into a dict that maps the name of each weight to its array.
 
     PyTorch's counts of minibatches (`num_batches_tracked`) are left out, because no prediction depends on them. The
-    file may also be one in which a ddjax run has saved its server model. A tied weight, which
+    file may also hold the server model that a ddjax run has saved. A tied weight, which
     `safetensors.torch.save_model` stores only once, is returned under each of its names.
 
     Raises:

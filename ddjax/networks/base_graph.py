@@ -108,7 +108,7 @@ def _partition_nodes(nodes: Sequence[int], k: int) -> tuple[list[Sequence[int]],
 
 
 def _link_later_parts(parts: Sequence[Sequence[int]], sections: list[Sequence[int]], k: int) -> Links:
-    """Build the round of `simple_base` in which the first subset of nodes, `parts[0]`, averages with the others.
+    """Build the round of `simple_base` in which the first subset of nodes, `parts[0]`, is linked to the other subsets.
 
     `sections` is a partition of `parts[0]`. Each node of `parts[1:]` is linked to one node in each section. The nodes
     of `parts[0]` that get no such link average among themselves, in groups of at most `k + 1`.

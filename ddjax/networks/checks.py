@@ -1,7 +1,4 @@
-"""Validation of topologies: the mixing matrix must be stochastic and the graph connected.
-
-The topology must also meet the requirements of the algorithm and of the mixer (the rule for averaging with neighbours).
-"""
+"""Validation of topologies: stochastic weights, connectivity, and the requirements of the algorithm."""
 
 import numpy as np
 import scipy.sparse
@@ -20,7 +17,8 @@ _REMEDIES = {
 def check_network(network: Network, stochastic: str = "doubly", *, fixed: str = "", lossless: str = "") -> None:
     """Check that a topology is connected, has a stochastic mixing matrix, and suits the algorithm and its mixer.
 
-    The mixer is the rule by which devices average with their neighbours.
+    The mixer is the rule by which devices average with their neighbours. For a periodic topology, only the union of its
+    graphs must be connected. Connectivity is not checked if each round's graph is drawn at random.
 
     Args:
       network: topology, as in `Problem.network`.

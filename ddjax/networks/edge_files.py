@@ -27,7 +27,7 @@ def read_edges(path: str, devices: int, directed: bool) -> nx.Graph:
     adjacency list or a METIS file.
 
     The file may number the devices from 0 or from 1. Numbering from 1 is assumed if the file contains the number
-    `devices` but not 0. The attribute `graph["note"]` of the result holds a message that tells the user if devices were
+    `devices` but not 0. For the returned graph `G`, the string `G.graph["note"]` tells the user if devices were
     renumbered or links were dropped.
 
     Raises:

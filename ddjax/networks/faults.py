@@ -16,10 +16,7 @@ _RATES = 4  # number of the random stream of a run from which rates are drawn
 
 
 class FaultyRound(NetworkRound):
-    """Communication graph of one round, in which the server may not reach all devices.
-
-    It extends `NetworkRound` by the mask `reached`, which is an additional pytree leaf.
-    """
+    """Communication graph of one round, with an extra pytree leaf that marks the devices that the server reaches."""
 
     _reached: jax.Array
 
@@ -43,7 +40,7 @@ jax.tree_util.register_pytree_node(
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Faulty(Network):
-    """Wrapper that adds faults to a topology. `Simulation` applies the faults to any algorithm.
+    """Wrapper that adds faults to a topology. `Simulation` applies the faults; some algorithms reject them.
 
     In a round, a link between two devices, or between a device and a server, fails with the probability
     `message_loss`. Then the messages in both directions are sent, but do not arrive. Devices that are offline or not
@@ -51,8 +48,8 @@ class Faulty(Network):
 
     A receiver adds the weight of each message that it misses to its own weight, so rows of `W` still sum to 1. As links
     fail in both directions, a symmetric matrix stays doubly stochastic, and mixing preserves the mean. On a directed
-    graph, lost messages change the mean. Set `by_sender` for column-stochastic matrices, as in push-sum. The sender of
-    a lost message then adds that message's weight to its own weight, so columns still sum to 1, and no mass is lost.
+    graph, lost messages change the mean. Set `by_sender` for column-stochastic matrices, as in push-sum. A sender that
+    gets no acknowledgement then adds the link's weight to its own, so columns still sum to 1, and no mass is lost.
 
     Attributes:
       inner: the topology without faults.
@@ -120,8 +117,8 @@ class Faulty(Network):
     def at_round(self, key: jax.Array, round: jax.Array) -> NetworkRound:
         """Return this round's communication graph with the faults applied.
 
-        Its matrix `sent` has only the links between devices that are both sampled and online. Its matrix `received`
-        also lacks the links that fail in this round.
+        Its matrix `sent` lacks the links of offline or unsampled devices, and the links that `link_rates` leaves
+        unused. Its matrix `received` also lacks the links that fail in this round.
         """
         sent, received = self.inner.at_round(key, round)
         works, reached = self.arrivals(key, round)
@@ -206,20 +203,15 @@ def all_symmetric(matrices: Iterable[scipy.sparse.csr_array]) -> bool:
 
 
 def check_faultless(network: Network, reason: str) -> None:
-    """Reject a `Faulty` topology; `reason` says why every device and every message is needed in each round.
-
-    Raises:
-      InputError: the topology is `Faulty`.
-    """
+    """Raise `InputError` for a `Faulty` topology; `reason` says why every device and message is needed."""
     if isinstance(network, Faulty):
         raise InputError(f"{reason}; leave out the faults")
 
 
 def check_no_training_rates(network: Network) -> None:
-    """Reject a topology with `training_rates`, for algorithms in which every device that sends must also train.
+    """Raise `InputError` if a topology has `training_rates`, with which a device may send without training.
 
-    Raises:
-      InputError: the topology has training rates.
+    An algorithm calls this check if it needs more from local training than the resulting parameters.
     """
     if network.training_rates is not None:
         raise InputError("this algorithm needs every sending device to train; leave out training_rates")

@@ -1,6 +1,6 @@
 """Graph generators, one for each named static topology; most of them call NetworkX.
 
-Each function takes the number of devices and a seed, then its own arguments. An edge `m → n` of a directed graph means
+Each generator takes the number of devices and a seed, then its own arguments. An edge `m → n` of a directed graph means
 that `m` sends to `n`. NetworkX is slow to load, so other modules import this module only where they need it.
 """
 

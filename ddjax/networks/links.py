@@ -80,14 +80,11 @@ class Links(MixingMatrix):
         return self.shift(leaf)
 
     def shift(self, x: jax.Array) -> jax.Array:
-        """Compute `W x` for `x` `[N, …]` as a weighted sum of shifted copies of `x`.
-
-        The graph must be circulant, as a ring is.
-        """
+        """Compute `W x` as a weighted sum of shifted copies of `x` `[N, …]`; the graph must be circulant."""
         return hop_product(self.hops, self.own, self.weights[self.by_hop], x)
 
     def picked(self, leaf: Any) -> str:
-        """Return how to compute `W · leaf` on the current JAX device mesh: `dense`, `gather` or `shift`.
+        """Return how to compute `W · leaf` on the current JAX mesh: `dense`, `gather` or `shift`.
 
         Of `leaf` `[N, …]`, only the shape and the dtype matter.
         """
@@ -225,8 +222,7 @@ def from_matrices(*matrices: Any, form: str = "") -> Links:
     """Convert a mixing matrix, or a periodic sequence of mixing matrices, to the sparse format `Links`.
 
     Args:
-      *matrices: arrays or sparse arrays `[N, N]`; if there are several, the topology cycles through them, one per
-        round.
+      *matrices: arrays or sparse arrays `[N, N]`; the topology cycles through them, one per round.
       form: how to multiply by the matrix: `dense`, `gather` or `shift`; empty to choose the fastest way.
 
     Returns:

@@ -48,7 +48,7 @@ class Dense(MixingMatrix):
 
     @property
     def picked(self) -> str:
-        """How products with `W` are computed on the current JAX device mesh.
+        """How products with `W` are computed on the current JAX mesh.
 
         `dense` means a matrix multiplication, and `shift` means a weighted sum of shifted copies of the operand.
         """

@@ -60,8 +60,8 @@ def read_matrices(path: str, devices: int) -> list[scipy.sparse.csr_array]:
 def _is_dense_matrix(lines: list[tuple[int, str]], devices: int) -> bool:
     """Return whether the `lines` of a file are the rows of a matrix, as opposed to links `n m weight`.
 
-    Three lines of three numbers each fit both formats. They are taken as rows if each line sums to 1, or if all numbers
-    are 0 or 1.
+    Three lines of three numbers each fit both formats. They are taken as rows if every line either sums to 1 or
+    contains only zeros and ones.
     """
     rows = [_parse_numbers(line) for _, line in lines]
     if len(rows) != devices or any(len(row) != devices for row in rows):

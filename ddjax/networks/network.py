@@ -22,7 +22,7 @@ class NetworkRound(NamedTuple):
     Attributes:
       sent: mixing matrix of the links on which messages are sent. These messages count as traffic even if they are
         lost.
-      received: mixing matrix of the links on which messages arrive; the same object as `sent` if no message is lost.
+      received: mixing matrix of the links on which messages arrive; the same object as `sent` if none can be lost.
     """
 
     sent: "MixingMatrix"
@@ -163,7 +163,7 @@ class MixingMatrix(Network):
         """
 
     def pairs(self) -> tuple[jax.Array, jax.Array]:
-        """Return the receivers and the senders of all links, as two per-link int32 arrays."""
+        """Return receivers and senders as two per-link int32 arrays; a dense matrix lists all pairs, linked or not."""
         receivers, senders = jax.numpy.indices((self.devices, self.devices))
         return receivers, senders
 

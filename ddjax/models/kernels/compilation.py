@@ -29,8 +29,7 @@ def load_kernels() -> str:
     The compiler is `$CXX`, or else `c++`.
 
     Returns:
-      An empty string on success; otherwise a clause that completes the sentence "The kernels are unavailable because
-        …".
+      An empty string on success; otherwise the reason for the failure, worded to follow "because".
     """
     try:
         with tempfile.TemporaryDirectory(dir=(cache := cache_folder())) as work:

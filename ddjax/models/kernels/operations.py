@@ -32,10 +32,7 @@ def allow_kernels(allowed: bool) -> Iterator[None]:
 
 
 def explain_unavailable() -> str:
-    """Return the reason why the C++ CPU kernels cannot run on this machine, or an empty string if they can run.
-
-    The reason is a clause that can follow the word "because" in a message.
-    """
+    """Return why the C++ CPU kernels cannot be used, worded to follow "because"; an empty string if they can."""
     if sharding.mesh_platform() != "cpu" or working_dtype() != jnp.float32:
         return "the kernels are for float32 on CPUs"
     return load_kernels()
@@ -44,7 +41,8 @@ def explain_unavailable() -> str:
 def kernels_accept(*arrays: jax.Array) -> bool:
     """Return whether the C++ CPU kernels can process these arrays.
 
-    The kernels must be available and allowed (see `allow_kernels`), and each array must be float32 with four axes.
+    The kernels must be available and allowed (see `allow_kernels`). Each array must be nonempty, be float32, and have
+    four axes, with fewer than 2²⁸ elements in the last three.
     """
     fit = all(x.dtype == jnp.float32 and x.ndim == 4 and x.size and x.size < _MAX_SIZE * len(x) for x in arrays)
     return fit and _ALLOWED.get() and not explain_unavailable()
@@ -84,8 +82,7 @@ def _accelerate(plain: Callable, forward: Callable, backward: Callable) -> Calla
     Args:
       plain: the function `(*arrays) → y`, written in plain JAX.
       forward: faster implementation of `plain`.
-      backward: function `(dy, *arrays) → gradients with respect to the arrays`, where `dy` is the gradient with respect
-        to `y`.
+      backward: function `(dy, *arrays) → gradients of the arrays`, where `dy` is the gradient with respect to `y`.
     """
 
     def with_derivatives(fast: Callable, reference: Callable) -> Callable:
@@ -109,8 +106,8 @@ def conv_general_dilated(
 ) -> jax.Array:
     """Convolve with the CPU kernels, or fall back to `models.convolution.conv_general_dilated`.
 
-    The fallback handles dtypes other than float32, transposed convolutions, and grouped convolutions that are not
-    depthwise.
+    The fallback handles arrays that `kernels_accept` rejects, negative padding, transposed convolutions, and grouped
+    convolutions that are not depthwise.
     """
     layout = products.check_layout(lhs, rhs, kwargs)
     outputs, inputs, *sizes = (rhs.shape[axis] for axis in layout.rhs_spec)
@@ -217,7 +214,7 @@ def image_moments(x: jax.Array) -> tuple[jax.Array, jax.Array]:
 
 
 def shift_and_scale(x: jax.Array, center: Any, factor: jax.Array, bias: Any) -> jax.Array:
-    """Compute `(x − center) · factor + bias` with the C++ CPU kernels.
+    """Compute `(x − center) · factor + bias`; only the backward pass uses the C++ CPU kernels.
 
     `x` holds images `[B, H, W, C]`, for which `kernels_accept(x)` must be true. `factor` has the shape `[B, 1, 1, C]`
     or `[1, 1, 1, C]`.

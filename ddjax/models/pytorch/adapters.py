@@ -37,7 +37,7 @@ def with_lora(
     Args:
       module: the model; it is not modified.
       is_drawn: function that tells whether the model's constructor initialized a tensor at random.
-      rank: rank of the update `B A`, which is the number of rows of `A`.
+      rank: rank of the matrix `B A`.
       legacy: whether to adapt only linear layers and 2-d convolutions, using `peft` for all of them. Runs saved by
         earlier versions need this behaviour, although some of their adapters have no effect or cannot be merged.
 
@@ -130,10 +130,7 @@ def _with_adapted_weight(kind: type) -> type:
 
 
 class _LowRankUpdate(nn.Module):
-    """Parametrization that adds the low-rank LoRA update `B A` to a weight `[outputs, …]`.
-
-    `A` and `B` are initialized as in the package `peft`.
-    """
+    """Parametrization that adds `8 / rank · B A` to a weight `[outputs, …]`, with `A`, `B` initialized as in `peft`."""
 
     def __init__(self, weight: torch.Tensor, rank: int):
         super().__init__()
@@ -161,7 +158,7 @@ def merge_lora(module: nn.Module, trained: Mapping[str, torch.Tensor]) -> dict[s
       The merged tensors, keyed by their names in `module`.
 
     Raises:
-      InputError: an adapter cannot be merged into the weight that it adapts.
+      InputError: an adapted weight is computed instead of stored, or has a `legacy` adapter and is grouped or tied.
     """
     parameters, merged = dict(module.named_parameters(remove_duplicate=False)), dict(trained)
     holders = _find_holders(module)

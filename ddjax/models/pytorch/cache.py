@@ -25,8 +25,7 @@ from ddjax.models.pytorch.values import OPERATIONS
 def find_cache_file(*key: Any) -> Path | None:
     """Return the path of the file that caches the PyTorch conversion identified by `key`.
 
-    `key` consists of plain Python values. Return `None` unless JAX's compilation cache is enabled and in a local
-    folder.
+    `key` consists of plain Python values. Return `None` if JAX's compilation cache is disabled or remote.
     """
     config: Any = jax.config
     folder = config.jax_compilation_cache_dir
@@ -40,7 +39,7 @@ def find_cache_file(*key: Any) -> Path | None:
 
 @functools.cache
 def _digest_converter() -> str:
-    """Hash the source code of the PyTorch-to-JAX converter, and of the ddjax layers that converted models call."""
+    """Hash the Python sources of `ddjax.models`, which include the converter and the layers that it uses."""
     sources = sorted(Path(__file__).parents[1].rglob("*.py"))
     return hashlib.sha256(b"".join(path.read_bytes() for path in sources)).hexdigest()
 

@@ -168,7 +168,7 @@ class _Diagnosis(TorchFunctionMode):
     For an id that is out of range, PyTorch's own error reports neither the id nor the size of the embedding table.
 
     Attributes:
-      layers: number of layers with weights that have run without an error.
+      layers: number of linear and convolutional layers that have run without an error.
       axes_fit: whether the first of these layers got as many axes as it needs.
     """
 
@@ -196,10 +196,7 @@ class _Diagnosis(TorchFunctionMode):
 
 
 def call_module(module: torch.nn.Module, x: torch.Tensor, name: str) -> list[Any]:
-    """Call a module on `x` in evaluation mode, and return all its outputs; raise `ShapeError` if the call fails.
-
-    The module is not modified.
-    """
+    """Return all outputs of a module in evaluation mode, without modifying it; raise `ShapeError` if the call fails."""
     buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
     diagnosis = _Diagnosis()
     try:
@@ -222,10 +219,7 @@ def _draw_lazy_parameters(module: torch.nn.Module, example: torch.Tensor, name: 
 def _export_program(
     module: torch.nn.Module, training: bool, example: torch.Tensor, name: str, dynamic: bool = True
 ) -> torch.export.ExportedProgram:
-    """Export a module with `torch.export`.
-
-    Where possible, PyTorch decomposes the operations that ddjax does not implement into simpler ones.
-    """
+    """Export a module with `torch.export`, decomposing unsupported operations into simpler ones where possible."""
     shapes = ({0: torch.export.Dim.AUTO},) if dynamic else None
     replaced = torch.export.default_decompositions()
     for operation in [*replaced]:
@@ -254,7 +248,7 @@ def _without_messages() -> Iterator[None]:
 
 
 def _explain_failure(error: Exception, name: str, example: torch.Tensor) -> str:
-    """Return a message that says why a module cannot be called or traced, and at which line of the user's code."""
+    """Return an error message that says why a module cannot be called or traced, and where in the user's code."""
     stack = traceback.extract_tb(error.__traceback__)
     frames = [frame for frame in stack if not frame.filename.startswith(_LIBRARIES)]
     where = f"{Path(frames[-1].filename).name}, line {frames[-1].lineno}" if frames else f"model {name!r}"
@@ -312,8 +306,8 @@ def _translate_program(
 ) -> Graph:
     """Translate a program exported by PyTorch into a `Graph` of JAX operations.
 
-    Several outputs may have the shape of the logits, as in a model with auxiliary heads. In that case, keep the output
-    that depends on exactly the parameters named in `evaluated`, which are those that evaluation mode uses.
+    Several outputs may have the shape of the logits, as in a model with auxiliary heads. `evaluated` names the
+    parameters used in evaluation mode, and the graph keeps the output that depends on exactly these parameters.
     """
     signature, nodes = program.graph_signature, list(program.graph.nodes)
     numbers = {node: Value(number) for number, node in enumerate(nodes)}
@@ -377,8 +371,7 @@ def _translate_nodes(
 ) -> list[Step]:
     """Translate the nodes `calls` of an exported PyTorch graph into a list of `Step`s that JAX can run.
 
-    The operations in the `backward` of an `autograd.Function` are not listed separately. They become the gradient rule
-    of that function's step.
+    An `autograd.Function` becomes one `Step`, whose gradient rule runs the operations of the function's `backward`.
     """
     steps: dict[torch.fx.Node, Step] = {}
     deferred: set[torch.fx.Node] = set()

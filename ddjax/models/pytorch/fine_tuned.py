@@ -57,9 +57,9 @@ def _measure_processor(processor: Any, legacy: bool) -> tuple[list[int], torch.T
     """Measure what an image processor does, by applying it to single-color images.
 
     Returns:
-      Three values. The first lists, for each output channel, the input channel from which it comes. The second,
-        `[2, 3]`, holds the mean and the standard deviation with which the processor standardizes each output channel,
-        for pixel values from 0 to 1. The third is the height and width of the processed images.
+      `(order, scaling, size)`. Output channel `c` comes from input channel `order[c]`. `scaling` `[2, 3]` holds the
+        mean and the standard deviation that standardize each output channel, for pixel values from 0 to 1. `size` is
+        the height and width of the processed images.
     """
     from PIL import Image
 

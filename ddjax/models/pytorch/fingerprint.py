@@ -63,8 +63,8 @@ class _CallLog(TorchFunctionMode):
 
     Attributes:
       digest: running hash of everything that has been passed to `add`.
-      opaque: whether the forward pass did something that the hash cannot capture. A flag is used instead of an
-        exception, because the module's code could catch an exception.
+      opaque: whether the forward pass did something that the hash cannot capture. This is a flag, because the module's
+        code could catch an exception.
     """
 
     def __init__(self) -> None:

@@ -75,12 +75,10 @@ class Network:
       evaluation: graph of the forward pass in evaluation mode.
       frozen: the parameters that never change, such as pretrained ones, by name. All devices share them.
       draws: whether training draws random numbers, as in Dropout.
-      shape: shape to which each example is reshaped for the module, such as `[C, L]`; `None` if the examples are
-        images.
+      shape: shape to which each example is reshaped for the module, such as `[C, L]`; `None` for images.
       export_again: function `(training, B) → Graph` that exports the module for another batch size `B`. It is needed if
         the graph depends on the batch size, for example because the module calls `len(x)`.
-      check_token_ids: function of token ids `[B, L]` that raises `InputError` if an id is out of range for an
-        embedding.
+      check_token_ids: function that raises `InputError` if token ids `[B, L]` are out of range for an embedding.
       layers: maps the name of each submodule to the names of its class and base classes.
     """
 
@@ -109,16 +107,13 @@ class Network:
         return x if x.ndim < 3 else ChannelsLast(x[..., None] if x.ndim == 3 else x)
 
     def run(self, trains: bool, state: Mapping[str, jax.Array], x: jax.Array, tools: Tools) -> tuple:
-        """Run the training graph if `trains` is true, otherwise the evaluation graph.
-
-        Return the output and the updated running statistics.
-        """
+        """Return the output and the updated running statistics, in training mode if `trains`, else evaluation mode."""
         graph = self.select_graph(trains, len(x))
         return graph.run({**state, **_shared_frozen_parameters(self, working_dtype())}, self.arrange_inputs(x), tools)
 
     @functools.cached_property
     def digest(self) -> str:
-        """Digest of the frozen parameters, to verify them when a trained model is loaded; empty if there are none."""
+        """Hash of the frozen parameters, checked when a trained model is loaded; empty if no parameter is frozen."""
         checksum = hashlib.blake2b(digest_size=8)
         for name, array in sorted(self.frozen.items()):
             checksum.update(f"{name} {array.shape} {array.dtype}".encode())
@@ -189,7 +184,7 @@ class TorchModule(nnx.Module):
 
     @property
     def frozen(self) -> str:
-        """Digest of the frozen parameters; see `Network.digest`."""
+        """Hash of the frozen parameters; see `Network.digest`."""
         return self._network.digest
 
     def _variable(self, name: str) -> nnx.Variable:

@@ -134,7 +134,7 @@ def _adaptive_max_pool(x: jax.Array, sizes: Any) -> jax.Array:
 def _make_pool_operation(pool: Callable[..., jax.Array], axes: int, with_indices: bool) -> Callable:
     """Wrap a function that pools arrays `[B, …, C]` so that it can serve as a PyTorch pooling operation.
 
-    The wrapper also accepts inputs with one axis fewer, as PyTorch does.
+    As in PyTorch, the input has `axes` spatial axes, preceded by either `[B, C]` or a single axis.
     """
 
     def apply(value: Any, *arguments: Any) -> Any:

@@ -44,8 +44,8 @@ class Region(NamedTuple):
 class Step(NamedTuple):
     """One recorded PyTorch operation, which JAX can replay.
 
-    Its tensor arguments are stored as references (`Value` or `Region`). `line` locates the operation in the user's
-    code.
+    Its tensor arguments are stored as references (`Value` or `Region`). `line` is the line of the user's code or, for
+    an operation recorded from a constructor, the operation's name.
     """
 
     function: Callable

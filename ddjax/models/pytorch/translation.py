@@ -19,10 +19,7 @@ def name_of(operation: Any) -> str:
 
 
 def translate_argument(value: Any, place: Callable[[Any], Any]) -> Any:
-    """Convert an argument of a PyTorch operation for use in JAX.
-
-    Each tensor or graph node in the argument is converted by calling `place` on it.
-    """
+    """Convert an argument of a PyTorch operation for JAX, applying `place` to each tensor or graph node in it."""
     if isinstance(value, torch.fx.Node | torch.Tensor):
         return place(value)
     if isinstance(value, list | tuple):

@@ -34,11 +34,7 @@ _LARGE = 10**7  # models with at least this many parameters get a batch of two, 
 
 
 class _Results(NamedTuple):
-    """Results on which PyTorch and JAX are compared.
-
-    They are the outputs in evaluation and training mode, and the gradients and updated running statistics in training
-    mode.
-    """
+    """Results to compare: the outputs in evaluation and training mode, the running statistics and the gradients."""
 
     evaluation: Any
     training: Any
@@ -240,9 +236,8 @@ def _find_differences(
 ) -> Iterator[tuple[str, str, float]]:
     """Yield `(field of _Results, tensor name, relative error)` for each tensor in `got` that differs from `expected`.
 
-    `rounded` holds PyTorch's results in float32. A difference is reported only if it is well above the difference
-    between `rounded` and `expected`. The reason is that a module's computation may depend on its dtype, as that of
-    `nn.RMSNorm` does.
+    `rounded` holds PyTorch's results in float32. A module such as `nn.RMSNorm` depends on its dtype, so a difference is
+    reported only if it exceeds 10 times the distance between `rounded` and `expected`.
     """
     for field, *results in zip(_Results._fields, got, expected, rounded or expected, strict=True):
         ours, exact, rough = (part if isinstance(part, dict) else {"": part} for part in results)
@@ -349,7 +344,7 @@ def verify_conversion(
       tokens: whether an example consists of token ids.
 
     Raises:
-      InputError: a result differs; the message names the first layer that differs.
+      InputError: the module fails in PyTorch, or a result differs; the error names the first layer or tensor affected.
     """
 
     def verify() -> None:
