@@ -1,4 +1,4 @@
-"""Phrases that all subpackages use in their messages to the user."""
+"""Phrases that all subpackages use in errors and console output."""
 
 
 def format_count(count: int, noun: str) -> str:

@@ -81,8 +81,8 @@ class Entry:
         depend on the kind of component.
       arguments: the arguments in a specification, in order. If the last argument has `parse=str`, it receives the rest
         of the specification, colons included.
-      uses: names of the experiment settings that matter if this component is chosen. A setting that some components
-        list here has no effect unless one of them is chosen.
+      uses: names of the experiment settings that matter if this component is chosen. A setting that is listed in
+        any `uses` takes effect only if a chosen component lists it.
     """
 
     name: str
@@ -166,7 +166,7 @@ def atomic_registration() -> Iterator[None]:
 def mark_as_builtin() -> None:
     """Mark all components registered so far as built-in, so that users may override them.
 
-    A registry that has been marked before is left unchanged.
+    A registry that already has built-in entries is left unchanged.
     """
     for registry in _registries:
         registry.own = registry.own or dict(registry._entries)
@@ -210,8 +210,8 @@ class Registry(Generic[E]):
     def add(self, entry: E) -> None:
         """Register an entry; a user's entry replaces a built-in entry with the same name.
 
-        A user's program thus keeps working if a later version of ddjax adds a component with the same name. An entry
-        that is defined in a notebook also replaces an earlier entry from the notebook, so that a cell can run again.
+        A user's code thus keeps working if a later version of ddjax adds a component with the same name. An entry
+        defined in a notebook also replaces an earlier one from the notebook, so that a notebook cell can be rerun.
 
         Raises:
           InputError: if the name is already taken, if it has characters other than letters, digits and underscores, or

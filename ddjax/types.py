@@ -150,11 +150,11 @@ class Learner(NamedTuple):
       update: `(device, gradient) → Device`, one optimizer step.
       predict: `(device, x [B, …]) → [B, K]` soft decisions: class probabilities, or the predictions of a regression.
       objective: `(params, minibatch, reference, targets) → []`, the loss that the function `gradient` differentiates.
-      task: the learner's `learning.tasks.Task`, such as classification or regression.
+      task: a `learning.tasks.Task`, such as classification or regression.
       outputs: `(params, x [B, …]) → [B, K]` raw outputs of the model: logits, or the predictions of a regression.
       follow: `(compare, params, x [B, …], targets [B, …], share [B], key) → (gradient, loss [])`, for training with a
-        custom loss function `compare`. The loss is the sum over examples of `share · compare(outputs, targets)`, where
-        `share` holds the weights of the examples. If `share` is `None`, all examples have the same weight.
+        custom loss. `compare(outputs, targets) → [B]` gives the loss of each example, and `share` gives its weight.
+        The returned loss is the weighted sum of these losses, or their mean if `share` is `None`.
       adjusts: whether the private loss uses logit adjustment, which depends on the class frequencies of the device.
       proxy: learner of a second, small model, which the device uses for all communication (see `learning.with_proxy`);
         `None` if the device has only one model.
@@ -264,8 +264,8 @@ class Mixer(NamedTuple):
         not matter. A doubly stochastic matrix meets all of these requirements.
       needs: the mixer's requirements, as keys of `NEEDS`, such as `fixed_graph`.
       traits: further properties of the mixer, as keys of `TRAITS`, such as `linear`.
-      among: `(members) → Mixer`, which returns a mixer for only the devices with the indices `members`. It is `None` if
-        the mixer does not depend on which devices take part.
+      among: `(members) → Mixer`, a mixer for only the devices with the indices `members`; `None` if the same mixer
+        serves any subset of the devices.
     """
 
     init: Callable[[PyTree, int], MixerState]

@@ -52,7 +52,7 @@ def find_relay_paths(matrix: MixingMatrix, members: np.ndarray) -> Relays:
     def paths(near: jax.Array, far: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Return each device's distance to the root `[N]` and its next hop toward the root `[N]`.
 
-        A link can be part of a path if its end in `near` is one hop closer to the root than its end in `far`.
+        `near` and `far` hold the two ends of each link. A path to the root crosses a link from `far` to `near`.
         """
 
         def best(values: jax.Array) -> jax.Array:

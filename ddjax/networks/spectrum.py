@@ -50,25 +50,24 @@ def spectral_gap(matrices: Matrices, drawn: bool = False) -> float | None:
 
 
 def largest_consensus_step_size(matrices: Matrices) -> float:
-    """Compute the step size `ζ` below which the consensus update `z ← W z + ζ (s − z)` is stable.
+    """Compute the step size `ζ` below which the consensus step `z ← W z + ζ (s − z)` is stable.
 
     Here, `z` are the devices' distillation targets, `s` their soft decisions, and `W` the mixing matrix.
 
     The step is stable if every eigenvalue of `W − ζ I` lies inside the unit circle: `|λ − ζ| < 1`, or
     `ζ < Re λ + √(1 − (Im λ)²)`. The limit is the smallest of these bounds over the eigenvalues: 2/3 on a large ring,
     but 2/(d + 1) on a `d`-dimensional hypercube. For several matrices, the result is the smallest of their limits,
-    which guarantees stability if they are normal matrices. For a column-stochastic matrix, as in push-sum, the limit is
-    found by bisection, because push-sum weights far below 1 amplify the term `ζ (s − z)`. If the eigenvalue solver
-    fails, as it may with thousands of devices, the result is `2 min_n W_nn`, below which every step is stable by
-    Gershgorin's theorem.
+    which guarantees stability if they are normal matrices. For a matrix that is only column-stochastic, as in push-sum,
+    the limit is found by bisection, because push-sum weights far below 1 amplify the term `ζ (s − z)`. With more than
+    2000 devices, the eigenvalues may be unavailable; the result is then the safe bound `gershgorin_step_size`.
 
     Args:
       matrices: float64 arrays `[N, N]`: the mixing matrix of a static graph, the matrices of one period of a periodic
         graph, or a few sampled matrices of a graph that is redrawn in each round.
 
     Raises:
-      InputError: if the limit cannot be computed. This happens only with column-stochastic matrices, if they change
-        from round to round, have more than 2000 rows, or let a push-sum weight fall below 1e-4.
+      InputError: if the limit cannot be computed. This happens only with push-sum matrices that change from round to
+        round, have more than 2000 rows, or let a push-sum weight fall below 1e-4.
     """
     rows, columns = (max(abs(m.sum(axis) - 1).max() for m in matrices) for axis in (1, 0))
     if rows > 1e-4 and columns < 1e-4:  # beyond rounding

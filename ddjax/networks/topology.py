@@ -42,7 +42,7 @@ class Topology(NamedTuple):
       network: the `Network` to use as `Problem.network`.
       matrices: sparse float64 arrays `[N, N]`: the mixing matrix of a static graph, the matrices of one period of a
         periodic graph, or a few sampled matrices of a graph that is redrawn in each round.
-      note: message that tells the user how an edge-list file was interpreted; empty if there is nothing to report.
+      note: remark for the user on how an edge-list file was interpreted; empty if there is nothing to report.
     """
 
     name: str
@@ -59,7 +59,7 @@ class Topology(NamedTuple):
 
     @property
     def spectral_gap(self) -> float | None:
-        """Spectral gap (see `spectrum.spectral_gap`); `None` if links can fail or the gap cannot be computed."""
+        """Spectral gap (see `spectrum.spectral_gap`); `None` if messages can be lost or the solver fails."""
         if self.network.loses_messages:
             return None
         return spectrum.spectral_gap(self.matrices, drawn=self.network.draws)
@@ -247,9 +247,8 @@ def topology_from_matrices(matrices: Sequence[scipy.sparse.csr_array], request: 
 def is_sparse(matrix: scipy.sparse.csr_array) -> bool:
     """Decide whether to store a mixing matrix in the sparse format `Links`.
 
-    The sparse format is used if there are at least 64 devices, and each receives from at most an eighth of the others
-    on average. For such matrices, measurements on a CPU show that a sum over the links is faster than a dense matrix
-    multiplication.
+    The sparse format is used if there are at least 64 devices and at most an eighth of the entries are nonzero. On a
+    CPU, a sum over the links of such a matrix was measured to be faster than a dense matrix multiplication.
     """
     devices = matrix.shape[0]
     return devices >= 64 and matrix.nnz <= devices**2 / 8
@@ -272,7 +271,7 @@ def _relabeled_topology(base: "nx.Graph", request: Request) -> Topology:
 
 
 def one_peer_exponential(request: Request) -> Topology:
-    """Make each device `i` send to `i + 2^(t mod log₂ N)` in round `t` (Assran et al., ICML 2019)."""
+    """Make each device `i` send to `i + 2^(t mod ⌈log₂ N⌉)` in round `t` (Assran et al., ICML 2019)."""
     from ddjax.networks.graphs import circulant, complete, powers_of_two
 
     devices = request.devices

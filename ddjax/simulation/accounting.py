@@ -22,7 +22,7 @@ class Bytes(NamedTuple):
 
     Attributes:
       sent: bytes that each device sent, to other devices or to the server; `N` integers.
-      received: bytes that each device received; `N` integers.
+      received: bytes that each device received, without lost messages; `N` integers.
       server: bytes that the server sent.
       busiest_link: bytes on the directed link with the most traffic. Each device's uplink to the server and its
         downlink also count as links.

@@ -49,7 +49,7 @@ class Checkpoints:
         return max((int(path.name) for path in self.directory.glob("*") if path.name.isdecimal()), default=None)
 
     def save(self, snapshot: Snapshot, evaluation: Evaluation) -> None:
-        """Save a snapshot and the last evaluation, unless a checkpoint of that round exists.
+        """Save a snapshot and the last evaluation, unless the latest checkpoint is from the same round.
 
         Raises:
           InputError: if the checkpoint cannot be written, for example because the disk is full.
@@ -181,7 +181,7 @@ class Checkpoints:
     def _check(self, step: int, measures: Measures, last: Evaluation) -> None:
         """Raise `InputError` if the restored state's metrics `measures` differ from the saved evaluation `last`.
 
-        This detects a changed dataset for checkpoints in the old format 1, which store no hash of the data.
+        Checkpoints in the old format 1 store no hash of the data, so only the metrics reveal a changed dataset.
         """
         pairs = {
             last.metric: (last.score.mean(), measures.score.mean()),
@@ -205,7 +205,7 @@ def _arrays_by_path(snapshot: Snapshot) -> dict[str, Any]:
 
 
 def _ignore_closed_loop_errors(hook: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Wrap the error handler `hook` so that it ignores "Event loop is closed" errors.
+    """Wrap a `sys.unraisablehook` so that it ignores "Event loop is closed" errors.
 
     When one of several concurrent reads of a checkpoint fails, the others raise this error.
     """

@@ -37,7 +37,7 @@ def with_faults(algorithm: Algorithm) -> Algorithm:
     """Wrap an algorithm to simulate the faults of a `Faulty` topology, such as device dropout and lost messages.
 
     Faults depend only on the PRNG keys of the run and its rounds, so all algorithms meet the same faults. Under partial
-    participation, the same devices take part that `fedavg` would sample at that participation rate.
+    participation, the participants are the devices that `fedavg` would sample at the same participation rate.
     """
 
     def init(key: jax.Array, problem: Problem) -> Any:

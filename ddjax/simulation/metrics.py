@@ -25,7 +25,7 @@ _SAMPLE = 8  # examples from which the memory of an evaluation is estimated
 class Measures(NamedTuple):
     """Result of one evaluation of all devices.
 
-    Ensemble score and disagreement cover only the *scored* devices, which excludes Byzantine devices.
+    Ensemble score and disagreement cover only the *scored* devices: all that are not Byzantine.
 
     Attributes:
       score: `[N]` metric of each device on the test set: accuracy, or the mean of `‖f(x) − y‖²`; NaN for a Byzantine
@@ -33,7 +33,7 @@ class Measures(NamedTuple):
       ensemble_score: `[]` metric of the mean soft decision of the scored devices on the test set.
       disagreement: `[]` mean of `‖s_n(x) − s̄(x)‖²`, the squared distance between a device's soft decision and the mean
         soft decision, over scored devices and reference examples. Without a reference set, the test examples are used.
-      finite: `[N]` whether a device's test score is finite, and so are the squares of its soft decisions on the
+      finite: `[N]` whether a device has finite scores on all test sets, and finite squared soft decisions on the
         reference set.
       private_score: `[N]` metric of each device on its local test set (`Problem.private_test`), NaN for a Byzantine
         device and for a device without such examples; `None` if no device has any.
@@ -69,7 +69,7 @@ def evaluate_devices(
 
     Args:
       predict: `x [B, …] → [N, B, K]` soft decisions.
-      problem: problem whose test set and reference set are used.
+      problem: source of the test sets and the reference set.
       average: `x [B, …] → [B, K]` soft decisions of the model with the devices' averaged parameters, if there is one.
       scored: `[N]` bool, the devices to include in the metrics; `None` to include all.
       weights: `[T]` weights of the test examples for the `balanced_score`; `None` to skip that score.
@@ -122,9 +122,7 @@ def evaluate_devices(
 def class_weights(y: Any) -> Any:
     """Return a weight for each label in `y` `[T]`, such that all classes have the same total weight.
 
-    The weights sum to 1. For regression targets, the result is `None`.
-
-    If `y` is a `jax.ShapeDtypeStruct`, so is the result.
+    The weights sum to 1. Regression targets give `None`, and labels given as a `jax.ShapeDtypeStruct` give a shape.
     """
     if infer_task(y) is not CLASSIFICATION:
         return None

@@ -34,7 +34,7 @@ class Evaluation(NamedTuple):
       score: `[N]` metric of each device on the test set; NaN for a Byzantine device.
       ensemble_score: metric of the mean soft decision of the honest devices.
       disagreement: mean of `‖s_n(x) − s̄(x)‖²`, the squared distance between a device's soft decision and the mean soft
-        decision, over honest devices and reference examples.
+        decision, over honest devices and reference examples (test examples if there is no reference set).
       loss: private loss, averaged over the optimizer steps since the last evaluation; NaN without such steps.
       distillation_loss: divergence of the soft decisions from the distillation targets, averaged like `loss`.
       steps: number of optimizer steps of all devices since round 0. Separate epochs on the reference set, as in
@@ -98,9 +98,7 @@ def iterate(
     progress: Callable[[Progress], None] = lambda progress: None,
     interrupted: Callable[[], bool] = lambda: False,
 ) -> Iterator[tuple[Snapshot, Evaluation]]:
-    """Run a simulation, and yield pairs of a snapshot (the state of the run) and an evaluation.
-
-    A pair is yielded at the start, after every `eval_every` rounds, and after the last round.
+    """Run a simulation; yield a snapshot and an evaluation at the start, every `eval_every` rounds, and at the end.
 
     The next rounds reuse the buffers of a snapshot (JAX buffer donation), so use or copy its arrays before the
     iteration continues.
@@ -111,7 +109,7 @@ def iterate(
       rounds: number of rounds of the whole run.
       eval_every: number of rounds between two evaluations.
       resume: snapshot and last evaluation of a run to resume; this pair is yielded first.
-      progress: function that is called with the `Progress` about every half second of training.
+      progress: function that receives the `Progress` about every half second of training.
       interrupted: function that is called as often as `progress`. If it returns true in any process, the iteration
         yields one more snapshot, with the latest evaluation, and ends.
 
@@ -178,9 +176,9 @@ def iterate(
 
 
 def evaluate_snapshot(simulation: Simulation, snapshot: Snapshot, last: Evaluation) -> Evaluation:
-    """Evaluate the final snapshot of a run that was interrupted between two evaluations.
+    """Evaluate the final snapshot of an interrupted run.
 
-    `last` is the earlier evaluation that `iterate` yielded together with this snapshot.
+    `last` is the evaluation that `iterate` yielded together with this snapshot; it may be from an earlier round.
     """
     state, messages, totals, seconds = snapshot
     if int(state.round) == last.round:

@@ -54,7 +54,7 @@ SELECTIONS: Registry[Entry] = Registry("client selection")
 
 
 def _draw_by_examples(key: jax.Array, devices: Candidates) -> jax.Array:
-    """Draw Gumbel priorities, so that top-k samples devices without replacement in proportion to their data size."""
+    """Draw Gumbel priorities; taking the highest ones samples devices without replacement, weighted by data size."""
     return jnp.log(devices.examples) + jax.random.gumbel(key, devices.examples.shape)
 
 
@@ -76,13 +76,13 @@ def select_by_loss(factor: float = 2) -> SelectionRule:
 
 
 def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: float) -> Algorithm:
-    """Wrap an algorithm so that `rule` selects its clients, in place of the sampling in `fedavg.draw_clients`.
+    """Wrap an algorithm so that `rule` selects its clients, in place of uniform sampling.
 
     Args:
-      algorithm: the algorithm; its state gets the additional field `reports`, with the round and the loss of each
-        device's last update.
+      algorithm: must draw its clients with `fedavg.draw_clients`. Its state gets the additional field `reports`, with
+        the round and the loss of each device's last upload.
       rule: the client selection rule.
-      fraction: the fraction of the devices that take part in a round; must be below 1.
+      fraction: the participation rate with which `algorithm` was built.
 
     Raises:
       InputError: if `fraction` is not below 1. The returned algorithm's `check` also raises this error if the rule

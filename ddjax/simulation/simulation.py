@@ -82,8 +82,8 @@ class Simulation:
 
     Args:
       algorithm: algorithm to run, or a function that makes the algorithm from `hyperparameters`.
-      problem: problem on which to run the algorithm; its arrays are copied to the accelerators that need them. A
-        problem that holds shapes (`jax.ShapeDtypeStruct`) instead of data is enough for calling `lower`.
+      problem: data and graph; the arrays are copied to the accelerators that need them. For calling `lower`, shapes
+        (`jax.ShapeDtypeStruct`) can stand in for the data.
       mesh: mesh with the axis `devices`; `None` for all accelerators.
       hyperparameters: pytree of numbers. If the mesh has one accelerator, they are inputs of the compiled code, so
         `with_problem` can replace them without recompiling. If it has several, they are compiled in as constants.
@@ -137,7 +137,7 @@ class Simulation:
         return self._make(self.hyperparameters)
 
     def _make(self, traced: Any) -> Algorithm:
-        """Build the algorithm from the hyperparameters `traced`, which may be concrete values or JAX tracers."""
+        """Build the algorithm from the hyperparameters `traced`, or from `self.hyperparameters` on several shards."""
         algorithm = self._algorithm
         if not isinstance(algorithm, Algorithm):
             # A function that is mapped over several shards must not close over a traced value.
@@ -232,8 +232,7 @@ class Simulation:
 
         Args:
           problem: problem for which `fits` returns true.
-          hyperparameters: pytree with the structure of the current hyperparameters. Its values may differ from the
-            current ones only if the mesh has a single accelerator.
+          hyperparameters: pytree with the structure of the current hyperparameters.
           timing: speeds of the devices, with the same shapes as the current `timing`.
 
         Raises:
@@ -365,9 +364,8 @@ class Simulation:
     ) -> tuple[Any, Any]:
         """Train, and call `measure` after each of the given `rounds`, all in one compiled loop.
 
-        Each round uses the same PRNG key as in `advance`.
-
-        If a device diverges, the run stops, and all later results are NaN.
+        Each round uses the same PRNG key as in `advance`. If a device diverges, training stops, and all later
+        floating-point results are NaN.
 
         Args:
           key: PRNG key of the run.

@@ -23,7 +23,7 @@ class Timing:
 
     Rounds are synchronous. In a round, a device computes, sends all its messages at once, and waits for its neighbours'
     messages. Device `n` begins the round at the time `t_n`, sends `S_n` bytes and receives `R_n` bytes. Below,
-    `step_n`, `phase_n`, `send_n` and `receive_n` are its values of the attributes with these names.
+    `step_n` is row `n` of the attribute `step`, and likewise for the other attributes.
 
     - It finishes computing at `c_n = t_n + steps · step_n + phase_n`.
     - It finishes sending at `s_n = c_n + S_n · send_n`, because its links share its upload bandwidth.
@@ -32,7 +32,7 @@ class Timing:
       complete. The latency `l_mn` is the mean of the two devices' latencies.
     - It begins the next round at `max(s_n, r_n)`.
 
-    Relayed messages (those whose type name begins with `RELAYED`) travel along a tree. A device sends them last, and
+    Relayed messages (whose type begins with the prefix `RELAYED`) travel along a tree. A device sends them last, and
     only after the relayed messages that are addressed to it have arrived.
 
     A server waits for the last device, until `u = max_n (c_n + S_n · send_n + latency_n / 2)`. Its answer has arrived
@@ -40,8 +40,8 @@ class Timing:
     attribute `order` says whether the server sends in answer to the uploads or, as in `fedavg`, before the local steps.
     A message that is lost takes as long as one that arrives.
 
-    If some device takes no step in a round because it does not participate, all devices begin the next round together,
-    when the slowest has finished. A device that does not participate uses no energy.
+    If any device takes no optimizer step in a round, as under partial participation, all devices begin the next round
+    together, when the slowest has finished. A device that does not participate uses no energy.
 
     This timing model ignores the server's processing time (including the sequential polling of devices in
     `dynamic_averaging`), pauses of a download between two messages, and packet headers. It also ignores the energy of

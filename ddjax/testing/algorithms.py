@@ -30,7 +30,7 @@ def check_algorithm(
 
     A run must:
 
-    - count its rounds in `state.round`, and keep its state finite;
+    - count its rounds in `state.round`, and keep its state finite (except for the state of a mixer);
     - give the same numbers with and without interruptions, and whether it runs on one accelerator or is sharded over
       several;
     - keep the structure of its state, and use only float64 in double precision;
@@ -43,9 +43,9 @@ def check_algorithm(
       topology: specification of a topology that the algorithm accepts.
       stochastic: which sums of the mixing matrix must be 1: `column` (each column), `row` (each row), `doubly` (both)
         or `links` (no requirement).
-      loop: optional reference implementation, `(problem, initial state, keys) → parameters`, which returns one stacked
-        pytree for each entry of `state.devices`. The function runs one round per key, as a plain loop over devices in
-        NumPy. The algorithm must reach the same parameters.
+      loop: optional reference implementation, `(problem, initial state, keys) → parameters`. It runs one round per key,
+        as a plain loop over devices in NumPy, and returns one stacked pytree for each entry of `state.devices`. The
+        algorithm must reach the same parameters.
       model: name of the model of each device.
 
     Raises:

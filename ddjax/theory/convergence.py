@@ -16,21 +16,19 @@ from ddjax.types import Device, Mixer, MixerState, Problem, PyTree
 class Quantities(NamedTuple):
     """Convergence metrics after one round; `z̄` is the average soft decision and `θ̄` the average of the parameters.
 
-    Their definitions depend on whether the devices use distillation, parameter averaging or no communication.
-
     Attributes:
       objective: `[]`. For distillation, the mean over devices of `L_n(θ_n; z̄)`, the loss of device `n` with the target
         `z̄`. If the distillation loss is the squared distance, the gradient of this mean with respect to `θ_n` is
         `∇L_n(θ_n; z̄) / N`. For averaging, `F(θ̄)`, where `F` is the mean of the devices' private losses. For devices
         that train without communication, their mean private loss.
-      gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z̄)‖²`, which converges to 0 (Bistritz, Mann, Bambos,
-        NeurIPS 2020). For averaging, `‖∇F(θ̄)‖²`, the same for all devices. For devices that train without
+      gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z̄)‖²`, which converges to 0 according to Bistritz, Mann
+        and Bambos (NeurIPS 2020). For averaging, `‖∇F(θ̄)‖²`, the same for all devices. For devices that train without
         communication, the squared gradient norm of their private loss.
       own_gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z_n)‖²` at the device's own distillation target `z_n`.
         As in training, that target is clipped to the valid range of soft decisions. Without distillation, the squared
         gradient norm of the private loss at `θ_n`, which need not vanish under averaging.
-      consensus_error: `[N]`. For distillation, the mean over the reference set of `‖z_n − z̄‖²`; otherwise `‖θ_n −
-        θ̄‖²`.
+      consensus_error: `[N]`. For distillation, the mean over the reference set of `‖z_n − z̄‖²`. For averaging,
+        `‖θ_n − θ̄‖²`. NaN for devices that train without communication.
     """
 
     objective: jax.Array
@@ -52,9 +50,6 @@ def measure_distillation(
       mixer: stateless mixer, needed only for the consensus rule `neighbors`. That rule stores no distillation targets
         `z_n`, so the mixer computes them by mixing the soft decisions. If `mixer` is `None`, quantities that depend on
         `z_n` are NaN for `neighbors`.
-
-    Returns:
-      The `Quantities` of the state.
 
     Raises:
       InputError: if some devices hold only a part of the reference set.
@@ -88,6 +83,9 @@ def measure_distillation(
 def measure_averaging(population: Population, state: Any, problem: Problem) -> Quantities:
     """Compute the convergence metrics for a state of `dsgd`, or of another algorithm that averages parameters.
 
+    Raises:
+      InputError: if the devices have several architectures.
+
     Examples:
       >>> algorithm = ddjax.dsgd(population, ddjax.weighted_average())
       >>> state = algorithm.init(jax.random.key(0), problem)  # all devices have the same initialization
@@ -111,7 +109,7 @@ def measure_averaging(population: Population, state: Any, problem: Problem) -> Q
 def measure_local_training(population: Population, state: Any, problem: Problem) -> Quantities:
     """Compute the convergence metrics for a state of the algorithm `local` or `centralized`.
 
-    These algorithms do not communicate, so the consensus error is NaN.
+    The consensus error is NaN.
 
     Examples:
       >>> state = ddjax.local(population).init(jax.random.key(0), problem)

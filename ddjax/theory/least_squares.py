@@ -82,7 +82,7 @@ def add_ridge(equations: NormalEquations, ridge: float) -> NormalEquations:
 def co_regularized(equations: NormalEquations, weight: float) -> np.ndarray:
     """Minimize `Σ_n [½/m_n ‖A_n θ_n − y_n‖² + ρ/(2R) ‖X θ_n − X θ̄‖²]`, `θ̄ = mean_m θ_m` (Brefeld et al., ICML 2006).
 
-    The solution is that of co-regularized least squares. The coefficients of device `n` solve the linear system
+    This is co-regularized least squares. The coefficients of device `n` solve the linear system
     `(H_n + ρ G) θ_n − ρ G θ̄ = A_nᵀ y_n/m_n`. For a given `θ̄`, the `N` systems are independent, and averaging their
     solutions gives one system for `θ̄`. No system therefore has more unknowns than one model. If the data do not
     determine a solution, each system gives its solution of least norm.
@@ -198,7 +198,7 @@ def target_matrix(consensus: str, matrix: np.ndarray, step_size: float = 0.0) ->
 def shared_model_solution(equations: NormalEquations) -> np.ndarray:
     """Return the coefficients of the single model that minimizes the devices' mean loss.
 
-    They are repeated for each device, `[N, P + 1, K]`. This is the fixed point of parameter averaging.
+    They are repeated for each device, `[N, P + 1, K]`. They are the fixed point of exact averaging after every step.
 
     Examples:
       >>> together = least_squares.shared_model_solution(equations)
@@ -227,9 +227,7 @@ def identifiable_directions(equations: NormalEquations, weight: float) -> np.nda
 
 
 def shared_identifiable_directions(equations: NormalEquations) -> np.ndarray:
-    """Return an orthonormal basis `[P + 1, r]` of the directions in which the devices' mean loss has curvature.
-
-    The mean loss is taken as a function of one model that all devices share.
+    """Return an orthonormal basis `[P + 1, r]` of the directions in which the mean loss of a shared model is curved.
 
     Examples:
       >>> least_squares.shared_identifiable_directions(equations).shape  # all directions

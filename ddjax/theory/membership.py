@@ -46,8 +46,8 @@ def evaluate_attack(scores: np.ndarray, members: np.ndarray, delta: float) -> Au
     Args:
       scores: `[m]` scores, higher for likely members; the examples must be in random order, because the order breaks
         ties.
-      members: `[m]` bool, whether each example was in the training set (a *member*). This must have been decided by an
-        independent fair coin flip.
+      members: `[m]` bool, whether each example was in the training set (a *member*). Each membership must come from
+        an independent fair coin flip.
       delta: the `δ` of the `(ε, δ)` differential privacy guarantee that is being audited.
 
     Examples:

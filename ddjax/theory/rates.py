@@ -63,9 +63,7 @@ def fit_slope(x: np.ndarray, values: np.ndarray, window: tuple[float, float], sc
 
 
 def running_average(rounds: np.ndarray, values: np.ndarray, weights: np.ndarray) -> np.ndarray:
-    """Compute the weighted running average `Σ_{s ≤ t} η_s v_s / Σ_{s ≤ t} η_s` for each round `t`.
-
-    The sums are approximated by the trapezoidal rule.
+    """Compute the running average `Σ_{s ≤ t} η_s v_s / Σ_{s ≤ t} η_s` for each round `t`, by the trapezoidal rule.
 
     Convergence theorems for SGD bound this average. The average cannot fall faster than `1 / Σ η_s`, because the values
     of the first rounds stay in the sum.
@@ -167,10 +165,8 @@ def full_batch_step_size(
 ) -> float:
     """Return half of the learning rate `η` that makes full-batch distillation converge fastest.
 
-    The speed of convergence is that of the slowest eigenmode; see `mode_spectral_radius`.
-
-    All models are assumed to be linear. The learning rate is halved because the Hessians of the devices differ, which
-    `mode_spectral_radius` does not take into account.
+    All models are assumed to be linear, and the slowest eigenmode sets the speed; see `mode_spectral_radius`. That
+    function assumes that all devices have the same Hessian, so the learning rate is halved for safety.
 
     Args:
       curvatures: smallest positive and largest eigenvalue of the Hessians of the devices.
