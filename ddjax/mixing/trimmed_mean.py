@@ -48,7 +48,8 @@ def coordinate_trimmed_mean(values: jax.Array, weights: jax.Array, trimmed: int 
         ranked = jnp.sort(jnp.where(received[:, None], values, jnp.inf), 0)  # missing values come last
         total = jnp.where(middle[:, None], ranked, 0).sum(0)
     else:  # row by row, so that XLA fuses everything into a single loop
-        rows = _sort_rows([jnp.where(received[row], value, jnp.inf) for row, value in enumerate(values)])
+        # `jnp.sort` puts NaN last, but `jnp.minimum` would spread it to all ranks.
+        rows = _sort_rows([jnp.where(received[n] & ~jnp.isnan(row), row, jnp.inf) for n, row in enumerate(values)])
         total = jax.tree.reduce(jnp.add, [jnp.where(middle[row], value, 0) for row, value in enumerate(rows)])
     return total / (count - 2 * cut)
 

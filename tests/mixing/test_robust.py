@@ -16,6 +16,7 @@ from ddjax.experiments.figures.network_figure import graph_figure, read_run
 from ddjax.mixing import ATTACKS, MIXERS
 from ddjax.mixing.byzantine import adapt_to_soft_decisions, apply_attack, with_byzantine
 from ddjax.mixing.server import make_server_receiver
+from ddjax.mixing.trimmed_mean import coordinate_trimmed_mean
 from ddjax.networks import build_topology
 
 DEVICES = 7
@@ -117,6 +118,12 @@ def test_liars_change_only_what_they_send(kind):
     mixed = np.asarray(mix(jax.random.key(0), x[some], mixer.init(x[some], 1), one_round(np.eye(4)))[0])
     np.testing.assert_array_equal(mixed[0], x[1])
     np.testing.assert_allclose(mixed[1], mixed[3])
+
+
+@pytest.mark.parametrize("count", [5, 71])
+def test_the_median_treats_nan_as_the_largest_value(count):
+    values = jnp.arange(float(count))[:, None].at[1].set(jnp.nan)
+    assert coordinate_trimmed_mean(values, jnp.ones(count), trimmed=count) == count // 2 + 1
 
 
 def test_compression_also_applies_among_the_devices_of_one_architecture():

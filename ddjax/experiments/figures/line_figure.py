@@ -23,7 +23,7 @@ from ddjax.experiments.figures.figure_style import (
 )
 
 _MARKERS = "osD^vP*X"  # one marker more than colours, so that few curves share both
-_DASHES = ("none", "6 3", "7 3 2 3", "7 2 2 2 2 2")  # dash patterns of the line styles, for SVG
+_DASHES = ("none", "6 3", "7 3 2 3", "7 2 2 2 2 2", "2 3", "12 3", "12 3 2 3", "2 6")  # `STYLES`, for SVG
 _MAX_STRETCH = 0.5  # how far intervals may stretch an axis beyond the seeds' values, as a fraction of the values' range
 _RC: dict[Any, Any] = {
     "font.size": 8,

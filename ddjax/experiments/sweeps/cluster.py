@@ -86,7 +86,7 @@ def connect_cluster(
             try:
                 at = distributed.LocalCluster(n_workers=1, threads_per_worker=threads, **options)
             except (OSError, RuntimeError) as error:
-                reason = error or "it took too long"
+                reason = str(error) or "it took too long"
                 raise InputError(f"the worker of --scheduler=local did not start: {reason}") from None
             opened.callback(_close_connection, at)
         else:
