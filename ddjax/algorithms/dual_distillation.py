@@ -27,7 +27,7 @@ from ddjax.learning.projection import (
 from ddjax.learning.reference_phase import check_reference_batch, draw_reference
 from ddjax.mixing.checks import check_mixing
 from ddjax.networks import NetworkRound
-from ddjax.stacked import fill_missing
+from ddjax.stacked import expand_like, fill_missing
 from ddjax.theory.convergence import measure_averaging
 from ddjax.types import Algorithm, Device, Info, Learner, Mixer, MixerState, Problem, PyTree, Traffic, working_dtype
 
@@ -174,12 +174,16 @@ def dual_distillation(
         network = problem.network.at_round(keys.graph, state.round)
         x, whitening = draw_inputs(keys.reference, problem)
         devices, phase = population.train(keys.train, state.round, state.devices, problem)
-        sent_parts = [
-            group.map(partial(_correct_and_send, group.learner), (keys.reference, x), stacked, duals, phase.steps[rows])
+        devices = tuple(
+            _subtract_duals(group.learner, stacked, duals, phase.steps[rows] > 0)
             for (group, rows), stacked, duals in zip(groups, devices, state.duals, strict=True)
-        ]
-        devices, logits = zip(*sent_parts, strict=True)
-        f = jnp.concatenate(logits)
+        )
+        f = jnp.concatenate(
+            [
+                group.map(partial(_compute_logits, group.learner), (keys.reference, x), (), stacked.params)[1]
+                for (group, _), stacked in zip(groups, devices, strict=True)
+            ]
+        )
         # The inputs are new in every round, so a mixer has nothing to remember about rows.
         mixed, mixer_state, sent = mixer.mix(keys.mix, f, MixerState(mixer.init(f, 2).rows, state.mixer), network)
 
@@ -231,18 +235,22 @@ def dual_distillation(
     return Algorithm(init, round, predict, message_bytes, check, {"shared": shared})
 
 
-def _correct_and_send(
-    learner: Learner, shared: tuple[jax.Array, jax.Array], device: Device, duals: PyTree, steps: jax.Array
-) -> tuple[Device, jax.Array]:
-    """Subtract the dual variables from a single device's parameters; return the device and the logits that it sends.
+def _subtract_duals(learner: Learner, devices: Device, duals: PyTree, active: jax.Array) -> Device:
+    """Subtract the dual variables, which cancel the bias of local steps, from the `active` devices of a group.
 
-    The dual variables cancel the bias of the local steps, so nothing is subtracted if the device took no steps.
+    This is not part of `_compute_logits`, because XLA would then copy all devices' parameters once for each chunk.
     """
+    if duals is None:
+        return devices
+    corrected = jax.tree.map(lambda p, dual: p - expand_like(active, p) * dual, learner.trained(devices.params), duals)
+    return devices._replace(params=fill_missing(corrected, devices.params))
+
+
+def _compute_logits(
+    learner: Learner, shared: tuple[jax.Array, jax.Array], carried: tuple, params: PyTree
+) -> tuple[tuple, jax.Array]:
     key, x = shared
-    if duals is not None:
-        corrected = jax.tree.map(lambda p, dual: p - (steps > 0) * dual, learner.trained(device.params), duals)
-        device = device._replace(params=fill_missing(corrected, device.params))
-    return device, center_logits(learner, learner.training_outputs(device.params, x, key))
+    return carried, center_logits(learner, learner.training_outputs(params, x, key))
 
 
 def _exact_gain(problem: Problem, batch: int) -> float:

@@ -1,5 +1,7 @@
 """Dual distillation beside a loop with explicit Jacobians, and its fixed points beside centralized solutions."""
 
+import re
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -149,6 +151,17 @@ def test_duals_stay_zero_on_a_directed_graph_and_devices_still_agree():
     coefficients = linear_coefficients(state.devices)
     assert not np.any(rows(state.duals))
     assert np.abs(coefficients - coefficients.mean(0)).max() < 0.05 * np.abs(coefficients).max()
+
+
+def test_a_chunked_round_does_not_copy_the_parameters_of_all_devices(optimized):
+    """A copy in the loop over chunks makes the time of a round quadratic in the number of devices."""
+    experiment = build(Settings(**SMALL | {"devices": 24}, models="linear", device_chunk=4))
+    algorithm, problem = experiment.algorithm, experiment.problem
+    state = jax.eval_shape(algorithm.init, jax.random.key(0), problem)
+    program = jax.jit(algorithm.round, donate_argnums=1).lower(jax.random.key(0), state, problem).compile().as_text()
+    stacked = r"f32\[24,(10,60|60,10)\]\S* "
+    assert re.search(stacked + "dynamic-update-slice", program)
+    assert not re.search(stacked + "copy", program)
 
 
 def test_only_models_without_hidden_layers_are_linear_in_their_parameters():
