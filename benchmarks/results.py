@@ -69,6 +69,8 @@ def final_by_seed(results: pd.DataFrame, column: str = "accuracy_mean", by: str 
 
 def format_against(accuracy: pd.DataFrame, name: object, baseline: object) -> str:
     """Format the mean accuracy of the column `name`, and in brackets its difference from the column `baseline`."""
+    if name not in accuracy:
+        return "not run"
     mean = f"{accuracy[name].mean():.3f}"
     return mean if name == baseline else f"{mean} ({format_difference(accuracy[name] - accuracy[baseline])})"
 
@@ -76,7 +78,7 @@ def format_against(accuracy: pd.DataFrame, name: object, baseline: object) -> st
 def format_difference(differences: pd.Series) -> str:
     """Format paired differences of accuracy in points, with half of their 95 % interval."""
     mean, half = confidence_interval(100 * differences.to_numpy())
-    return f"{mean:+.1f} ± {half:.1f}".replace("-", "−")
+    return f"{mean:+z.1f} ± {half:.1f}".replace("-", "−")
 
 
 def format_megabytes(megabytes: float) -> str:
@@ -208,13 +210,13 @@ def byzantine_devices() -> None:
 def differential_privacy() -> None:
     """Compare algorithms that train with DP-SGD."""
     results = run_sweep("privacy_fashion")
-    accuracies = [final_by_seed(results[results.epsilon == epsilon]) for epsilon in (0, 4, 1)]
+    accuracies = [final_by_seed(results[results.epsilon == epsilon]) for epsilon in (0, 1)]
     traffic = final_by_seed(results[results.epsilon == 0], "MB").mean()
     rows = [
         [LABELS[name], *(format_against(one, name, "fedavg") for one in accuracies), format_megabytes(traffic[name])]
         for name in ("fedavg", "dsgd", "distillation")
     ]
-    write_table("privacy", ["algorithm", "no privacy", "`ε` = 4", "`ε` = 1", "MB"], rows)
+    write_table("privacy", ["algorithm", "no privacy", "`ε` = 1", "MB"], rows)
 
 
 def simulated_time() -> None:
