@@ -209,7 +209,7 @@ def byzantine_devices() -> None:
 
 def differential_privacy() -> None:
     """Compare algorithms that train with DP-SGD."""
-    results = run_sweep("privacy_fashion")
+    results = run_sweep("privacy_fashion").fillna({"epsilon": 0})
     accuracies = [final_by_seed(results[results.epsilon == epsilon]) for epsilon in (0, 1)]
     traffic = final_by_seed(results[results.epsilon == 0], "MB").mean()
     rows = [

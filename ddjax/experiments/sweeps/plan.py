@@ -97,7 +97,7 @@ class SweepRun(NamedTuple):
       name: the algorithm and a hash of the run's settings.
       label: values of the settings that distinguish the run from the others.
       settings: settings of the run.
-      values: setting → value that the run uses; `None` if the run does not use the setting.
+      values: maps each setting to its value in this run, or to `None` if the run ignores that setting.
     """
 
     name: str
