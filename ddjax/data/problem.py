@@ -80,7 +80,7 @@ def make_problem(
     """Divide a dataset among the devices of a communication graph.
 
     Args:
-      dataset: dataset to divide, or a `spec` of `load_dataset`, such as arrays `(x, y)`.
+      dataset: dataset to divide, or any input of `load_dataset`, such as arrays `(x, y)`.
       network: communication graph, as in `prepare_problem`.
       partition: how the examples are divided among the devices, as a name from `PARTITIONS` with its arguments. If
         empty, it is `dirichlet` for classification, and `iid` for regression and next-token prediction. The "Dirichlet"
@@ -180,7 +180,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     `scaling.input_scaling` and `scaling.target_scaling`); token ids remain integers (int32).
 
     Args:
-      dataset: dataset to divide, or a `spec` of `load_dataset`, such as arrays `(x, y)`.
+      dataset: dataset to divide, or any input of `load_dataset`, such as arrays `(x, y)`.
       network: a `networks.Network`, a mixing matrix `[N, N]`, or mixing matrices `[T, N, N]` that the rounds cycle
         through.
       **choices: attributes of `SplitOptions`, such as `partition` and `reference_size`.
