@@ -9,7 +9,7 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -102,19 +102,14 @@ def line_style(algorithm: str) -> dict[str, object]:
     return {"color": COLORS[color], "linestyle": STYLES[style]}
 
 
-def draw_band(axis: Axes, x: Iterable[float], by_seed: pd.DataFrame, label: str, style: Mapping[str, object]) -> None:
-    """Draw the mean over the rows of `by_seed`, with its 95 % interval."""
-    mean, half = confidence_interval(by_seed.to_numpy())
-    axis.plot(x, mean, label=label, **style)
+def draw_learning_curve(axis: Axes, results: pd.DataFrame, algorithm: str, cost: str) -> None:
+    """Draw the accuracy of an algorithm against the column `cost`, with its 95 % interval over seeds."""
+    rows = results[(results.algorithm == algorithm) & (results["round"] > 0)]
+    mean, half = confidence_interval(rows.pivot(index="seed", columns="round", values="accuracy_mean").to_numpy())
+    x, style = rows.groupby("round")[cost].mean(), line_style(algorithm)
+    axis.plot(x, mean, label=LABELS[algorithm], **style)
     axis.fill_between(x, mean - half, mean + half, color=style["color"], alpha=0.15, linewidth=0)
     axis.grid(alpha=0.3)
-
-
-def draw_learning_curve(axis: Axes, results: pd.DataFrame, algorithm: str, cost: str) -> None:
-    """Draw the accuracy of an algorithm against the column `cost`."""
-    rows = results[(results.algorithm == algorithm) & (results["round"] > 0)]
-    accuracy = rows.pivot(index="seed", columns="round", values="accuracy_mean")
-    draw_band(axis, rows.groupby("round")[cost].mean(), accuracy, LABELS[algorithm], line_style(algorithm))
 
 
 def logits_against_dsgd() -> None:

@@ -197,9 +197,9 @@ def dual_distillation(
         relaxation = _RELAXATION * (1 if match_logits else jnp.where(peak_rate > 0, rate / peak_rate, 1))
         weights = jnp.ones((len(f), 1, 1)) if match_logits else class_weights(f / temperature, mixed / temperature)
 
-        def project(learner: Learner, shared: tuple, carried: tuple[Device, PyTree], *error: jax.Array):
+        def project(learner: Learner, shared: tuple, carried: tuple, disagreement: jax.Array, weights: jax.Array):
             (key, x, whitening, initial, relaxation, gain, decay), (device, duals) = shared, carried
-            gradient, curvature = pull_back(learner, key, device.params, x, whitening, *error)
+            gradient, curvature = pull_back(learner, key, device.params, x, whitening, disagreement, weights)
             curvature = initial if "polyak_step" in omitted else jnp.maximum(curvature, initial / longest_step)
             step = jax.tree.map(lambda g: relaxation / curvature * g, learner.trained(gradient))
             if duals is not None:
