@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import math
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from ddjax.deprecated.calls import assign_entry, call_entry
@@ -148,7 +148,100 @@ class Choice(NamedTuple, Generic[E]):
         return self.entry.build(*args, *self.arguments, **kwargs)
 
 
+class NamedObject(NamedTuple):
+    """Component that is not built into ddjax, such as a user's model class, DataFrame or registered algorithm.
+
+    Attributes:
+      registry: registry of this kind of component, such as that of models or of datasets.
+      entry: registry entry that holds the component's name and builds the component.
+      digest: hash of the content or code of an object that was passed as a setting; it tells apart runs that use
+        different objects of the same name. Empty for a registered component.
+      fingerprint: hash that also covers what the code reads from other modules and objects, such as `args.width`. Empty
+        if `digest`, or the hash of an included file, covers everything.
+    """
+
+    registry: "Registry"
+    entry: Entry
+    digest: str = ""
+    fingerprint: str = ""
+
+
+class BoundSpec(str):
+    """Specification, such as `Net:4+mlp:4`, that carries the components for which its names stand.
+
+    A registry looks a name up in these components first, so a run keeps its components whatever other runs or threads
+    register. The parts that `split` and `partition` return carry the components, too.
+
+    Attributes:
+      objects: the components, by name.
+    """
+
+    objects: Mapping[str, NamedObject]
+
+    def __new__(cls, text: str, objects: Collection[NamedObject] = ()) -> "BoundSpec":
+        """Bind the names in `text` to `objects`."""
+        spec = super().__new__(cls, text)
+        spec.objects = {named.entry.name: named for named in objects if named.entry.name in text}
+        return spec
+
+    def split(self, sep: str | None = None, maxsplit: Any = -1) -> list[str]:
+        """Split the specification as a string."""
+        return [BoundSpec(part, self.objects.values()) for part in super().split(sep, maxsplit)]
+
+    def partition(self, sep: str, /) -> tuple[str, str, str]:
+        """Partition the specification as a string."""
+        name, separator, rest = super().partition(sep)
+        return BoundSpec(name, self.objects.values()), separator, BoundSpec(rest, self.objects.values())
+
+    def __eq__(self, text: object) -> bool:
+        return super().__eq__(text) is True and (not isinstance(text, BoundSpec) or self._digests() == text._digests())
+
+    def __ne__(self, text: object) -> bool:
+        return not self == text
+
+    __hash__ = str.__hash__
+
+    def __deepcopy__(self, memo: Any) -> "BoundSpec":
+        return self
+
+    def __reduce__(self) -> tuple:
+        """Pickle only the text; another process finds the components by including the same files."""
+        return str, (str(self),)
+
+    def _digests(self) -> dict[str, tuple[str, str]]:
+        return {name: (named.digest, named.fingerprint) for name, named in self.objects.items()}
+
+
+def as_spec(value: Any) -> str:
+    """Convert a value to text, as `str` does, but keep the components of a `BoundSpec`."""
+    return value if isinstance(value, BoundSpec) else str(value)
+
+
+def bound_objects(*specs: Any) -> list[NamedObject]:
+    """List the components that the values `specs` of settings carry (see `BoundSpec`)."""
+    return [named for spec in specs if isinstance(spec, BoundSpec) for named in spec.objects.values()]
+
+
 _registries: list["Registry"] = []
+_replaceable: list[Entry] = []
+
+
+@contextlib.contextmanager
+def record_registrations(replaceable: Collection[Entry]) -> Iterator[list[NamedObject]]:
+    """Yield a list that holds, after the `with` block, the components that were registered inside the block.
+
+    These components may take the names of the entries in `replaceable`. If the block fails, nothing stays registered.
+    """
+    before, added = [dict(registry._entries) for registry in _registries], list[NamedObject]()
+    outer = len(_replaceable)
+    _replaceable.extend(replaceable)
+    try:
+        with atomic_registration():
+            yield added
+    finally:
+        del _replaceable[outer:]
+    for registry, entries in zip(_registries, before, strict=False):
+        added += [NamedObject(registry, entry) for entry in registry.entries() if entries.get(entry.name) is not entry]
 
 
 @contextlib.contextmanager
@@ -188,6 +281,14 @@ def _is_interactive(entry: Entry) -> bool:
     return module == "__main__" and not hasattr(sys.modules[module], "__file__")
 
 
+def _executing_module() -> tuple[str, Any]:
+    """Return the name of the module whose top level is being executed, and the code object of this execution."""
+    frame: Any = sys._getframe()
+    while frame.f_back and frame.f_code.co_name != "<module>":
+        frame = frame.f_back
+    return frame.f_globals.get("__name__", ""), frame.f_code
+
+
 class Registry(Generic[E]):
     """Registry that maps names to components of one kind, such as topologies.
 
@@ -203,6 +304,7 @@ class Registry(Generic[E]):
         self.kind = kind
         self.own: dict[str, E] = {}
         self._entries: dict[str, E] = {}
+        self._origins: dict[str, tuple[str, Any]] = {}
         self._closed = False
         self.find: Callable[[str], E | None] = lambda name: None
         _registries.append(self)
@@ -210,8 +312,8 @@ class Registry(Generic[E]):
     def add(self, entry: E) -> None:
         """Register an entry; a user's entry replaces a built-in entry with the same name.
 
-        A user's code thus keeps working if a later version of ddjax adds a component with the same name. An entry
-        defined in a notebook also replaces an earlier one from the notebook, so that a notebook cell can be rerun.
+        A user's code thus keeps working if a later version of ddjax adds a component with the same name. A module
+        that is reloaded, or a notebook cell that is run again, replaces the entries that it registered before.
 
         Raises:
           InputError: if the name is already taken, if it has characters other than letters, digits and underscores, or
@@ -223,14 +325,20 @@ class Registry(Generic[E]):
             )
         if self._closed:
             raise InputError(f"{self.kind} {entry.name!r}: this registry accepts no further entries")
-        former = self._entries.get(entry.name)
-        if (
-            former
-            and former is not self.own.get(entry.name)
-            and not (_is_interactive(former) and _is_interactive(entry))
-        ):
+        former, (module, code) = self._entries.get(entry.name), _executing_module()
+        former_module, former_code = self._origins.get(entry.name, ("", None))
+        reloaded = module == former_module and code is not former_code
+        if former and self.is_taken(entry.name) and not (reloaded or all(map(_is_interactive, (former, entry)))):
             raise InputError(f"{self.kind} {entry.name!r} is already registered; choose another name")
-        self._entries[entry.name] = entry
+        self._entries[entry.name], self._origins[entry.name] = entry, (module, code)
+
+    def is_taken(self, name: str) -> bool:
+        """Return whether this name has an entry that a new entry from another module must not replace."""
+        return all(self._entries.get(name) is not entry for entry in (None, self.own.get(name), *_replaceable))
+
+    def is_builtin(self, name: str) -> bool:
+        """Return whether a name stands for a component of ddjax, rather than for one of a user."""
+        return name not in self or self[name] is self.own.get(name)
 
     @contextlib.contextmanager
     def lend(self, entry: E) -> Iterator[None]:
@@ -250,7 +358,8 @@ class Registry(Generic[E]):
 
     def __getitem__(self, name: str) -> E:
         """Return the entry with this name, or raise an `InputError` that suggests the most similar known name."""
-        entry = self._entries.get(name) or self.find(name)
+        named = name.objects.get(name) if isinstance(name, BoundSpec) else None
+        entry = named.entry if named and named.registry is self else self._entries.get(name) or self.find(name)
         if entry is None:
             raise unknown_name_error(self.kind, name, self._entries)
         return entry
@@ -258,7 +367,7 @@ class Registry(Generic[E]):
     __setitem__ = assign_entry  # deprecated
 
     def __contains__(self, name: object) -> bool:
-        return name in self._entries
+        return name in self._entries or any(n.registry is self and n.entry.name == name for n in bound_objects(name))
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._entries)

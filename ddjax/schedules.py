@@ -32,6 +32,18 @@ class Schedule(NamedTuple):
 SCHEDULES: Registry[Entry] = Registry("schedule")
 
 
+class CompleteSchedule(Entry):
+    """Registry entry for an Optax schedule of a user, which has its own initial value.
+
+    As in Optax, a schedule of the learning rate counts optimizer steps instead of rounds.
+    """
+
+
+def is_complete_schedule(spec: str) -> bool:
+    """Return whether `spec` stands for an Optax schedule of a user."""
+    return spec in SCHEDULES and isinstance(SCHEDULES[spec], CompleteSchedule)
+
+
 def constant() -> Schedule:
     """Make the schedule that keeps the initial step size in all rounds."""
     return Schedule(lambda initial, rounds: optax.constant_schedule(initial), stretches=False, power=0.0)

@@ -170,6 +170,8 @@ class Learner(NamedTuple):
       features: `(params, x [B, …]) → [B, D]`, the inputs of the last layer in evaluation mode; `None` if that layer is
         not dense.
       training_outputs: `(params, x [B, …], key) → [B, K]`, the outputs in training mode, which `follow` differentiates.
+      returns_probabilities: `() → bool`, whether a call of the model has shown that it ends with a softmax or a
+        sigmoid, which `outputs` turns back into logits.
     """
 
     init: Callable[[jax.Array], Device]
@@ -191,6 +193,7 @@ class Learner(NamedTuple):
     normalization: frozenset[str] | None = None
     features: Callable[[PyTree, jax.Array], Any] = lambda params, x: None
     training_outputs: Any = None
+    returns_probabilities: Callable[[], bool] = lambda: False
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.
@@ -266,6 +269,8 @@ class Mixer(NamedTuple):
       traits: further properties of the mixer, as keys of `TRAITS`, such as `linear`.
       among: `(members) → Mixer`, a mixer for only the devices with the indices `members`; `None` if the same mixer
         serves any subset of the devices.
+      rule: the aggregation rule of `mixing.inboxes.mixer_from_rule`, which a server can apply, too; otherwise `None`.
+      fewest: number of values, its own among them, that each device must combine.
     """
 
     init: Callable[[PyTree, int], MixerState]
@@ -276,6 +281,8 @@ class Mixer(NamedTuple):
     needs: Set[str] = frozenset()
     traits: Set[str] = frozenset()
     among: Callable[[np.ndarray], "Mixer"] | None = None
+    rule: Callable[[jax.Array, jax.Array], jax.Array] | None = None
+    fewest: int = 1
 
 
 class Info(NamedTuple):

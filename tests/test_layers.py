@@ -37,7 +37,6 @@ EXPERIMENTS = (
     ("construction",),
     ("after_training",),
     ("descriptions",),
-    ("objects",),
     ("storage", "overview", "runner", "figures", "trained"),
     ("callbacks",),
     ("training",),

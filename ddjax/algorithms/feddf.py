@@ -53,8 +53,7 @@ def feddf(
     architectures = group_by_architecture(population)
     kinds = ["parameters" + f" of model {n + 1}" * (len(architectures) > 1) for n in range(len(architectures))]
     steps = server_epochs * -(-reference_batch_size // (population.batch_size or reference_batch_size))
-    # As an injected hyperparameter, the schedule counts its own steps, and not rounds.
-    adam = optax.inject_hyperparams(optax.adam)(optax.cosine_decay_schedule(server_learning_rate, steps))
+    adam = _annealed_adam(server_learning_rate, steps)
     groups = []
     for learner in (population.groups[numbers[0]].learner for numbers, _ in architectures):
         restart, update = optimizer_steps(adam, learner.trained)
@@ -104,6 +103,16 @@ def feddf(
         check_reference_training(problem, "feddf", reference_batch_size)
 
     return build_heterogeneous(population, init, step, message_bytes)._replace(check=check)
+
+
+def _annealed_adam(learning_rate: float, steps: int) -> optax.GradientTransformation:
+    """Make Adam with a cosine schedule that counts its own steps, because `set_schedule_count` resets others."""
+    schedule = optax.cosine_decay_schedule(learning_rate, steps)
+
+    def anneal(updates: PyTree, count: jax.Array, params: PyTree = None) -> tuple[PyTree, jax.Array]:
+        return jax.tree.map(lambda update: -schedule(count) * update, updates), count + 1
+
+    return optax.chain(optax.scale_by_adam(), optax.GradientTransformation(lambda params: jnp.int32(0), anneal))
 
 
 ALGORITHMS.add(

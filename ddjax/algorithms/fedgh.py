@@ -53,21 +53,24 @@ def fedgh(population: Population, *, server_learning_rate: float = 0.01, server_
         return heads.write(devices, head), head, phase, counts
 
     def message_bytes(problem: Problem) -> Traffic:
-        width = Heads(population, problem, "fedgh").width
-        layer = (width + 1) * population.outputs_count(problem) * working_dtype().itemsize
-        return Traffic(up={"prototype": class_means.class_mean_bytes(width)}, down={"last layer": layer})
+        heads = Heads(population, problem, "fedgh")
+        layer = (heads.width + heads.has_bias) * population.outputs_count(problem) * working_dtype().itemsize
+        return Traffic(up={"prototype": class_means.class_mean_bytes(heads.width)}, down={"last layer": layer})
 
     return build_heterogeneous(population, init, step, message_bytes)
 
 
 def _head_loss(head: Head, means: jax.Array, labels: jax.Array) -> jax.Array:
-    return optax.softmax_cross_entropy_with_integer_labels(means @ head.kernel + head.bias, labels)
+    return optax.softmax_cross_entropy_with_integer_labels(
+        means @ head.kernel + (0 if head.bias is None else head.bias), labels
+    )
 
 
 ALGORITHMS.add(
     HETEROGENEOUS(
         "fedgh",
         fedgh,
+        traits={"personal", "head"},
         settings={name: name for name in ("server_learning_rate", "server_epochs")},
         contents={
             "prototype": "the mean features of one class (one message per class)",

@@ -1,6 +1,7 @@
 """FedProto and FedTGP: devices of any architectures share a prototype (a typical feature vector) for each class."""
 
 from collections.abc import Callable
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -26,7 +27,8 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
     server's prototype of its class. A device sends the mean features of each class that it saw in its local steps, and
     the server averages these means with equal weights, as in the authors' code. If no device sends a mean for a class,
     the prototype of that class stays unchanged. A device predicts the class of the nearest prototype; its own last
-    layer is used only in training.
+    layer is used only in training. A last layer without a bias cannot compute distances, so the nearest prototype is
+    then the one at the smallest angle.
 
     Features are the inputs of the last layer, average-pooled to the feature width of the narrowest model. The authors'
     code collects features in the last local epoch; ddjax and the benchmark library HtFLlib collect them in all local
@@ -38,7 +40,7 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
 
     Raises:
       InputError: the task is regression, or a learner uses DP-SGD. The simulation raises this error later if the last
-        layer of a model is not a dense layer with a bias, or if it has as many inputs as outputs.
+        layer of a model is not a plain dense layer, or if it has as many inputs as outputs.
 
     Examples:
       >>> ddjax.fedproto(population).message_bytes(problem).up  # 64 features and a class, for each class
@@ -154,6 +156,8 @@ def _build_prototypes(
         # The nearest prototype has the largest `2 P·f − ‖P‖²`, so the last layer of a model can find it.
         means, present = prototypes
         nearest = Head(2 * means.T, jnp.where(present, -jnp.square(means).sum(1), _NEVER))
+        if not heads.has_bias:
+            nearest = Head(means.T * present / optax.safe_norm(means, 1e-12, axis=1), None)
         counts = class_means.count_class_means("prototype", turn.answers, sent, received)
         return heads.write(devices, nearest), (prototypes, heads.read(devices), params), phase, counts
 
@@ -166,9 +170,6 @@ def _build_prototypes(
 
 _CONTENTS = {"prototype": "the mean features of one class (one message per class)"}
 _SETTINGS = {name: name for name in ("extra_loss_weight", "server_learning_rate", "server_epochs")}
-ALGORITHMS.add(
-    HETEROGENEOUS("fedproto", fedproto, settings={"extra_loss_weight": "extra_loss_weight"}, contents=_CONTENTS)
-)
-ALGORITHMS.add(
-    HETEROGENEOUS("fedtgp", fedtgp, settings=_SETTINGS, contents=_CONTENTS, defaults={"server_learning_rate": 0.01})
-)
+_ENTRY = partial(HETEROGENEOUS, contents=_CONTENTS, traits={"personal", "head"})
+ALGORITHMS.add(_ENTRY("fedproto", fedproto, settings={"extra_loss_weight": "extra_loss_weight"}))
+ALGORITHMS.add(_ENTRY("fedtgp", fedtgp, settings=_SETTINGS, defaults={"server_learning_rate": 0.01}))

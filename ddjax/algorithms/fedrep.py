@@ -1,6 +1,7 @@
 """FedRep and FedPer: devices share the body of their models, and each keeps a head of its own."""
 
 import operator
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
@@ -15,7 +16,7 @@ from ddjax.learning import Phase, Population, single_group
 from ddjax.learning.layers import mark_last_layer, with_trainable_mask
 from ddjax.mixing import Compressor
 from ddjax.stacked import fill_missing
-from ddjax.types import Algorithm, Device, Learner, Mixer, Problem, PyTree
+from ddjax.types import Algorithm, Device, Mixer, Problem, PyTree
 
 
 def fedrep(
@@ -25,10 +26,12 @@ def fedrep(
     fraction: float = 1.0,
     head_steps: int = 10,
     compressor: Compressor | None = None,
+    head: Collection[str] = (),
 ) -> Algorithm:
     """FedRep (Collins, Hassani, Mokhtari, Shakkottai, ICML 2021, algorithm 1), or DePRL if a mixer is given.
 
-    The head is the last layer of a model, and the body is everything before it. In a round, a device receives the body.
+    The head is the last layer of a model (see `mark_last_layer`), and the body is the rest.
+    In a round, a device receives the body.
     The device first trains only its head, and then only the body. The body trains for the population's `local_steps` or
     `local_epochs`, and the head trains `head_steps` times as long. Both phases begin with a fresh optimizer. Only the
     body is sent, and the server averages the bodies with the weights of `fedavg`. A device predicts with the average
@@ -49,6 +52,7 @@ def fedrep(
         given.
       head_steps: number of steps (or epochs) on the head per step (or epoch) on the body, at least 1.
       compressor: compression of messages to and from the server, as in `ServerLink`; a mixer has its own compressor.
+      head: names of further layers that belong to the head, as in `mark_last_layer`.
 
     Raises:
       InputError: the devices have several architectures, or a numeric argument is outside the range given above.
@@ -63,14 +67,16 @@ def fedrep(
     group = single_group(population, "fedrep")
     check_number("head_steps", head_steps, 1)
 
+    mark_head = partial(mark_last_layer, group.learner, head=head)
+
     def body(params: PyTree, problem: Problem) -> PyTree:
         """Return `params` with `None` in place of the parameters of the last layer."""
-        return jax.tree.map(lambda head, leaf: None if head else leaf, mark_last_layer(group.learner, problem), params)
+        return jax.tree.map(lambda marked, leaf: None if marked else leaf, mark_head(problem), params)
 
     def train(
         key: jax.Array, round: jax.Array, devices: Device, received: PyTree, problem: Problem, ids: Any
     ) -> tuple[Device, PyTree, Phase]:
-        head, restart = mark_last_layer(group.learner, problem), jax.vmap(group.learner.restart)
+        head, restart = mark_head(problem), jax.vmap(group.learner.restart)
         head_key = jax.random.fold_in(key, population.size)
 
         def train_layers(key: jax.Array, devices: Device, trains: PyTree) -> tuple[Device, Phase]:
@@ -87,10 +93,12 @@ def fedrep(
         return devices._replace(params=trained.params), body(trained.params, problem), total
 
     algorithm = build_personalized(population, mixer, fraction, train, body, fill_missing, compressor)
-    return _needing_a_body(algorithm, group.learner, "fedrep")
+    return _needing_a_body(algorithm, mark_head, "fedrep")
 
 
-def fedper(population: Population, *, fraction: float = 1.0, compressor: Compressor | None = None) -> Algorithm:
+def fedper(
+    population: Population, *, fraction: float = 1.0, compressor: Compressor | None = None, head: Collection[str] = ()
+) -> Algorithm:
     """FedPer (Arivazhagan et al. 2019, algorithms 1 and 2): `fedavg`, but each device keeps its last layer.
 
     Unlike in `fedrep`, the last layer and the shared layers are trained at the same time. The paper also tries keeping
@@ -100,6 +108,7 @@ def fedper(population: Population, *, fraction: float = 1.0, compressor: Compres
       population: devices of one architecture with at least two layers.
       fraction: `C` in (0, 1], the fraction of the devices that take part in a round.
       compressor: compression of messages, as in `ServerLink`.
+      head: names of further layers that stay on the device, as in `mark_last_layer`.
 
     Raises:
       InputError: as in `fedrep`.
@@ -109,19 +118,18 @@ def fedper(population: Population, *, fraction: float = 1.0, compressor: Compres
       >>> ddjax.fedper(ddjax.Population([ddjax.Group(mlp, 8)], batch_size=32)).message_bytes(problem).up
       {'parameters': 33280}
     """
-    learner = single_group(population, "fedper").learner
-    algorithm = keep_local_layers(population, partial(mark_last_layer, learner), fraction, compressor)
-    return _needing_a_body(algorithm, learner, "fedper")
+    mark_head = partial(mark_last_layer, single_group(population, "fedper").learner, head=head)
+    return _needing_a_body(keep_local_layers(population, mark_head, fraction, compressor), mark_head, "fedper")
 
 
-def _needing_a_body(algorithm: Algorithm, learner: Learner, name: str) -> Algorithm:
+def _needing_a_body(algorithm: Algorithm, mark_head: Callable[[Problem], PyTree], name: str) -> Algorithm:
     def check(problem: Problem) -> None:
-        algorithm.check(problem)
-        if all(jax.tree.leaves(mark_last_layer(learner, problem))):
+        if all(jax.tree.leaves(mark_head(problem))):
             raise InputError(
-                f"{name} shares all layers except the last, but this model has only one layer; use a deeper model, "
-                "such as mlp"
+                f"{name} shares all layers except the head, but this model has only one layer, or --head names all; "
+                "use a deeper model, such as mlp"
             )
+        algorithm.check(problem)
 
     return algorithm._replace(check=check)
 
@@ -130,11 +138,14 @@ _PERSONAL = partial(
     AlgorithmEntry,
     build=fedrep,
     offers="",
-    traits={"personal"},
+    traits={"personal", "head"},
     family="personalized models",
-    contents=dict.fromkeys(("parameters", "value"), "parameters of all layers except the last"),
+    contents=dict.fromkeys(("parameters", "value"), "parameters of all layers except the head"),
 )
-_SETTINGS = {"head_steps": "head_steps"}
+_HEAD = {"head": "head"}
+_SETTINGS = {"head_steps": "head_steps"} | _HEAD
 ALGORITHMS.add(_PERSONAL("fedrep", settings=_SETTINGS | CLIENT_SETTINGS, uses=SAMPLING, sends="parameters"))
-ALGORITHMS.add(_PERSONAL(name="fedper", build=fedper, settings=CLIENT_SETTINGS, uses=SAMPLING, sends="parameters"))
+ALGORITHMS.add(
+    _PERSONAL(name="fedper", build=fedper, settings=_HEAD | CLIENT_SETTINGS, uses=SAMPLING, sends="parameters")
+)
 ALGORITHMS.add(_PERSONAL("deprl", settings=_SETTINGS, uses=(*TRAINING, *MIXING), mixes="parameters"))

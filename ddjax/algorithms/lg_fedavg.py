@@ -28,7 +28,7 @@ def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -
       compressor: compression of messages, as in `ServerLink`.
 
     Raises:
-      InputError: the last layer of a model is not a dense layer with a bias, or it has as many inputs as outputs. The
+      InputError: the last layer of a model is not a plain dense layer, or it has as many inputs as outputs. The
         error is raised by the simulation, not by this call.
 
     Examples:
@@ -62,6 +62,7 @@ ALGORITHMS.add(
     HETEROGENEOUS(
         "lg_fedavg",
         lg_fedavg,
+        traits={"personal", "head"},
         settings={"compressor": "compressor"},
         uses=WITH_SERVER,
         sends="parameters",

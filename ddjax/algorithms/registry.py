@@ -44,6 +44,7 @@ TRAITS = {
     "labels": "Devices label the whole reference set in every round, and add as many of these examples to each "
     "minibatch as it has private ones.",
     "reference_at_server": "Only the server uses the reference set, so devices do not receive it.",
+    "head": "The last layer of a model has a role of its own, so a run prints the parameters of this layer.",
     "personal": "Each device keeps a personalized model, which is not meant for other devices. If the algorithm offers "
     "`parameters`, they are those of a complete global model, in the field `common` of the state.",
 }

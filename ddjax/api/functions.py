@@ -28,6 +28,7 @@ from ddjax.experiments.sweeps.course import run_sweep
 from ddjax.experiments.sweeps.reporter import Reporter, SweepDisplay
 from ddjax.experiments.trained.run import RunCollector, TrainedRun
 from ddjax.experiments.training import PHASES, Caller, run_training
+from ddjax.registry import bound_objects
 
 
 def _say(text: str) -> None:
@@ -93,8 +94,8 @@ def train(
         raise InputError(f"callbacks takes a list of functions or of ddjax.Callback instances, got {callbacks!r}")
     observers = [item if isinstance(item, Callback) else MetricsLogger(item) for item in callbacks]
     caller = Caller(_say if verbose else lambda text: None, _warn, lambda: bool(signals.pending_signal()))
-    with errors_in_keywords(), read_keywords(keywords, sweeping=False) as (request, names):
-        collector = RunCollector(names.objects)
+    with errors_in_keywords():
+        request, collector = read_keywords(keywords, sweeping=False), RunCollector()
         waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
         with signals.handle_signals("ddjax.train", ends=False, second_raises=True), waits:
             outcome = run_training(request, [*[ProgressBar()] * verbose, collector, *observers], caller, Clock(PHASES))
@@ -102,7 +103,8 @@ def train(
         if number and number != signal.SIGINT:
             signal.raise_signal(number)  # the checkpoint is written, so the program may end
         if outcome.status == "complete":
-            return TrainedRun(outcome.folder, request.values["include"], objects=names.objects)
+            models = bound_objects(request.values["models"], request.values["proxy"])
+            return TrainedRun(outcome.folder, request.values["include"], objects=models)
     run = collector.run
     run.summary["seconds"] = outcome.seconds
     if outcome.status == "interrupted":
@@ -172,17 +174,17 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
         raise InputError("a sweep takes no callbacks, because its runs overlap in time; call ddjax.train in a loop")
     with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
         folder = Path(*folders or [temporary, "sweep"]).expanduser()
-        with read_keywords(keywords | {"sweep_dir": folder}, sweeping=True) as (request, names):
-            if request.values["scheduler"] and names.objects:
-                raise InputError("workers of a scheduler cannot receive Python objects; use files and include instead")
-            if not folders and (request.values["tensorboard"] or request.values["shard"] != "0/1"):
-                raise InputError("tensorboard and shard need a folder; set output_dir")
-            try:
-                run_sweep(request, _Reporter(verbose))
-            except KeyboardInterrupt:
-                if not (folder / "results.parquet").exists():
-                    raise
-                warnings.warn("the sweep was interrupted; the table has only the finished runs", stacklevel=2)
+        request = read_keywords(keywords | {"sweep_dir": folder}, sweeping=True)
+        if request.values["scheduler"] and any(bound_objects(*request.values[name]) for name in plan.LISTED):
+            raise InputError("workers of a scheduler cannot receive Python objects; use files and include instead")
+        if not folders and (request.values["tensorboard"] or request.values["shard"] != "0/1"):
+            raise InputError("tensorboard and shard need a folder; set output_dir")
+        try:
+            run_sweep(request, _Reporter(verbose))
+        except KeyboardInterrupt:
+            if not (folder / "results.parquet").exists():
+                raise
+            warnings.warn("the sweep was interrupted; the table has only the finished runs", stacklevel=2)
         return pd.read_parquet(folder / "results.parquet")
 
 

@@ -72,6 +72,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     client_fraction: Numbers
     proximal_weight: Numbers
     head_steps: Integers
+    head: Texts | Sequence[str]
     server_step_size: Numbers
     client_selection: Texts
     server_optimizer: Any

@@ -1,6 +1,5 @@
 """Parsing of command lines, with one flag per field of a settings class. Only this file imports absl."""
 
-import itertools
 import os
 import re
 import shlex
@@ -13,13 +12,13 @@ import jax
 from absl import flags
 
 from ddjax.cli import signals, streams
-from ddjax.cli.flag_files import expand_flag_files, inherited_flags, names_in_files
 from ddjax.cli.help_texts import full_help, help_on, main_help
 from ddjax.commands import command_invocation
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Field, GivenSettings, Sweep
 from ddjax.experiments.options.fields import setting_fields as fields_of
+from ddjax.experiments.options.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
 from ddjax.experiments.options.settings import Settings
 from ddjax.registry import describe_overridden
 
@@ -114,17 +113,6 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
     if replaced := _overridden_arguments(definitions, argv[1:]):
         print(f"note: --flagfile comes after {' '.join(replaced)}, and overrides it", file=sys.stderr)
     return CommandLine(values, present, arguments, inherited_flags(argv[1:]))
-
-
-def included_files(arguments: Sequence[str]) -> list[str]:
-    """List the `--include` files in the arguments and in their flag files, without parsing the other flags."""
-    files: list[str] = []
-    remainder = itertools.takewhile(lambda argument: argument != "--", expand_flag_files(arguments))
-    for argument in remainder:
-        flag, equals, value = argument.partition("=")
-        if flag in ("--include", "-include"):
-            files += [value] if equals else itertools.islice(remainder, 1)
-    return files
 
 
 def run_with_flags(

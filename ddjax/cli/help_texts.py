@@ -4,9 +4,9 @@ import re
 import textwrap
 from collections.abc import Iterable, Mapping
 
-from ddjax.cli.flag_files import PUBLISHED, bundled_flag_files
 from ddjax.errors import unknown_name_error
 from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, stored_name
+from ddjax.experiments.options.flag_files import PUBLISHED, bundled_flag_files
 from ddjax.experiments.options.resolution import used_by
 
 MAIN = (  # settings that most runs need, in any command

@@ -5,10 +5,11 @@ from typing import Any
 
 import numpy as np
 
-from ddjax.data.dataset import Column, Dataset, draw_test_split, unlabeled_dataset
+from ddjax.data.dataset import Column, Dataset, unlabeled_dataset
 from ddjax.data.examples import Examples, Splits
 from ddjax.data.labels import NEXT_TOKEN, check_task, join_names, read_targets
 from ddjax.data.limits import check_memory
+from ddjax.data.partitioning.clients import draw_test_rows
 from ddjax.data.preprocessing.arrays import check_examples, check_inputs, convert_inputs, index_owners
 from ddjax.data.preprocessing.audio import equalize_lengths
 from ddjax.data.preprocessing.images import decode_images
@@ -37,6 +38,20 @@ def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
     Raises:
       InputError: a split cannot be read, or a column, a shape or a value is unsuitable.
     """
+    options = options._replace(target_column=options.target_column or splits.target)
+    if not splits.clients or options.owner_key or options.unlabeled:
+        return _assemble(splits, options)
+    dataset = _assemble(
+        splits,
+        options._replace(partition=options.partition or "natural", devices=max(options.devices, len(splits.clients))),
+    )
+    if len(dataset.owners) == len(splits.clients):
+        local = splits.test_owner is not None and len(splits.test_owner) == len(dataset.y_test)
+        dataset = dataset._replace(owners=splits.clients, test_owner=splits.test_owner if local else None)
+    return dataset
+
+
+def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
     if options.task != NEXT_TOKEN:
         check_task(options.task)
     name = splits.training_split()
@@ -111,11 +126,11 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     check_memory(path, _BYTES_PER_LETTER * sum(map(len, texts)) + 16 * table.rows * len(roles.used))
     owner, owners = (None, ()) if options.unlabeled else read_owners(table, roles.owner)
     if options.task == NEXT_TOKEN:
-        dataset = from_documents(texts[:rows], texts[rows:], options.seed, path, owner, owners, notes)
+        dataset = from_documents(texts[:rows], texts[rows:], options, path, owner, owners, notes)
         return dataset._replace(columns=(Column(roles.input, "text"),))
-    train, test = np.split(np.arange(table.rows), [rows])
+    (train, test), positions = np.split(np.arange(table.rows), [rows]), None
     if not (len(test) or options.unlabeled):
-        train, test, split_notes = draw_test_split(rows, options.seed, path)
+        train, test, split_notes, positions = draw_test_rows(rows, path, options, owner)
         notes += split_notes
     names = [*([] if options.unlabeled else [target]), *(() if roles.input else roles.remaining)]
     parsed = parse_columns(table, names, target)
@@ -138,7 +153,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         )
     make = partial(
         Dataset, y_train=y[train], y_test=y[test], outputs=outputs, classes=classes, columns=columns,
-        owner=None if owner is None else owner[train], owners=owners,
+        owner=None if owner is None else owner[train], owners=owners, rows=positions,
     )  # fmt: skip
     if roles.input:
         return make(**text_attributes([texts[row] for row in train], [texts[row] for row in test], notes))
@@ -168,8 +183,10 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     if options.unlabeled:
         check_inputs(path, "train", train)
         return convert_inputs(path, unlabeled_dataset(train.x, notes=notes), train.kind, source)
+    positions = None
     if test is None:
-        training_rows, test_rows, split_notes = draw_test_split(rows, options.seed, path)
+        owner = train.owner if np.shape(train.owner) == (rows,) else None
+        training_rows, test_rows, split_notes, positions = draw_test_rows(rows, path, options, owner)
         check_examples(path, train, None, options.task)
         train, test, notes = train.select(training_rows), train.select(test_rows), notes + split_notes
     else:
@@ -177,7 +194,7 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     owner, owners = index_owners(path, options.owner_key or "owner", train)
     if options.task == NEXT_TOKEN:
         texts, tests = (decode_utf8(part.x, f"{path}: the inputs").tolist() for part in (train, test))
-        return from_documents(texts, tests, 0, path, owner, owners, notes)
+        return from_documents(texts, tests, options, path, owner, owners, notes)
     assert train.y is not None
     names = ("y_train", "y_test") if train.kind == "arrays" else ("the training set", "the test set")
     y_train, y_test, outputs, classes, target_notes = read_targets(
@@ -185,7 +202,7 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     )
     classes, notes = _name_classes(path, classes, train.classes), notes + target_notes
     dataset = Dataset(train.x, y_train, test.x, y_test, outputs, owner, classes=classes, notes=notes, owners=owners)
-    return convert_inputs(path, dataset, train.kind, source)
+    return convert_inputs(path, dataset._replace(rows=positions), train.kind, source)
 
 
 def _name_classes(path: str, labels: tuple[str, ...], names: tuple[str, ...]) -> tuple[str, ...]:

@@ -70,6 +70,10 @@ class Dataset(NamedTuple):
         replaced by column medians. `None` if no value is missing.
       source: JSON-serializable details of how texts, audio or LIBSVM columns were converted to inputs.
       raw: texts or audio from which the inputs were made; `None` for other kinds of input.
+      rows: `[M + T]` position in the user's data of each training example, and then of each test example. It is set
+        only if ddjax has drawn the test set for the partition `indices:FILE`, whose indices are such positions.
+      test_owner: owner of each test example `[T]`, as in `owner`, or −1 for no owner; `None` unless the owners have
+        their own test sets.
     """
 
     x_train: np.ndarray
@@ -87,6 +91,8 @@ class Dataset(NamedTuple):
     missing: tuple[np.ndarray, np.ndarray] | None = None
     source: Mapping[str, Any] = {}
     raw: Raw | None = None
+    rows: np.ndarray | None = None
+    test_owner: np.ndarray | None = None
 
     @property
     def next_token(self) -> bool:

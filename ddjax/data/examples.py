@@ -58,11 +58,18 @@ class Splits(NamedTuple):
       path: source of the dataset, for use in error messages.
       readers: name of each split → function that reads it.
       notes: messages to the user, such as the names of files that belong to no split.
+      clients: names of the clients, if the training split consists of one dataset per client; otherwise empty.
+      test_owner: `[T]` index in `clients` of the client that holds each test example, or −1 for no client; `None`
+        unless clients have their own test sets.
+      target: name of the target column, if the form of the data determines it; otherwise empty.
     """
 
     path: str
     readers: Mapping[str, Callable[[], Examples | Table]]
     notes: tuple[str, ...] = ()
+    clients: tuple[str, ...] = ()
+    test_owner: np.ndarray | None = None
+    target: str = ""
 
     def training_split(self) -> str:
         """Return the name of the training split; raise `InputError` if it is not clear which split this is."""

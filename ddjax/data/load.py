@@ -1,6 +1,7 @@
 """Lookup of datasets by name or by path."""
 
 import contextlib
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from ddjax.data.readers.formats import TYPED_TABLES, detect_format, is_leaf
 from ddjax.data.readers.memory import find_object_format
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError, missing_file_error, unknown_name_error
+from ddjax.registry import as_spec, bound_objects
 from ddjax.text_files import COMPRESSED_SUFFIXES, check_not_special_file
 
 # Functions that open files of other kinds, by the ending of the name.
@@ -30,6 +32,9 @@ _READERS = {
     ".sas7bdat": "pandas.read_sas",
     ".sav": "pandas.read_spss",
 }
+# Names that other tools use, in lower case and without separators. By its spelling, `fmnist` is closest to `femnist`.
+_OTHER_NAMES = dict.fromkeys(("fmnist", "fashion", "fashionmnist"), "fashion_mnist")
+_OTHER_NAMES |= {name: name for name in ("mnist", "cifar10", "cifar100", "femnist")}
 
 
 def find_dataset(spec: Any) -> DatasetEntry:
@@ -50,9 +55,11 @@ def find_dataset(spec: Any) -> DatasetEntry:
     """
     if not isinstance(spec, str | Path):
         return DATASETS[find_object_format(spec)]
-    spec = str(spec)
+    spec = as_spec(spec)
     by_name = {entry.name: entry for entry in DATASETS.entries() if not entry.form}
-    if (name := spec.partition(":")[0]) in by_name:
+    if bound_objects(name := spec.partition(":")[0]) and not DATASETS[name].form:
+        by_name[name] = DATASETS[name]
+    if name in by_name:
         if by_name[name].yields_to_path and Path(spec).exists():
             with contextlib.suppress(InputError):
                 return find_dataset(f"./{spec}")
@@ -80,6 +87,8 @@ def find_dataset(spec: Any) -> DatasetEntry:
         raise InputError(f"{spec!r} is {'a folder' if path.is_dir() else 'a file'} of unknown kind; {remedy}")
     if "/" in spec:
         raise missing_file_error(spec)
+    if standard := _OTHER_NAMES.get(re.sub("[-_ ]", "", spec.lower())):
+        raise InputError(f"unknown dataset {spec!r}; did you mean {standard!r}?")
     raise unknown_name_error(DATASETS.kind, spec, [*by_name, *(entry.usage for entry in paths)])
 
 
@@ -118,13 +127,13 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
         if entry.form:
             dataset = entry.build(options, str(spec) if isinstance(spec, Path) else spec)
         else:
-            dataset = DATASETS.parse(str(spec)).build(options)
+            dataset = DATASETS.parse(as_spec(spec)).build(options)
     refuse_masks(*dataset[:4])
     if not dataset.next_token:
         check_classes(dataset, source)
     if dataset.scaled or dataset.columns:  # no number is missing, or the notes name the columns
         return dataset
-    return dataset._replace(notes=(*dataset.notes, *array_notes(dataset)))
+    return dataset._replace(notes=tuple(dict.fromkeys((*dataset.notes, *array_notes(dataset)))))
 
 
 def open_dataset(spec: Any, options: ReadOptions) -> Splits | None:
@@ -132,7 +141,9 @@ def open_dataset(spec: Any, options: ReadOptions) -> Splits | None:
     entry = find_dataset(spec)
     if not entry.read:
         return None
-    arguments = [str(spec) if isinstance(spec, Path) else spec] if entry.form else DATASETS.parse(str(spec)).arguments
+    arguments = (
+        [str(spec) if isinstance(spec, Path) else spec] if entry.form else DATASETS.parse(as_spec(spec)).arguments
+    )
     return entry.read(_with_column_names(options), *arguments)
 
 

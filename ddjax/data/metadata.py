@@ -136,6 +136,7 @@ class Metadata(TypedDict):
     digest: NotRequired[str]
     files: NotRequired[dict[str, str]]
     legacy_models: NotRequired[bool]
+    legacy_inputs: NotRequired[bool]
     pretrained: NotRequired[dict[str, dict[str, Any]]]
     frozen: NotRequired[dict[str, str]]
     weights: NotRequired[dict[str, dict[str, Any]]]

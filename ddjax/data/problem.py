@@ -13,8 +13,15 @@ from ddjax.data.dataset import Dataset
 from ddjax.data.load import load_dataset
 from ddjax.data.metadata import Metadata, Rows, collect_notes, describe_owners, describe_problem
 from ddjax.data.new_examples import read_extra_test
+from ddjax.data.partitioning.clients import (
+    apply_index_file,
+    check_owners_remain,
+    find_local_tests,
+    keeps_owners_apart,
+    spare_last_examples,
+)
 from ddjax.data.partitioning.holdings import count_new_devices, index_partition, partition_examples
-from ddjax.data.partitioning.index_files import put_unlisted_first, read_index_file, select_listed
+from ddjax.data.partitioning.index_files import put_unlisted_first, select_listed
 from ddjax.data.partitioning.local_tests import hold_out_local_tests
 from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.partitioning.partitions import index_file
@@ -43,6 +50,10 @@ class Prepared(NamedTuple):
 
     problem: Problem
     facts: Metadata
+
+
+class NoReferenceError(InputError):
+    """A partition file gives all training examples to devices, so that none is left for the reference set."""
 
 
 _DEFAULT_READING = ReadOptions()
@@ -76,6 +87,7 @@ def make_problem(
     whole_owners: bool = True,
     extra_test: Any = None,
     reading: ReadOptions = _DEFAULT_READING,
+    keep_clients: bool = True,
 ) -> Problem:
     """Divide a dataset among the devices of a communication graph.
 
@@ -128,6 +140,8 @@ def make_problem(
         `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. This set is not used with
         `evaluate_on="validation"`.
       reading: settings with which the dataset was read; a path in `extra_test` is read with the same settings.
+      keep_clients: if true, the validation examples and the reference set leave an example to each owner that gets a
+        device of its own. False only serves to resume runs of commit 0fe83f4 and earlier.
 
     Raises:
       InputError: an argument is invalid or does not suit the dataset (see `prepare_problem`).
@@ -169,6 +183,7 @@ def make_problem(
         whole_owners=whole_owners,
         extra_test=extra_test,
         reading=reading,
+        keep_clients=keep_clients,
     ).problem
 
 
@@ -197,15 +212,23 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
       ((1037, 8, 8), 'float32')
     """
     options = SplitOptions(**choices)
-    network, dataset = as_network(network), load_dataset(dataset, seed=options.seed)
+    network = as_network(network)
+    dataset = load_dataset(dataset, seed=options.seed, partition=options.partition * options.keep_clients)
+    path, holders = (
+        index_file(options.partition),
+        network.devices + count_new_devices(options.new_devices, network.devices),
+    )
+    dataset, indices_in_file, file_notes = apply_index_file(path, dataset, holders) if path else (dataset, [], ())
     rng = np.random.default_rng(options.seed)
     order, tests = rng.permutation(len(dataset.x_train)), len(dataset.x_test)
-    path, unlisted = index_file(options.partition), len(order)
+    unlisted, owner, clients = len(order), np.asarray(dataset.owner), np.zeros(0, int)
     if path:
-        holders = network.devices + count_new_devices(options.new_devices, network.devices)
-        indices_in_file = read_index_file(path, len(order), holders)
         order, unlisted = put_unlisted_first(order, indices_in_file)
         original_rows = np.sort(order[options.validation_examples :])
+    elif options.keep_clients and dataset.owners and keeps_owners_apart(options.partition, owner, holders):
+        clients = np.unique(owner)
+        unlisted = max(len(order) - len(clients), options.validation_examples + 1)
+        order = spare_last_examples(order, options.validation_examples, owner)
     dataset, order = split_validation(dataset, order, options.validation_examples, options.evaluate_on)
     options = _with_reference_size(options, dataset, len(order), unlisted - options.validation_examples)
     _check_split_options(options, dataset, len(order), min(tests, len(dataset.x_test)))
@@ -217,16 +240,21 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         reference_rows, private = np.zeros(0, int), order
         unlabeled = references.draw_external_reference(dataset, options.reference_dataset, options.reference_size, rng)
     else:
+        if len(clients):  # a draw by class can reach any place in the order
+            reach = len(order) if options.reference_classes or options.reference_alpha else options.reference_size
+            order = spare_last_examples(order, reach, np.asarray(dataset.owner))
         choice = options.reference_size, rng, options.reference_classes, options.reference_alpha
         reference_rows, private = references.hold_out_reference(dataset, order, *choice)
+    if len(clients):
+        check_owners_remain(dataset, clients, private)
     # Draw `sample` in either case, so that the devices hold the same examples whether or not the test set is used.
     evaluated = slice(options.eval_examples or None)
     sample = rng.permutation(tests)[evaluated]
     test = sample if options.evaluate_on == "test" else np.arange(len(dataset.x_test))[evaluated]
-    listed, file_notes = select_listed(path, indices_in_file, original_rows[private]) if path else ([], ())
+    listed, lost_notes = select_listed(path, indices_in_file, original_rows[private]) if path else ([], ())
     parts, *new = partition_examples(dataset, y_train, private, network.devices, options, rng, listed)
-    owners = None
-    if dataset.owners and PARTITIONS.parse(options.partition).entry.by_owner:
+    owners, by_owner = None, PARTITIONS.parse(options.partition).entry.by_owner
+    if dataset.owners and by_owner:
         owners = describe_owners(dataset, parts, (new[0], new[1]), options.whole_owners)
     basis = dataset
     if options.new_devices:  # no median, scale or noise follows from the examples of new devices
@@ -270,6 +298,9 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         private_test=held_out_examples(*local_tests) if options.private_test else None,
         new_devices=held_out_examples(*new) if options.new_devices else None,
     )
+    has_local_tests = (path or by_owner) and options.evaluate_on == "test" and not options.private_test
+    if has_local_tests and (local := find_local_tests(dataset, [*parts], by_owner)):
+        problem = problem._replace(private_test=(prepare_rows(dataset.x_test, local[0]), y_test[local[0]], local[1]))
     if options.feature_shift:
         apply_shift(options.feature_shift, dataset, problem, len(sample), rng)
     if dataset.next_token:
@@ -279,8 +310,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     rows = Rows(order, private, reference_rows, test)
     metadata = describe_problem(dataset, problem, rows, (x_scaling, y_scaling), options)
     copied = None if options.reference_dataset is None else unlabeled
-    notes = [*collect_notes(dataset, problem, rows, x_scaling, options.evaluate_on, copied), *file_notes]
-    if path and any("drawn for testing" in note for note in dataset.notes):
+    notes = [*collect_notes(dataset, problem, rows, x_scaling, options.evaluate_on, copied), *file_notes, *lost_notes]
+    if path and dataset.rows is None and any("drawn for testing" in note for note in dataset.notes):
         notes.append(f"the indices in {path} count the training examples that this draw leaves, not rows of the data")
     if options.extra_test is not None and options.evaluate_on == "test":
         if options.feature_shift:
@@ -301,8 +332,8 @@ def _with_reference_size(options: SplitOptions, dataset: Dataset, total: int, un
 
     If the reference set is drawn from another dataset, check that this dataset is large enough and has matching inputs.
 
-    `total` is the number of training examples. With the partition `indices:FILE`, `unlisted` counts those that the file
-    does not list; otherwise, it equals `total`.
+    `total` is the number of training examples. `unlisted` counts those that no device needs: with the partition
+    `indices:FILE`, the examples that the file does not list.
     """
     source = options.reference_dataset
     if options.reference_source == "none":
@@ -312,7 +343,7 @@ def _with_reference_size(options: SplitOptions, dataset: Dataset, total: int, un
     size = options.reference_size or min(2000, total // 4, total if source is None else len(source.x_train))
     if not options.reference_size and not options.external:
         if unlisted < 1:
-            raise InputError(
+            raise NoReferenceError(
                 f"{index_file(options.partition)} leaves no training example for the reference set; to keep this "
                 "partition, set --reference_dataset to another dataset, or to none if the algorithm needs no reference "
                 "set; otherwise, --reference_size takes examples from the devices"

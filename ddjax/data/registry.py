@@ -34,6 +34,8 @@ class ReadOptions(NamedTuple):
       streamed: whether large training inputs may be streamed from disk (see `rows.Streamed`) instead of loaded.
       paths: whether to return the paths of images instead of their pixels, so that the images may differ in size.
       new: whether the examples are read for an already trained model; if so, no accompanying test file is read.
+      partition: partition that will divide the examples. A test set that ddjax draws leaves each owner an example for
+        `natural`, and avoids the listed examples for `indices:FILE`.
     """
 
     seed: int = 0
@@ -53,6 +55,7 @@ class ReadOptions(NamedTuple):
     streamed: bool = False
     paths: bool = False
     new: bool = False
+    partition: str = ""
 
 
 def _recognize_nothing(path: Path) -> bool:

@@ -76,7 +76,7 @@ MODULES = {
     "data.validation": "data.partitioning.validation",
     "experiments.benchmarks.benchmark": "cli.benchmark",
     "experiments.commandline": "cli",
-    "experiments.commandline.flag_files": "cli.flag_files",
+    "experiments.commandline.flag_files": "experiments.options.flag_files",
     "experiments.commandline.flags": "cli.flags",
     "experiments.commandline.help_texts": "cli.help_texts",
     "experiments.commandline.signals": "cli.signals",

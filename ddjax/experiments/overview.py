@@ -27,13 +27,15 @@ from ddjax.experiments.formatting.units import (
 )
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Role, setting_fields
 from ddjax.experiments.options.measurements import enabled_measurements
-from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE, has_own_learning_rate, unused_settings
+from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE, learns_from_reference, unused_settings
 from ddjax.experiments.storage import records
 from ddjax.learning import TASKS
-from ddjax.learning.optimizers import default_weight_decay
+from ddjax.learning.layers import mark_last_layer
+from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate
 from ddjax.mixing.registry import ON_GRAPH
-from ddjax.models import view_range
+from ddjax.models import by_name, view_range
 from ddjax.phrases import format_count
+from ddjax.schedules import is_complete_schedule
 from ddjax.simulation import Evaluation
 from ddjax.types import working_dtype
 
@@ -60,7 +62,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield (f"  adapters   {settings.adapters}: all devices share the pretrained parameters, which no device trains")
     for line in _describe_weights(experiment):
         yield (f"  weights    {line}")
-    for line in data_lines(experiment):
+    for line in (*_describe_outputs(experiment), *data_lines(experiment)):
         yield (f"  {line}")
     yield (f"  training   {_describe_training(experiment)}{_describe_reference_batch(experiment)}")
     if text := _describe_algorithm(experiment):
@@ -95,10 +97,22 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield (f"  not used:  {', '.join(f'--{ESTABLISHED_NAMES.get(name, name)}' for name in unused)}")
 
 
+def _describe_outputs(experiment: Experiment) -> Iterator[str]:
+    """Name the parameters of each model's head if the algorithm uses it, and say if a model returns probabilities."""
+    (entry, settings, _), problem = experiment.resolved, experiment.problem
+    experiment.population.outputs_count(problem)  # calls each model
+    for name, group in dict(zip(group_labels(settings), experiment.population.groups, strict=True)).items():
+        if "head" in entry.traits:
+            marked = by_name(mark_last_layer(group.learner, problem, settings.head))
+            yield f"head       {name}: {join_names([key for key in marked if marked[key]], 12)}"
+        if group.learner.returns_probabilities():
+            yield f"note       {name} ends with a softmax or a sigmoid, so the logarithms of its outputs are the logits"
+
+
 def _describe_algorithm(experiment: Experiment) -> str:
     """List the values of the settings that are specific to the algorithm, including values that the algorithm fixes."""
     entry, settings, used = experiment.resolved
-    fields, elsewhere = setting_fields(settings), {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy"}
+    fields, elsewhere = setting_fields(settings), {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy", "head"}
     return ", ".join(
         f"{name} {value}"
         for name in dict.fromkeys(entry.names)
@@ -112,10 +126,11 @@ def _describe_training(experiment: Experiment) -> str:
     settings = experiment.settings
     if has_own_learning_rate(settings.optimizer):
         text = "your Optax optimizer, with its own learning rate"
+    elif is_complete_schedule(settings.learning_rate_schedule):
+        text = f"{settings.optimizer}, with your Optax schedule over optimizer steps"
     else:
         text = f"{settings.optimizer}, learning rate {experiment.learning_rate:g}"
-    if settings.learning_rate_schedule != "constant":
-        text += f" ({settings.learning_rate_schedule})"
+        text += f" ({settings.learning_rate_schedule})" * (settings.learning_rate_schedule != "constant")
     if settings.learning_rate_warmup:
         text += f", warm-up of {format_count(settings.learning_rate_warmup, 'round')}"
     if radius := experiment.resolved.settings.sam_radius:
@@ -188,6 +203,14 @@ def data_lines(experiment: Experiment) -> list[str]:
         if examples["reference"]
         else "reference  none; disagreement is measured on the test inputs"
     )
+    settings = experiment.settings
+    withheld = examples["reference"] and reference["source"] == "the training data" and not settings.examples_per_device
+    if withheld and not (settings.audit or learns_from_reference(experiment.resolved.entry)):
+        remedy = "leave out --reference_size and " * bool(settings.reference_size) + "set --reference_dataset=none"
+        lines.append(
+            f"note       {settings.algorithm} uses no reference set, but {examples['reference']:,} training examples "
+            f"are withheld for it, as in distillation; {remedy} to give them to the devices"
+        )
     if duplicates := metadata["duplicates"]:
         kind = examples["evaluated_on"]
         lines.append(

@@ -1,6 +1,7 @@
 """The training loop that runs every experiment. Saving, displaying and early stopping are done by its callbacks."""
 
 import dataclasses
+import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -132,7 +133,11 @@ def run_experiment(
     def notify(event: str) -> bool:
         answers = [getattr(callback, event)(run) for callback in callbacks]
         # Loggers may return handles of their own, which must not stop a run.
-        return any(isinstance(answer, bool | np.bool_) and answer for answer in answers)
+        scalars = (
+            answer.item() if math.prod(getattr(answer, "shape", [0])) == 1 and hasattr(answer, "item") else answer
+            for answer in answers
+        )
+        return any(answer is True for answer in scalars)
 
     def advance(progress: Progress) -> None:
         run.progress = progress

@@ -1,6 +1,5 @@
 """Execution of one training run, used by both the function `ddjax.train` and the command `ddjax train`."""
 
-import dataclasses
 import gc
 import shlex
 import warnings
@@ -20,7 +19,13 @@ from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
 from ddjax.experiments.construction.experiment import build
 from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.options.fields import GivenSettings
-from ddjax.experiments.options.resolution import pin_added_settings, unused_settings
+from ddjax.experiments.options.objects import bind_components
+from ddjax.experiments.options.resolution import (
+    describe_replaced_zeros,
+    drop_unused_settings,
+    pin_added_settings,
+    unused_settings,
+)
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.overview import describe_experiment
 from ddjax.experiments.runner import Callback, RunState, run_experiment
@@ -105,12 +110,12 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
       InputError: a setting, a file or the folder is unsuitable.
       DivergedError: training diverged on a device.
     """
-    settings = request.take(Settings)
+    settings = bind_components(request.take(Settings))
     idle = unused_settings(settings, request.inherited)
-    settings = dataclasses.replace(settings, **{name: getattr(Settings(), name) for name in idle})
+    settings = drop_unused_settings(settings, idle)
     with recorded_models(restore_saved_settings(settings, request.present - {*idle})) as settings:
         settings.check()
-        settings = pin_added_settings(settings)
+        settings = pin_added_settings(bind_components(settings))  # a resumed run may name further components
         stores = caller.own_process or settings.output_dir
         for name in ("resume", "checkpoint_every", "tensorboard"):
             if getattr(settings, name) and not stores:
@@ -125,7 +130,13 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
             if folder and request.values["resume"] and not settings.resume:
                 caller.say(f"{str(folder.path)!r} holds no run to resume, so a new run starts there")
             if folder and folder.complete():
-                caller.say(f"the run in {str(folder.path)!r} is complete")
+                if (rounds := folder.early_stop()) is not None:
+                    caller.warn(
+                        f"a callback stopped the run in {str(folder.path)!r} early, after round {rounds:,}, and it has "
+                        "no checkpoint from which to continue"
+                    )
+                else:
+                    caller.say(f"the run in {str(folder.path)!r} is complete")
                 return Outcome("complete", folder.path, clock.seconds())
             with execution.precision_scope(settings):
                 return _train(settings, request, folder, callbacks, caller, clock)
@@ -166,6 +177,8 @@ def _train(
         reason = "" if resume else ", because the run had no checkpoint"
         lines.append(f"  resumed    at round {first_round:,}{reason}")
     caller.say("\n".join(lines))
+    for warning in describe_replaced_zeros(settings, request.present):
+        caller.warn(warning)
 
     path, summary = folder.path if folder else None, None
     writes = folder if jax.process_index() == 0 else None

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.errors import InputError
-from ddjax.learning.layers import find_last_layer
+from ddjax.learning.dataflow import find_last_layer
 from ddjax.models.parameters import by_name
 from ddjax.types import Learner, Problem, PyTree
 
@@ -27,6 +27,9 @@ def call_with_features(
     program, named = traced.jaxpr, by_name(params)
     layer = find_last_layer(program, [*named])
     matrices = [name for name in layer if named[name].ndim > 1]
+    matrices = [
+        name for name in matrices if len(matrices) == 1 or min(named[name].shape[:2]) > 1
+    ]  # not a weight's norm
     features = None
     if len(matrices) == 1:
         from_matrix, from_inputs = {id(program.invars[[*named].index(matrices[0])])}, {id(program.invars[-1])}
@@ -35,8 +38,11 @@ def call_with_features(
             reads_matrix = not from_matrix.isdisjoint(map(id, step.invars))
             if operands and reads_matrix:  # a tied matrix is read earlier, too, so the last reading counts
                 shape = operands[0].aval.shape
-                width = named[matrices[0]].size // shapes[0].shape[-1]
-                features = operands[0] if shape[:1] == x.shape[:1] and np.prod(shape[1:]) == width else None
+                size, classes = named[matrices[0]].size, shapes[0].shape[-1]
+                widths = (
+                    (size // classes, size) if classes == 2 else (size // classes,)
+                )  # two classes may have one logit
+                features = operands[0] if shape[:1] == x.shape[:1] and np.prod(shape[1:]) in widths else None
             if operands or reads_matrix:
                 (from_inputs if operands else from_matrix).update(map(id, step.outvars))
     extended = program.replace(outvars=[*program.outvars, *[features] * (features is not None)])

@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.errors import InputError
+from ddjax.learning.dataflow import find_last_layer
 from ddjax.learning.features import exact_matmul, feature_width, pooling_matrix
-from ddjax.learning.layers import find_last_layer
 from ddjax.learning.population import Population
 from ddjax.models.parameters import by_name, from_names
 from ddjax.types import Device, Learner, Problem, PyTree
@@ -19,10 +19,13 @@ Devices = tuple[Device, ...]
 
 
 class Head(NamedTuple):
-    """Last layer on `d` pooled features: `outputs = features @ kernel + bias`, with `kernel [d, K]` and `bias [K]`."""
+    """Last layer on `d` pooled features: `outputs = features @ kernel + bias`, with `kernel [d, K]` and `bias [K]`.
+
+    The bias is `None` if the last layer of any model has none.
+    """
 
     kernel: jax.Array
-    bias: jax.Array
+    bias: jax.Array | None
 
 
 class _HeadAccess:
@@ -40,9 +43,10 @@ class _HeadAccess:
 
     Attributes:
       learner: a learner that trains the model as if it had a pooling layer before its last layer.
+      bias: name of the last layer's bias; `None` if it has none.
 
     Raises:
-      InputError: the last layer is not a dense layer with a bias, or it has as many inputs as outputs.
+      InputError: the last layer is not a plain dense layer, or it has as many inputs as outputs.
     """
 
     def __init__(self, learner: Learner, problem: Problem, width: int, algorithm: str):
@@ -51,10 +55,17 @@ class _HeadAccess:
         example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
         named = by_name(params)
         layer = find_last_layer(jax.make_jaxpr(learner.outputs)(params, example).jaxpr, [*named])
-        if sorted(named[name].ndim for name in layer) != [1, 2]:
-            raise InputError(f"{algorithm} needs models whose last layer is a dense layer with a bias")
-        self._bias, self._kernel = sorted(layer, key=lambda name: named[name].ndim)
-        if named[self._bias].size == size:
+        classes = jax.eval_shape(learner.outputs, params, example).shape[-1]
+        *biases, self._kernel = sorted(layer, key=lambda name: named[name].ndim)
+        if sorted(named[self._kernel].shape) != sorted((size, classes)) or [
+            named[name].shape for name in biases
+        ] not in ([], [(classes,)]):
+            raise InputError(
+                f"{algorithm} needs models that end with a plain dense layer, with one output per class, but the last "
+                f"layer has the parameters {', '.join(layer)}"
+            )
+        self.bias = biases[0] if biases else None
+        if classes == size:
             raise InputError(
                 f"{algorithm} needs a last layer whose input and output sizes differ, but both are {size}; widen the "
                 "model"
@@ -76,15 +87,17 @@ class _HeadAccess:
         kernel = named[self._kernel].T if self._transposed else named[self._kernel]
         if self._pooling is not None:
             kernel = exact_matmul(invert(self._pooling).astype(kernel.dtype), kernel)
-        return Head(kernel, named[self._bias])
+        return Head(kernel, named[self.bias] if self.bias else None)
 
     def write(self, params: PyTree, head: Head) -> PyTree:
         """Replace the last layer in `params` by a head."""
         kernel = (
             head.kernel if self._pooling is None else exact_matmul(self._pooling.astype(head.kernel.dtype), head.kernel)
         )
-        layer = {self._kernel: kernel.T if self._transposed else kernel, self._bias: head.bias}
-        return from_names(by_name(params) | layer, params)
+        named = by_name(params) | {self._kernel: kernel.T if self._transposed else kernel}
+        if self.bias:
+            named[self.bias] = jnp.zeros_like(named[self.bias]) if head.bias is None else head.bias
+        return from_names(named, params)
 
 
 class Heads:
@@ -95,21 +108,24 @@ class Heads:
 
     Attributes:
       width: `d`, the common number of features.
+      has_bias: whether the heads have a bias, which requires one in the last layer of every model.
       population: the given population, changed so that each last layer is trained on the pooled features.
 
     Raises:
-      InputError: a last layer is not a dense layer with a bias, or has as many inputs as outputs.
+      InputError: a last layer is not a plain dense layer, or has as many inputs as outputs.
     """
 
     def __init__(self, population: Population, problem: Problem, algorithm: str):
         self.width = min(feature_width(group.learner, problem, algorithm) for group in population.groups)
         self._access = [_HeadAccess(group.learner, problem, self.width, algorithm) for group in population.groups]
+        self.has_bias = all(access.bias for access in self._access)
         groups = [group._replace(learner=a.learner) for group, a in zip(population.groups, self._access, strict=True)]
         self.population = dataclasses.replace(population, groups=groups)
 
     def read(self, devices: Devices) -> Head:
         """Return the heads of all devices, stacked."""
         heads = [jax.vmap(access.read)(stacked.params) for access, stacked in zip(self._access, devices, strict=True)]
+        heads = [head if self.has_bias else head._replace(bias=None) for head in heads]
         return jax.tree.map(lambda *parts: jnp.concatenate(parts), *heads)
 
     def write(self, devices: Devices, heads: Head) -> Devices:
@@ -119,7 +135,7 @@ class Heads:
         """
         written = []
         for access, stacked, (_, members) in zip(self._access, devices, self.population.members(), strict=True):
-            common = heads.bias.ndim == 1
+            common = heads.kernel.ndim == 2
             part = heads if common else jax.tree.map(lambda leaf, members=members: leaf[members], heads)
             params = jax.vmap(access.write, (0, None if common else 0))(stacked.params, part)
             written.append(stacked._replace(params=params))

@@ -1,12 +1,13 @@
 """Functions that find a model's last layer and normalization layers, and that restrict training to some layers."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection
 
 import jax
 from flax import nnx
-from jax.extend.core import Jaxpr
 
+from ddjax.errors import unknown_name_error
+from ddjax.learning.dataflow import find_last_layer
 from ddjax.models.parameters import by_name, from_names
 from ddjax.models.pytorch.graph import find_networks
 from ddjax.types import Device, Learner, Problem, PyTree
@@ -28,29 +29,32 @@ def find_normalization_layers(module: nnx.Module) -> frozenset[str]:
     )
 
 
-def mark_last_layer(learner: Learner, problem: Problem) -> PyTree:
-    """Mark the parameters of the layer that computes the outputs.
+def mark_last_layer(learner: Learner, problem: Problem, head: Collection[str] = ()) -> PyTree:
+    """Mark the parameters of the model's last matrix multiplication, and those that follow it.
 
-    This is the layer whose parameters the model uses last. The layer is found by tracing the model to a jaxpr, so the
-    names of the layers do not matter.
+    The multiplication is found by tracing the model to a jaxpr, so the names of the layers do not matter.
+
+    Args:
+      learner: learner of the model.
+      problem: problem with the shape of the inputs.
+      head: names of further layers or parameters to mark, such as `fc1` or `blocks.3`; or one text that joins them by
+        `+`.
 
     Returns:
-      A pytree with the structure of the parameters, whose leaves are true for that layer and false otherwise.
+      A pytree with the structure of the parameters, whose leaves are true for the marked parameters.
+
+    Raises:
+      InputError: the model has no layer with one of the names in `head`.
     """
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
-    layer = find_last_layer(jax.make_jaxpr(learner.outputs)(params, example).jaxpr, [*by_name(params)])
-    return from_names({name: name in layer for name in by_name(params)}, params)
-
-
-def find_last_layer(program: Jaxpr, names: Sequence[str]) -> list[str]:
-    """Return the names of the parameters of a model's last layer, which is the layer that the model uses last.
-
-    `program` is the model's jaxpr, with the inputs `(*parameters, x)`. `names` are the names of these parameters.
-    """
-    last_use = {id(variable): place for place, step in enumerate(program.eqns) for variable in step.invars}
-    _, last = max((last_use.get(id(variable), -1), number) for number, variable in enumerate(program.invars[:-1]))
-    return [name for name in names if name.rpartition(".")[0] == names[last].rpartition(".")[0]]
+    names = [*by_name(params)]
+    marked = find_last_layer(jax.make_jaxpr(learner.outputs)(params, example).jaxpr, names)
+    for layer in filter(None, head.split("+")) if isinstance(head, str) else head:
+        if not (members := [name for name in names if f"{name}.".startswith(f"{layer}.")]):
+            raise unknown_name_error("layer of the head", layer, {name.rpartition(".")[0] or name for name in names})
+        marked += members
+    return from_names({name: name in marked for name in names}, params)
 
 
 def with_trainable_mask(learner: Learner, trains: PyTree) -> Learner:

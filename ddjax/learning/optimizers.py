@@ -27,6 +27,15 @@ for _name, _factory in vars(optax).items():
         OPTIMIZERS.add(Entry(_name, _factory))
 
 
+class CompleteOptimizer(Entry):
+    """Registry entry for an Optax optimizer that a user has already built, including its learning rate."""
+
+
+def has_own_learning_rate(optimizer: str) -> bool:
+    """Return whether the optimizer with this name ignores the setting `learning_rate`."""
+    return optimizer in OPTIMIZERS and isinstance(OPTIMIZERS[optimizer], CompleteOptimizer)
+
+
 def build_optimizer(name: str, learning_rate: optax.Schedule, weight_decay: Any = None) -> optax.GradientTransformation:
     """Build an optimizer by name.
 
@@ -90,7 +99,8 @@ def set_schedule_count(optimizer: Any, count: jax.Array) -> Any:
     """
 
     def is_schedule(node: Any) -> bool:
-        return isinstance(node, optax.ScaleByScheduleState)
+        # The second class holds the count of a schedule in `optax.inject_hyperparams`.
+        return isinstance(node, optax.ScaleByScheduleState) or type(node).__name__ == "WrappedScheduleState"
 
     return jax.tree.map(
         lambda node: node._replace(count=jnp.asarray(count, jnp.int32)) if is_schedule(node) else node,

@@ -9,6 +9,7 @@ import optax
 from flax import nnx
 
 from ddjax.errors import InputError
+from ddjax.learning.dataflow import returns_probabilities
 from ddjax.learning.layers import find_normalization_layers
 from ddjax.models.kernels.operations import allow_kernels
 from ddjax.models.normalization import BatchNorm, weighted_examples
@@ -18,6 +19,7 @@ from ddjax.types import Device, PyTree, working_dtype
 
 # Random layers fold this number, or one just below it, into the key of a step; nothing else uses these numbers.
 _RNG_STREAM = 2**31 - 1
+_SMALLEST_PROBABILITY = 1e-18  # whose reciprocal, the slope of the logarithm, can still be squared in float32
 
 
 class PureModel:
@@ -31,6 +33,8 @@ class PureModel:
 
     Args:
       build: constructor of an NNX module `[B, …] → [B, K]`.
+      classifies: whether the outputs must be logits. Probabilities then become their logarithms, and a single logit `f`
+        for two classes becomes `(0, f)`.
 
     Attributes:
       definition: graph definition of the module in evaluation mode.
@@ -45,12 +49,15 @@ class PureModel:
       InputError: a Dropout layer has no key.
     """
 
-    def __init__(self, build: Callable[[nnx.Rngs], nnx.Module]):
+    def __init__(self, build: Callable[[nnx.Rngs], nnx.Module], classifies: bool = False):
         module = nnx.eval_shape(lambda: build(nnx.Rngs(0)))
         self._chance: Any = nnx.state(module, nnx.RngState)
         self._statistics = set(_leaves_by_path(_get_statistics(module)))
         self._build, self._allows_kernels = build, not hasattr(module, "without_kernels")
         self.has_statistics, self.is_random = bool(self._statistics), bool(jax.tree.leaves(self._chance))
+        self._classifies, self._probabilities = classifies, dict[bool, bool]()
+        # Tracing takes time, and the models of ddjax return logits.
+        self._inspected = classifies and any(_is_foreign(layer) for _, layer in nnx.iter_modules(module))
         self.is_causal = hasattr(module, "at_each_token")
         self.normalization = find_normalization_layers(module)
         self.frozen = ""
@@ -95,7 +102,23 @@ class PureModel:
     def outputs(self, params: PyTree, x: jax.Array) -> jax.Array:
         """Compute the outputs in evaluation mode: with the running statistics, and without randomness."""
         with allow_kernels(self._allows_kernels):
-            return self._module(self.definition, params, None)(x)
+            return self._to_logits(self._module(self.definition, params, None)(x), params, x, training=False)
+
+    def returns_probabilities(self) -> bool:
+        """Return whether a call so far has shown that the module ends with a softmax or a sigmoid."""
+        return any(self._probabilities.values())
+
+    def _to_logits(self, outputs: jax.Array, params: PyTree, x: jax.Array, training: bool) -> jax.Array:
+        if self._inspected and training not in self._probabilities:
+            definition = self._in_training if training else self.definition
+            with weighted_examples(None), allow_kernels(False):
+                traced = jax.make_jaxpr(lambda params, x: self._module(definition, params, None)(x))(params, x)
+            self._probabilities[training] = returns_probabilities(traced.jaxpr)
+        probabilities = self._probabilities.get(training, False)
+        outputs = outputs[:, None] if outputs.ndim == 1 else outputs
+        if self._classifies and outputs.shape[-1] == 1:
+            outputs = jnp.concatenate([1 - outputs if probabilities else jnp.zeros_like(outputs), outputs], -1)
+        return jnp.log(jnp.maximum(outputs, _SMALLEST_PROBABILITY)) if probabilities else outputs
 
     def trained_outputs(
         self,
@@ -134,7 +157,7 @@ class PureModel:
                 "padding would count as examples in running statistics of the model; use nnx.BatchNorm for them, or "
                 "set batch_size, and local_steps instead of local_epochs"
             )
-        return outputs, _get_statistics(module)
+        return self._to_logits(outputs, params, x, training=True), _get_statistics(module)
 
     def with_statistics(self, params: PyTree, statistics: PyTree) -> PyTree:
         """Replace the running statistics in `params`."""
@@ -174,6 +197,12 @@ def optimizer_steps(
         return Device(optax.apply_updates(device.params, changes), state)
 
     return restart, update
+
+
+def _is_foreign(layer: nnx.Module) -> bool:
+    """Return whether a user has written the computation of a layer."""
+    library = type(layer).__module__.partition(".")[0] in ("ddjax", "flax")
+    return not library or isinstance(layer, TorchModule | nnx.Sequential)
 
 
 def _get_statistics(module: nnx.Module) -> PyTree:

@@ -50,7 +50,8 @@ def supervised_learner(
 
     Args:
       model: constructor of an NNX module `[B, …] → [B, K]`, which may have layers such as `nnx.BatchNorm` and
-        `nnx.Dropout`. The learner switches the module between training and evaluation mode.
+        `nnx.Dropout`. The learner switches the module between training and evaluation mode. In classification, the
+        module may return logits, probabilities from a softmax, or one logit or sigmoid for two classes.
       optimizer: optimizer that is applied to the gradient of this loss.
       task: `CLASSIFICATION` or `REGRESSION`; `infer_task(problem.y)` returns the task that fits the data.
       distillation_weight: `ρ`, without the factor `T²` that Hinton, Vinyals, Dean (2015) advise.
@@ -94,7 +95,7 @@ def supervised_learner(
     check_number("temperature", temperature, MIN_TEMPERATURE)
     check_number("prior_adjustment", prior_adjustment)
     check_number("micro_batch", micro_batch)
-    pure = PureModel(model)
+    pure = PureModel(model, classifies=task is tasks.CLASSIFICATION)
     if pure.is_causal and (protected or prior_adjustment):
         name = "epsilon" if protected else "prior_adjustment"
         raise InputError(f"{name} does not work with models that predict next tokens; leave it out")
@@ -230,6 +231,7 @@ def supervised_learner(
         micro_batch=micro_batch,
         trained=pure.trained,
         frozen=pure.frozen,
+        returns_probabilities=pure.returns_probabilities,
         normalization=pure.normalization,
         training_outputs=lambda params, x, key: pure.trained_outputs(params, x, key)[0],
         features=lambda params, x: call_with_features(lambda params, x: (outputs(params, x), ()), params, x)[1],

@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 
+import numpy as np
 import scipy.sparse
 
-from ddjax.errors import unknown_name_error
+from ddjax.errors import InputError, unknown_name_error
 from ddjax.networks import Network, check_network, largest_consensus_step_size
 from ddjax.networks.spectrum import gershgorin_step_size
 from ddjax.types import NEEDS, TRAITS, Mixer
@@ -33,6 +34,13 @@ def check_mixing(mixer: Mixer, network: Network, weights: str = "", lossless: st
     for kind, names, accepted in (("need", mixer.needs, NEEDS), ("trait", mixer.traits, TRAITS)):
         for name in names - accepted.keys():
             raise unknown_name_error(f"{kind} of the mixer {mixer.name}", name, accepted)
+    if mixer.fewest > 1:
+        values = np.max([(matrix != 0).sum(1) + (matrix.diagonal() == 0) for matrix in network.sample_matrices()], 0)
+        if values.min() < mixer.fewest:
+            raise InputError(
+                f"{mixer.name} needs at least {mixer.fewest} values, but device {values.argmin()} has only "
+                f"{values.min()}, its own and those of its neighbours; use a denser graph, or tolerate fewer attackers"
+            )
     if "central" not in mixer.traits:
         check_network(
             network,

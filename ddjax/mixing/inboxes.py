@@ -24,7 +24,7 @@ def mixer_from_rule(rule: Callable[[jax.Array, jax.Array], jax.Array], **truths:
         0 of `values` is the device's own value, and the other rows are the values of its neighbours. `weights` contains
         the corresponding entries of the mixing matrix. A weight of 0 means that there is no such neighbour, or that its
         message is lost. Each message is flattened into one vector.
-      truths: values for the attributes `name`, `weights` and `needs` of the resulting `Mixer`.
+      truths: values for the attributes `name`, `weights`, `needs` and `fewest` of the resulting `Mixer`.
 
     Examples:
       >>> from ddjax.mixing.inboxes import mixer_from_rule
@@ -50,4 +50,4 @@ def mixer_from_rule(rule: Callable[[jax.Array, jax.Array], jax.Array], **truths:
             )
         return unflatten_stacked(mixed, x), state, one_message_per_link(network)
 
-    return uncompressed_mixer(mix, traits={"biased", "by_link"}, **truths)
+    return uncompressed_mixer(mix, traits={"biased", "by_link"}, rule=rule, **truths)

@@ -16,8 +16,9 @@ def krum(byzantine: int = 1, count: int = 1) -> Mixer:
 
     A device has `n` values: its own and those that it receives. The score of a value is the sum of its squared
     distances to the `n − f − 2` nearest other values. The result is the mean of the `m` values with the lowest scores:
-    Krum for `m = 1`, and otherwise Multi-Krum. The paper's guarantee needs `n > 2 f + 2`; if `n − f − 2 < 1`, the score
-    is the squared distance to the nearest other value.
+    Krum for `m = 1`, and otherwise Multi-Krum. The paper's guarantee needs `n > 2 f + 2`, so algorithms refuse a
+    graph with fewer neighbours. If lost messages leave `n − f − 2 < 1`, the score is the squared distance to the
+    nearest other value.
 
     Args:
       byzantine: `f`, the number of Byzantine senders to tolerate.
@@ -29,7 +30,8 @@ def krum(byzantine: int = 1, count: int = 1) -> Mixer:
       >>> print(mixed[:, 0])  # no device keeps the 3 of device 1
       [0. 0. 0. 0.]
     """
-    return mixer_from_rule(partial(select_by_krum, byzantine, count), name="krum", weights="links")
+    rule, fewest = partial(select_by_krum, byzantine, count), max(2 * byzantine + 3, count)
+    return mixer_from_rule(rule, name="krum", weights="links", fewest=fewest)
 
 
 def select_by_krum(byzantine: int, count: int, values: jax.Array, weights: jax.Array) -> jax.Array:
@@ -54,6 +56,6 @@ MIXERS.add(
         krum,
         (Argument("F", integer_in_range(), optional=True), Argument("M", integer_in_range(1), optional=True)),
         rule=lambda byzantine=1, count=1: partial(select_by_krum, byzantine, count),
-        fewest=lambda byzantine=1, count=1: max(2 * byzantine + 3, count),
+        fewest=lambda *arguments: krum(*arguments).fewest,
     )
 )

@@ -17,8 +17,9 @@ def trimmed_mean(trimmed: int) -> Mixer:
     """Take the coordinate-wise trimmed mean (Yin et al., ICML 2018), which tolerates `trimmed` Byzantine neighbours.
 
     In each coordinate, a device sorts its own value together with the values that it receives. It drops the `trimmed`
-    largest and the `trimmed` smallest values, and averages the rest with equal weights. If no value would remain, the
-    device trims fewer values, as in the code of He, Karimireddy, Jaggi (2022); the result is then the median.
+    largest and the `trimmed` smallest values, and averages the rest with equal weights. Algorithms refuse a graph on
+    which no value would remain. If lost messages have this effect, the device trims fewer values, as in the code of He,
+    Karimireddy, Jaggi (2022); the result is then the median.
 
     Args:
       trimmed: number of values to leave out at each end.
@@ -29,7 +30,8 @@ def trimmed_mean(trimmed: int) -> Mixer:
       >>> print(mixed[:, 0])  # each device leaves out the 3 of device 1
       [0. 0. 0. 0.]
     """
-    return mixer_from_rule(partial(coordinate_trimmed_mean, trimmed=trimmed), name="trimmed_mean", weights="links")
+    rule = partial(coordinate_trimmed_mean, trimmed=trimmed)
+    return mixer_from_rule(rule, name="trimmed_mean", weights="links", fewest=2 * trimmed + 1)
 
 
 def coordinate_trimmed_mean(values: jax.Array, weights: jax.Array, trimmed: int = 2**31 - 1) -> jax.Array:
@@ -75,5 +77,6 @@ MIXERS.add(
         trimmed_mean,
         (Argument("K", integer_in_range()),),
         rule=lambda trimmed: partial(coordinate_trimmed_mean, trimmed=trimmed),
+        fewest=lambda trimmed: trimmed_mean(trimmed).fewest,
     )
 )

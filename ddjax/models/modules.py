@@ -17,6 +17,7 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.models.hub import Pretrained, is_pretrained, load_language_model, load_pretrained
 from ddjax.models.mlp import mlp_entry
 from ddjax.models.pytorch import CausalTorchModule, Network, TorchModule
+from ddjax.models.pytorch.state import torch_state
 from ddjax.models.registry import ADAPTERS, MODELS, Activation, ModelEntry
 from ddjax.phrases import install_hint
 from ddjax.types import working_dtype
@@ -55,7 +56,7 @@ class NetworkEntry(ModelEntry):
     @property
     def convolutional(self) -> bool:
         """Whether the model has convolutions, determined by constructing an instance."""
-        return _has_convolutions(self.source)
+        return _inspect_source(self.source).convolutional
 
     @convolutional.setter
     def convolutional(self, value: bool) -> None:
@@ -85,7 +86,7 @@ def _candidate_layouts(input_shape: tuple[int, ...], tokens: bool = False) -> li
         return [one_channel._replace(image=True), stored]
     if len(input_shape) == 3:
         image = _Layout((input_shape[2], *input_shape[:2]), image=True)
-        return [image] if input_shape[2] <= 4 else [image, stored, one_channel]
+        return [image, stored] if input_shape[2] <= 4 else [image, stored, one_channel]
     return [stored, one_channel]
 
 
@@ -116,7 +117,7 @@ class Source:
         if self.ambiguous:
             raise InputError(f"several included files define {self.name!r}; rename it in one of them")
         if not self.constructs:
-            return self.source
+            return _without_wrappers(self.source)
         unknown = [name for name in _CHANNELS if self._requires(name) and name not in channels]
         if missing := [*required_arguments(self.parameters), *unknown]:
             raise InputError(
@@ -141,13 +142,21 @@ class Source:
                     "when it is called again; look for a default such as hidden_dims=[] that a constructor changes, "
                     "and pass a new list"
                 )
-        return model
+        return _without_wrappers(model)
 
     def _requires(self, name: str) -> bool:
         return name in self.parameters and self.parameters[name].default is inspect.Parameter.empty
 
 
-@functools.cache
+def _without_wrappers(model: Any) -> Any:
+    if not is_torch(model):
+        return model
+    from ddjax.models.pytorch.wrappers import bypass_wrappers
+
+    return bypass_wrappers(model)
+
+
+@functools.lru_cache(maxsize=64)
 def _channel_arguments(source: Source, input_shape: tuple[int, ...], layout: _Layout, outputs: int) -> dict[str, int]:
     """Return the keyword arguments that pass the number of input channels to the constructor of a model.
 
@@ -268,18 +277,13 @@ def add_networks(module: ModuleType) -> None:
 
     Models are the public PyTorch or Flax NNX module classes, and the public functions without `required_arguments`.
     """
-    present = {entry.name: entry for entry in MODELS.additions()}
     for name, value in [*vars(module).items()]:
         if getattr(value, "__module__", None) != module.__name__ or name.startswith("_"):
             continue
         is_module_class = isinstance(value, type) and (issubclass(value, nnx.Module) or is_torch(value))
         is_factory = inspect.isfunction(value) and not [*required_arguments(_signature_parameters(value))]
-        if not (is_module_class or is_factory):
-            continue
-        if (entry := present.get(name)) is None:
+        if (is_module_class or is_factory) and not MODELS.is_taken(name):
             MODELS.add(module_entry(value, name))
-        elif isinstance(entry, NetworkEntry) and entry.source.source is not value:
-            entry.source.ambiguous = True  # refused only if it is used, because it may be a helper of both files
 
 
 def module_features(
@@ -359,26 +363,59 @@ def check_embeddings(name: str, largest: int, length: int, outputs: int, adapter
     entry = MODELS[name]
     if isinstance(entry, NetworkEntry) and "rngs" not in entry.source.parameters and not is_pretrained(name):
         network = _convert_torch_module(entry.source, (length,), outputs, True, adapters, causal)
-        network.check_token_ids(np.full((2, length), largest, np.int64))
+        with torch_state():
+            network.check_token_ids(np.full((2, length), largest, np.int64))
 
 
-@functools.cache
-def _has_convolutions(source: Source) -> bool:
+class ModelTraits(NamedTuple):
+    """Properties of a user's model that determine how it is executed, and which inputs it gets.
+
+    Attributes:
+      convolutional: whether the model has convolutions.
+      embedding_rows: number of rows of its largest embedding; 0 if it has none.
+      has_trained_weights: whether it brings weights other than PyTorch's random initialization.
+    """
+
+    convolutional: bool = False
+    embedding_rows: int = 0
+    has_trained_weights: bool = False
+
+
+def inspect_model(name: str) -> ModelTraits:
+    """Return the traits of a user's model; a built-in model, or one from the Hub, gets the default traits."""
+    entry = MODELS[name]
+    return (
+        _inspect_source(entry.source) if isinstance(entry, NetworkEntry) and not is_pretrained(name) else ModelTraits()
+    )
+
+
+@functools.lru_cache(maxsize=64)
+def _inspect_source(source: Source) -> ModelTraits:
     defaults = {name: source.parameters[name].default for name in _WIDTHS if name in source.parameters}
     channels = {name: 3 for name in _CHANNELS if defaults.get(name) in (None, inspect.Parameter.empty)}
     if "rngs" in source.parameters:
         model = nnx.eval_shape(lambda: source._call(channels, 10, nnx.Rngs(0)))
-        return any(isinstance(layer, nnx.Conv) for _, layer in nnx.iter_modules(model))
-    source._call(channels, 10)  # a second call reveals a constructor whose later models differ from its first
-    model = source._call(channels, 10)
-    return is_torch(model) and any(hasattr(layer, "kernel_size") for layer in model.modules())
+        layers = [layer for _, layer in nnx.iter_modules(model)]
+        rows = max((layer.num_embeddings for layer in layers if isinstance(layer, nnx.Embed)), default=0)
+        return ModelTraits(any(isinstance(layer, nnx.Conv) for layer in layers), rows)
+    with torch_state():
+        # A second call reveals a constructor whose later models differ from its first.
+        first, model = (source._call(channels, 10) for _ in range(2))
+        if not is_torch(model):
+            return ModelTraits()
+        from ddjax.models.pytorch.wrappers import has_trained_weights
+
+        rows = max(getattr(layer, "num_embeddings", 0) for layer in model.modules())
+        return ModelTraits(
+            any(hasattr(layer, "kernel_size") for layer in model.modules()), rows, has_trained_weights(first, model)
+        )
 
 
 @functools.lru_cache(maxsize=64)
 def _convert_torch_module(
     source: Source, input_shape: tuple[int, ...], outputs: int, tokens: bool, adapters: str, causal: bool
 ) -> Network:
-    with waiting_for(f"converting {source.name} from PyTorch"):
+    with waiting_for(f"converting {source.name} from PyTorch"), torch_state():
         return _convert_in_first_layout(source, input_shape, outputs, tokens, adapters, causal)
 
 

@@ -68,7 +68,8 @@ def batch_norm(
       The normalized `x`, the new running mean and the new running variance.
 
     Raises:
-      InputError: `weighted_examples` has set example weights, but `x` does not have one row per example.
+      InputError: `x` has a single value per channel; or `weighted_examples` has set example weights, but `x` does not
+        have one row per example.
 
     Examples:
       >>> from ddjax.models.normalization import batch_norm, weighted_examples
@@ -79,6 +80,11 @@ def batch_norm(
       ([2.0], [2.0], [-1.0, 1.0])
     """
     axes = tuple(number for number in range(x.ndim) if number != axis % x.ndim)
+    if x.size == x.shape[axis]:
+        raise InputError(
+            "BatchNorm needs more than one value per channel in training; use a --batch_size and a "
+            "--reference_batch_size of at least 2, or LayerNorm"
+        )
     weight = weight_of_values(x, where)
     count: jax.Array | int
     if where is None and axes == (0, 1, 2) and kernels.kernels_accept(x):

@@ -67,7 +67,7 @@ def read_edges(path: str, devices: int, directed: bool) -> nx.Graph:
 def _parse_links(path: str, devices: int) -> list[tuple[tuple[int, int], int]]:
     """Return `((i, j), line number)` for each link of a file, with devices numbered as in the file."""
     lines = list(enumerate(re.split(r"\r\n|\r|\n", read_text(path, "edge file")), 1))
-    if (neighbours := _parse_adjacency_list(lines, devices)) is not None:
+    if (neighbours := _parse_adjacency_list(path, lines, devices)) is not None:
         return neighbours
     links = []
     lines = [(number, line) for number, line in lines if not _BLANK_OR_COMMENT.fullmatch(line)]
@@ -86,33 +86,49 @@ def _parse_links(path: str, devices: int) -> list[tuple[tuple[int, int], int]]:
     return links
 
 
-def _parse_adjacency_list(lines: list[tuple[int, str]], devices: int) -> list[tuple[tuple[int, int], int]] | None:
+def _parse_adjacency_list(
+    path: str, lines: list[tuple[int, str]], devices: int
+) -> list[tuple[tuple[int, int], int]] | None:
     """Return the links of a file that lists the neighbours of each device; `None` for a file in another format.
 
-    In a NetworkX adjacency list, each line has a device, followed by its neighbours. In a METIS file, the first line
-    has the numbers of devices and links, and the `i`-th line after it lists the neighbours of device `i`. METIS numbers
-    the devices from 1.
+    In a NetworkX adjacency list, each line has a device, followed by its neighbours.
     """
-    lines = [(number, line.split("#")[0]) for number, line in lines if not line.lstrip().startswith(("#", "%"))]
-    while lines and not lines[-1][1].strip():
-        lines.pop()
-    if len(lines) != devices + 1 and all(len(line.split()) in (0, 2) for _, line in lines):
-        return None  # a list of links
-    rows = [(number, line.split()) for number, line in lines]
-    if not all(_DEVICE.fullmatch(text) for _, texts in rows for text in texts):
+    rows = [(number, texts) for number, line in lines if (texts := re.split("[#%]", line)[0].split())]
+    if not rows or not all(_DEVICE.fullmatch(text) for _, texts in rows for text in texts):
         return None
     numbers = [(number, [int(text) for text in texts]) for number, texts in rows]
-    head, body = (numbers[0][1], numbers[1:]) if numbers else ([], [])
-    if len(head) in (2, 3) and head[0] == devices == len(body) and sum(len(row) for _, row in body) == 2 * head[1]:
-        links = [((device, neighbour), number) for device, (number, row) in enumerate(body, 1) for neighbour in row]
-        if _is_bidirectional(links):
-            return links
-    numbers = [(number, row) for number, row in numbers if row]
+    if links := _parse_metis(path, numbers, devices):
+        return links
     widths = {len(row) for _, row in numbers}
     if widths <= {2} or not len({row[0] for _, row in numbers}) == len(numbers) == devices:
         return None
     links = [((row[0], neighbour), number) for number, row in numbers for neighbour in row[1:]]
     return links if widths != {3} or _is_bidirectional(links) else None  # otherwise, the third number may be a weight
+
+
+def _parse_metis(path: str, rows: list[tuple[int, list[int]]], devices: int) -> list[tuple[tuple[int, int], int]]:
+    """Return the links of a METIS file, given its lines of numbers; an empty list for a file in another format.
+
+    The first line has the numbers of devices and links, and may have a code that announces weights. The `i`-th line
+    after it lists the neighbours of device `i`. METIS numbers the devices from 1, and some other tools from 0.
+
+    Raises:
+      InputError: it is a METIS file with weights, or with another number of devices.
+    """
+    (_, head), *body = rows
+    if not 2 <= len(head) <= 4 or head[0] != len(body):
+        return []
+    if len(head) > 2 and head[2] in (1, 10, 11, 100, 101, 110, 111) and sum(len(row) for _, row in body) > 2 * head[1]:
+        if {len(row) for _, row in rows} == {3}:  # more likely a list of links with weights
+            return []
+        raise InputError(f"{path} is a METIS file with weights; remove them, or use --topology=matrix:FILE")
+    for first in (1, 0):
+        links = [((device, end), number) for device, (number, row) in enumerate(body, first) for end in row]
+        if len(links) == 2 * head[1] and _is_bidirectional(links):
+            if head[0] != devices:
+                raise InputError(f"{path} is a METIS file with {head[0]} nodes, but there are {devices} devices")
+            return links
+    return []
 
 
 def _is_bidirectional(links: list[tuple[tuple[int, int], int]]) -> bool:

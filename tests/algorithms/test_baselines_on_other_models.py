@@ -36,7 +36,7 @@ def test_features_are_what_pytorch_passes_to_the_last_layer():
 
 def test_a_model_that_ends_without_a_dense_layer_has_no_features():
     def model(rngs):
-        return nnx.Sequential(nnx.Linear(5, 3, rngs=rngs), nnx.LayerNorm(3, rngs=rngs))
+        return nnx.LayerNorm(5, rngs=rngs)
 
     learner = ddjax.supervised_learner(model, optax.sgd(0.1))
     assert learner.features(learner.init(jax.random.key(0)).params, np.ones((2, 5), "f")) is None

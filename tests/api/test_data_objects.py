@@ -32,7 +32,7 @@ def test_each_device_holds_its_own_dataset(kind):
     data = {"train": [form(kind, slice(n * 4, n * 4 + 4)) for n in range(12)], "test": form(kind, slice(48, 60))}
     wrapped = wrap_dataset(data, str)
     dataset = wrapped.entry.build(ReadOptions(target_column="animal" * ("target_column" in wrapped.entry.uses)))
-    assert (wrapped.entry.name, wrapped.devices, dataset.classes) == (kind, 12, ("cat", "dog", "eel"))
+    assert (wrapped.entry.name, wrapped.implied["devices"], dataset.classes) == (kind, 12, ("cat", "dog", "eel"))
     np.testing.assert_allclose(np.concatenate([dataset.x_train, dataset.x_test]), X, atol=1e-6)
     np.testing.assert_array_equal(dataset.owner, np.arange(48) // 4)
     assert wrapped.digest == wrap_dataset(data, str).digest != wrap_dataset(data["train"], str).digest
@@ -50,7 +50,6 @@ def test_a_table_trains_and_predicts(kind):
     ("data", "message"),
     [
         (X, r"got a ndarray; pass the inputs with their targets, as \(x, y\)"),
-        (type("DataLoader", (), {})(), "got a DataLoader; pass its attribute dataset"),
         ((X, Y[:5]), "the same number of examples, got 60 and 5"),
         ([(X, Y), FRAME], "of one kind"),
         ({"training": (X, Y)}, "needs the key 'train'"),

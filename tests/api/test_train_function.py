@@ -18,7 +18,7 @@ import ddjax
 from ddjax.api.keywords import SweepKeywords, TrainKeywords
 from ddjax.api.translation import in_keywords
 from ddjax.cli import predict
-from ddjax.experiments.objects import digest_code
+from ddjax.experiments.options.code_digests import digest_code
 from ddjax.models import MODELS
 
 SMALL = {"rounds": 6, "eval_every": 3, "devices": 4, "models": "linear", "verbose": False}

@@ -96,6 +96,7 @@ def write_torchvision(name, root):
     return folder
 
 
+MNIST_COMMIT = "77f3279092a1c1579b2250db8eafed0ad422088c"
 HUB = {
     "mnist": ("ylecun/mnist", "mnist", "image", "label"),
     "fashion_mnist": ("zalando-datasets/fashion_mnist", "fashion_mnist", "image", "label"),
@@ -188,8 +189,11 @@ def test_files_are_downloaded_once(tmp_path, monkeypatch, caplog):
     requests = []
 
     class Hub(http.server.SimpleHTTPRequestHandler):
+        def do_HEAD(self):
+            return super().do_HEAD() if len(requests) > 1 else self.send_error([503, 429][len(requests)])
+
         def end_headers(self):
-            self.send_header("X-Repo-Commit", COMMIT)
+            self.send_header("X-Repo-Commit", MNIST_COMMIT)
             self.send_header("ETag", hashlib.sha1(self.path.encode()).hexdigest())
             if "mnist" not in self.path:
                 self.send_header("X-Error-Code", "EntryNotFound")
@@ -198,7 +202,7 @@ def test_files_are_downloaded_once(tmp_path, monkeypatch, caplog):
         def log_message(self, *arguments):
             requests.append(self.command)
 
-    write_hub("mnist", lambda repository, file: Path("hub/datasets", repository, "resolve/main", file))
+    write_hub("mnist", lambda repository, file: Path("hub/datasets", repository, "resolve", MNIST_COMMIT, file))
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), partial(Hub, directory=tmp_path / "hub")) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         address = f"http://127.0.0.1:{server.server_port}"
@@ -214,6 +218,7 @@ def test_files_are_downloaded_once(tmp_path, monkeypatch, caplog):
             requests.clear()
             assert_arrays(ddjax.load_dataset("mnist", data_dir="mine"), "mnist")
             assert not requests
+            requests += ["no longer busy"] * 2
             with pytest.raises(InputError, match=r"the download of uoft-cs/cifar10 .* failed \(404"):
                 ddjax.load_dataset("cifar10")
         finally:
@@ -223,6 +228,17 @@ def test_files_are_downloaded_once(tmp_path, monkeypatch, caplog):
     with pytest.raises(InputError, match="cannot be reached"):  # the server has closed its port
         ddjax.load_dataset("cifar10")
     assert not caplog.records
+
+
+@pytest.mark.parametrize("data_dir", ["", "dataset", "dataset/Cifar10", "dataset/Cifar10/rawdata/cifar-10-batches-py"])
+def test_the_raw_data_of_pfllib_are_found(data_dir):
+    write_torchvision("cifar10", Path("dataset/Cifar10/rawdata"))
+    assert_arrays(ddjax.load_dataset("cifar10", data_dir=data_dir), "cifar10")
+
+
+def test_fmnist_is_not_femnist():
+    with pytest.raises(InputError, match="did you mean 'fashion_mnist'"):
+        ddjax.load_dataset("fmnist")
 
 
 def test_a_damaged_download_is_named():

@@ -154,3 +154,9 @@ def test_a_dataframe_costs_little_more_than_its_arrays():
 
     assert min(cpu_time(frame, target_column="y") for _ in range(3)) < 5 * min(cpu_time((x, y)) for _ in range(3))
     assert peak_bytes(100_000) <= 10 * peak_bytes(10_000)
+
+
+def test_an_ignored_column_of_json_may_change_its_type(tmp_path):
+    rows = [{"x": n, "y": n % 2, "extra": {"a": 1} if n < 1000 else [n]} for n in range(1200)]
+    pd.DataFrame(rows).to_json(tmp_path / "a.jsonl", orient="records", lines=True)
+    assert ddjax.load_dataset(tmp_path / "a.jsonl", target_column="y", ignore_columns="extra").x_train.shape == (960, 1)

@@ -135,6 +135,8 @@ def test_an_included_module_runs_in_ddjax_and_in_pytorch(tmp_path):
     ],
 )
 def test_mistakes_are_one_line(flags, says, tmp_path, capsys):
+    if "--baseline=torch" in flags:
+        pytest.importorskip("torch")
     assert call(*flags, f"--output={tmp_path / 'rows.json'}") == 2
     assert says in one_line(capsys)
     assert not list(tmp_path.iterdir())

@@ -7,11 +7,11 @@ import pytest
 from commands import cells
 
 from ddjax.cli import train
-from ddjax.cli.flag_files import bundled_flag_files, expand_flag_files
 from ddjax.cli.flags import parse_command_line
 from ddjax.errors import InputError
 from ddjax.experiments import Settings
 from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.flag_files import bundled_flag_files, expand_flag_files
 from ddjax.experiments.sweeps.plan import SweepSettings, list_fields
 
 # Flag files of earlier versions, which commands, notes and papers may name.

@@ -32,6 +32,18 @@ def grown(request, tmp_path_factory):
 
 
 @pytest.mark.slow
+def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch):
+    out = copied("0fe83f4", "sweeps/systems", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    assert (
+        call(*SYSTEMS, f"--algorithm={ALGORITHMS['442a648']}", "--private_test=0.3", "--seeds=3", f"--sweep_dir={out}")
+        == 0
+    )
+    columns, then = ["cell", "round", "disagreement"], unpacked("0fe83f4") / "undisturbed/sweeps/systems.csv"
+    pd.testing.assert_frame_equal(pd.read_csv(out / "results.csv")[columns], pd.read_csv(then)[columns], rtol=1e-3)
+
+
+@pytest.mark.slow
 def test_a_stored_sweep_grows_and_keeps_its_cells(grown):
     """The table has the numbers that the released version itself had with three seeds."""
     commit, out = grown

@@ -47,6 +47,23 @@ def test_a_graph_is_the_same_in_every_form(tmp_path, form):
     assert "repeated" not in built.note
 
 
+@pytest.mark.parametrize("first", [0, 1])
+@pytest.mark.parametrize("gap", ["\n", "\n\n"])
+def test_a_ring_in_metis_format_is_no_list_of_links(tmp_path, first, gap):
+    lines = ["5 5", *(f"{(n - 1) % 5 + first} {(n + 1) % 5 + first}" for n in range(5))]
+    (tmp_path / "graph").write_text(gap.join(lines))
+    built = build_topology(f"edges:{tmp_path}/graph", 5)
+    np.testing.assert_allclose(built.network.dense(), build_topology("ring", 5).network.dense())
+    with pytest.raises(InputError, match="METIS file with 5 nodes, but there are 6 devices"):
+        build_topology(f"edges:{tmp_path}/graph", 6)
+
+
+def test_weights_in_metis_format_are_refused(tmp_path):
+    (tmp_path / "graph").write_text("3 2 001\n2 7\n1 7 3 9\n2 9\n")
+    with pytest.raises(InputError, match="METIS file with weights"):
+        build_topology(f"edges:{tmp_path}/graph", 3)
+
+
 def excel(path):
     pd.DataFrame(WEIGHTS).to_csv(path, sep=";", decimal=",", header=False, index=False, encoding="utf-8-sig")
 

@@ -19,50 +19,69 @@ from ddjax.text_files import LARGEST, check_not_special_file, read_content, read
 
 
 def read_index_file(path: str, examples: int, devices: int) -> list[np.ndarray]:
-    """Read the indices of each device's training examples, which count from 0.
+    """Read the indices of each device's training examples; see `read_client_indices`."""
+    return read_client_indices(path, examples, devices)[0]
+
+
+def read_client_indices(
+    path: str, examples: int, devices: int, with_tests: int = 0
+) -> tuple[list[np.ndarray], list[np.ndarray]]:
+    """Read the indices of each device's training and test examples, which count from 0.
 
     A `.json`, `.pkl` or `.npy` file holds a list with the indices of each device, or a dict from devices to indices. A
     `.npz` file has one array per device, and any other file is read as text with one line per device. Named devices are
     sorted by the numbers in their names. Alternatively, the file may hold a single list with one integer per training
-    example: the device of that example, or −1 for no device.
+    example: the device of that example, or −1 for no device. In the files of FL-bench, each device has a dict with the
+    keys `train` and `test`.
 
     Args:
       path: path of the file.
-      examples: number `M` of training examples.
-      devices: number of devices that the file must have.
+      examples: number `M` of examples that the indices count.
+      devices: number of devices of the run, which tells a single list of devices from the indices of a single device.
+      with_tests: number of examples that the indices count if the file has such dicts; 0 for `examples`.
+
+    Returns:
+      The training indices of each device; and the test indices of each device, followed by those of the clients that
+        have no training examples. The second list is empty if the file lists no test example.
 
     Raises:
-      InputError: the file cannot be read, has the wrong number of devices, leaves a device without examples, or has an
-        index that no training example has.
+      InputError: the file cannot be read, leaves a device without examples, or has an index that no example has.
     """
     content = _load_file(path)
     if isinstance(content, np.ndarray) and content.dtype == object:
         content = content.tolist()
+    if isinstance(content, Mapping) and "data_indices" in content:
+        content = content["data_indices"]
     if isinstance(content, Mapping):
         groups = {str(name): content[name] for name in sorted(content, key=_natural_sort_key)}
     elif isinstance(content, list | tuple) or np.ndim(content):
         groups = {str(n): group for n, group in enumerate(content)}
     else:
         raise InputError(f"{path} must hold a list of indices for each device, but holds a {type(content).__name__}")
-    if len(groups) == 1 and devices > 1 and np.shape(_as_indices(path, *next(iter(groups.items())))) == (examples,):
+    tests: dict[str, np.ndarray] = {}
+    if groups and all(isinstance(group, Mapping) and "train" in group for group in groups.values()):
+        tests = {name: _as_indices(path, name, group.get("test", [])) for name, group in groups.items()}
+        evaluates = [name for name, group in groups.items() if len(tests[name]) or len(group.get("val", []))]
+        groups = {
+            name: group["train"] for name, group in groups.items() if len(group["train"]) or name not in evaluates
+        }
+        tests = {name: tests[name] for name in (*groups, *tests)} if any(map(len, tests.values())) else {}
+        examples = with_tests if tests and with_tests else examples
+    elif len(groups) == 1 and devices > 1 and np.shape(_as_indices(path, *next(iter(groups.items())))) == (examples,):
         groups = _group_by_device(path, next(iter(groups.values())), examples)
     elif groups and all(np.isscalar(group) for group in groups.values()):
         groups = _group_by_device(path, list(groups.values()), examples)
-    parts = [_as_indices(path, name, group) for name, group in groups.items()]
-    for name, part in zip(groups, parts, strict=True):
-        if not len(part):
+    parts = {name: _as_indices(path, name, group) for name, group in groups.items()}
+    for name, part in (*parts.items(), *tests.items()):
+        if not len(part) and part is parts.get(name):
             raise InputError(f"{path} gives device {name} no example; remove this device from the file")
         if len(outside := part[(part < 0) | (part >= examples)]):
+            kind, rule = ("examples", "") if tests else ("training examples", "; test examples cannot be listed")
             raise InputError(
-                f"{path} gives device {name} the index {outside[0]}, but the {examples:,} training examples have the "
-                f"indices 0 to {examples - 1}; test examples cannot be listed"
+                f"{path} gives device {name} the index {outside[0]}, but the {examples:,} {kind} have the indices 0 to "
+                f"{examples - 1}{rule}"
             )
-    if len(parts) != devices:
-        raise InputError(
-            f"{path} lists the examples of {format_count(len(parts), 'device')}, but the run has {devices:,}, "
-            "including new devices; set --devices accordingly"
-        )
-    return parts
+    return [*parts.values()], [*tests.values()]
 
 
 def _load_file(path: str) -> Any:

@@ -33,6 +33,7 @@ class SplitOptions(NamedTuple):
     whole_owners: bool = True
     extra_test: Any = None
     reading: ReadOptions = ReadOptions()
+    keep_clients: bool = True
 
     @property
     def external(self) -> bool:

@@ -7,8 +7,11 @@ from typing import Any
 import jax
 import numpy as np
 
-from ddjax.data.dataset import Dataset, draw_test_split
+from ddjax.data.dataset import Dataset
+from ddjax.data.partitioning.clients import draw_test_rows
+from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.tokens import build_vocabulary, text_attributes, with_next_tokens
+from ddjax.data.registry import ReadOptions
 from ddjax.types import Problem
 
 LONGEST = 48  # words of an example; few texts of this length exceed 64 tokens of a pretrained tokenizer
@@ -18,7 +21,7 @@ _WORD = re.compile(r"\S+")
 def from_documents(
     train: Sequence[str],
     test: Sequence[str],
-    seed: int,
+    options: ReadOptions,
     source: str,
     owner: np.ndarray | None = None,
     owners: tuple[str, ...] = (),
@@ -29,7 +32,7 @@ def from_documents(
     Args:
       train: texts for training; a text of more than 48 words becomes several examples.
       test: texts for testing; if there are none, a fifth of the examples is drawn for testing.
-      seed: seed for drawing the test examples.
+      options: seed and partition, for drawing the test examples.
       source: source of the texts, for use in error messages.
       owner: owner (such as the author) of each training text, as an index into `owners`.
       owners: names of the owners.
@@ -41,11 +44,16 @@ def from_documents(
     (texts, rows), (tests, _) = _chunk_texts(train), _chunk_texts(test)
     if len(texts) > len(train):
         notes += (f"texts of more than {LONGEST} words are cut, and each part is an example",)
+    positions = None
     if not tests:
-        order, tested, about = draw_test_split(len(texts), seed, source)
+        if index_file(options.partition) and len(texts) != len(train):  # its indices cannot count parts of texts
+            options = options._replace(partition="")
+        order, tested, about, positions = draw_test_rows(
+            len(texts), source, options, None if owner is None else owner[rows]
+        )
         texts, tests, rows, notes = [texts[n] for n in order], [texts[n] for n in tested], rows[order], notes + about
     none: Any = np.zeros(0, np.int32)
-    dataset = Dataset(none, none, none, none, 1, None if owner is None else owner[rows], owners=owners)
+    dataset = Dataset(none, none, none, none, 1, None if owner is None else owner[rows], owners=owners, rows=positions)
     return with_next_tokens(dataset._replace(**text_attributes(texts, tests, notes)), build_vocabulary(texts))
 
 

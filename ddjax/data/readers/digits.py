@@ -7,6 +7,8 @@ from typing import Any
 import numpy as np
 
 from ddjax.data.dataset import Dataset
+from ddjax.data.partitioning.clients import draw_test_rows
+from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 
 
@@ -15,6 +17,9 @@ def digits(request: ReadOptions) -> Dataset:
     package: Any = find_spec("sklearn")  # only found, because its import takes seconds
     table = np.loadtxt(Path(package.origin).parent / "datasets/data/digits.csv.gz", np.uint8, delimiter=",")
     x, y = table[:, :-1].reshape(-1, 8, 8), table[:, -1].astype(np.int32)
+    if index_file(request.partition):
+        train, test, notes, rows = draw_test_rows(len(x), "digits", request)
+        return Dataset(x[train], y[train], x[test], y[test], 10, notes=notes, rows=rows)
     order = np.random.default_rng(request.seed).permutation(len(x))
     test, train = np.split(order, [len(x) // 5 + 1])
     return Dataset(x[train], y[train], x[test], y[test], 10)

@@ -1,5 +1,6 @@
 """Tables in JSON: an object per line, a list of objects, or an object of columns."""
 
+import contextlib
 import io
 import itertools
 import json
@@ -12,7 +13,7 @@ import numpy as np
 
 from ddjax.data.readers.arrow_files import shrink_lists
 from ddjax.data.registry import ReadOptions
-from ddjax.data.tabular.table import Part, Table, concatenate_tables, make_table
+from ddjax.data.tabular.table import Part, Table, concatenate_tables, make_table, parse_column_names
 from ddjax.errors import InputError
 from ddjax.text_files import LARGEST, as_utf8, read_content
 
@@ -56,7 +57,8 @@ def read_json_file(file: Path, options: ReadOptions) -> Table:
     blocks = []
     while block := [*itertools.islice(rows, _ROWS)]:
         names = [*dict.fromkeys(name for row in block for name in row)]
-        columns = [_make_column([row.get(name) for row in block]) for name in names]
+        ignored = parse_column_names(options.ignore_columns, names)
+        columns = [_make_column([row.get(name) for row in block], name in ignored) for name in names]
         data = pa.table(columns if options.new else [*map(shrink_lists, columns)], [*map(_as_unicode, names)])
         blocks.append(make_table(path, data)._replace(parts=(Part(path, np.arange(len(block))),)))
     if not blocks:
@@ -113,14 +115,17 @@ def _check_row(path: str, place: str, row: Any) -> dict[str, Any]:
     return row
 
 
-def _make_column(values: list[Any]) -> "pa.Array":
-    """Convert `values` to an Arrow array; if numbers and strings are mixed, all become strings, as in a CSV file."""
+def _make_column(values: list[Any], ignored: bool) -> "pa.Array":
+    """Convert `values` to an Arrow array; if numbers and strings are mixed, all become strings, as in a CSV file.
+
+    The values of an `ignored` column always become strings, so that its type may change within the file.
+    """
     import pyarrow as pa
 
-    try:
-        return pa.array(values)
-    except (pa.ArrowException, OverflowError, UnicodeError):
-        return pa.array([value if value is None else _as_unicode(str(value)) for value in values], pa.large_string())
+    with contextlib.suppress(pa.ArrowException, OverflowError, UnicodeError):
+        if not ignored:
+            return pa.array(values)
+    return pa.array([value if value is None else _as_unicode(str(value)) for value in values], pa.large_string())
 
 
 def _as_unicode(text: str) -> str:

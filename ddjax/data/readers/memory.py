@@ -1,8 +1,8 @@
-"""In-memory datasets: arrays, DataFrames, datasets of PyTorch or Hugging Face, or a list of them."""
+"""In-memory datasets: arrays, DataFrames, datasets of PyTorch or Hugging Face, and containers of them."""
 
 import contextlib
 import hashlib
-import os
+import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -11,29 +11,22 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.data.assembly import assemble_dataset
-from ddjax.data.digests import digest_arrays
-from ddjax.data.examples import SPLIT_WORDS, Examples, Splits, concatenate_examples
+from ddjax.data.dataset import Dataset
+from ddjax.data.digests import digest_arrays, digest_dataset
+from ddjax.data.examples import Examples, Splits, concatenate_examples
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.arrays import as_array
+from ddjax.data.readers.containers import DATASET_KINDS, Piece, flatten_container, is_instance, is_per_device, kind_of
+from ddjax.data.readers.items import read_items, tensor_to_numpy, to_numpy
 from ddjax.data.registry import DATASETS, DatasetEntry
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
 from ddjax.errors import InputError
-from ddjax.phrases import format_count
 
 TABLE_USES = ("target_column", "task", "ignore_columns", "input_key", "sample_rate")  # settings of typed tables
-_KINDS = {"arrays", "dataframe", "pytorch", "huggingface"}
-_ACCEPTED = (
-    "a name, a path, arrays (x, y), a DataFrame, a dataset of PyTorch or Hugging Face, a list with one of these "
-    "objects per device, or {'train': …, 'test': …}"
-)
-_HINTS = {
-    "DataLoader": "pass its attribute dataset, and set --batch_size",
-    "ndarray": "pass the inputs with their targets, as (x, y)",
-    "Tensor": "pass the inputs with their targets, as (x, y)",
-    "Series": "pass the inputs with their targets, as (x, y)",
-    "IterableDataset": "load it without streaming, because ddjax holds it in memory",
-    "pair of datasets": "write {'train': …, 'test': …}",
-}
+# The usual keys of examples that are dictionaries.
+_TARGET_KEYS = {"label", "labels", "target", "y"}
+_INPUT_KEYS = {"pixel_values", "input_ids", "image", "img", "x", "input", "inputs", "features"}
+_TARGET = "target"  # name of the column for `y`, if `x` is a table
 
 
 class WrappedDataset(NamedTuple):
@@ -42,17 +35,12 @@ class WrappedDataset(NamedTuple):
     Attributes:
       entry: entry for the registry `DATASETS`; it builds the dataset from the data.
       digest: hash of the content of the data.
-      devices: number of devices if the data are a list with one dataset per device; otherwise 0.
+      implied: settings that follow from the data, such as `devices` for a list of clients.
     """
 
     entry: DatasetEntry
     digest: str
-    devices: int
-
-
-def is_per_device(data: Any) -> bool:
-    """Return whether `data` is a list of datasets, as opposed to a list of arrays or of names."""
-    return isinstance(data, list) and bool(data) and all(_kind(part) in _KINDS for part in data)
+    implied: dict[str, Any]
 
 
 def wrap_dataset(data: Any, choose_name: Callable[[str], str]) -> WrappedDataset:
@@ -66,22 +54,36 @@ def wrap_dataset(data: Any, choose_name: Callable[[str], str]) -> WrappedDataset
     Raises:
       InputError: the data have an unsupported type, or mix incompatible types, such as arrays and DataFrames.
     """
+    if isinstance(data, Dataset):
+        entry = DatasetEntry(choose_name("dataset"), lambda options: data, read=lambda options: open_objects(data))
+        return WrappedDataset(entry, digest_dataset(data)[:12], {})
     objects = _collect(data)
-    if objects.kind in ("arrays", "pytorch"):
-        arrays = (array for part in objects.all for array in (part.x, part.y))
+    parts = [piece.data for piece in objects.pieces if piece.split in objects.split_names[:2]]  # a run reads only these
+    if isinstance(parts[0], Examples):
+        arrays = (array for part in parts for array in (part.x, part.y))
         digest = digest_arrays(array.astype(str) if array.dtype.kind in "OT" else array for array in arrays)
         uses = DATASETS["npz"].uses
-    elif _kind(data) == "dataframe":
-        digest, uses = _digest_frame(data) or _digest_tables(objects.all), (*DATASETS["csv"].uses, "sample_rate")
+    elif kind_of(data) == "dataframe":
+        digest, uses = _digest_frame(data) or _digest_tables(parts), (*DATASETS["csv"].uses, "sample_rate")
     else:
-        digest, uses = _digest_tables(objects.all), TABLE_USES
+        digest, uses = _digest_tables(parts), TABLE_USES
     entry = DatasetEntry(
         choose_name(objects.kind),
         lambda options: assemble_dataset(objects.splits(options.ignore_columns), options),
         uses=uses,
         read=lambda options: objects.splits(options.ignore_columns),
     )
-    return WrappedDataset(entry, digest[:12], len(objects.train) * objects.per_device)
+    implied: dict[str, Any] = {"devices": len(objects.clients), "partition": "natural"} if objects.clients else {}
+    training = [piece.data for piece in flatten_container(data) if piece.split == "train"]
+    sizes = {part.batch_size if is_instance(part, "torch.utils.data", "DataLoader") else None for part in training}
+    if len(sizes) == 1 and None not in sizes:
+        implied["batch_size"] = sizes.pop()
+    if objects.target:
+        implied["target_column"] = objects.target
+    if objects.kind == "pytorch" and not isinstance(parts[0], Examples):
+        inputs = [field.name for field in parts[0].schema if field.name in _INPUT_KEYS and hasattr(field.type, "shape")]
+        implied |= {"input_key": inputs[0]} if len(inputs) == 1 else {}
+    return WrappedDataset(entry, digest[:12], implied)
 
 
 def open_objects(data: Any, ignore_columns: str = "") -> Splits:
@@ -90,17 +92,12 @@ def open_objects(data: Any, ignore_columns: str = "") -> Splits:
 
 
 def open_arrays(arrays: Any) -> Splits:
-    """Return the splits of the arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`.
+    """Return the splits of the arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`, or of other in-memory data.
 
-    PyTorch tensors are converted to NumPy arrays without moving their channel axis.
+    PyTorch tensors in such a tuple are converted to NumPy arrays without moving their channel axis.
     """
-    if isinstance(arrays, tuple | list) and not is_per_device(arrays):
-        if len(arrays) not in (2, 4):
-            raise InputError(
-                "expected the arrays (x, y) or (x_train, y_train, x_test, y_test), got "
-                f"{format_count(len(arrays), 'array')}"
-            )
-        arrays = tuple(array.numpy(force=True) if _is_instance(array, "torch", "Tensor") else array for array in arrays)
+    if isinstance(arrays, tuple | list) and any(is_instance(array, "torch", "Tensor") for array in arrays):
+        arrays = tuple(tensor_to_numpy(array) if is_instance(array, "torch", "Tensor") else array for array in arrays)
     return open_objects(arrays)
 
 
@@ -109,25 +106,25 @@ def open_inputs(data: Any) -> Splits:
 
     `data` is an array, a list of texts, or a dataset such as a DataFrame. It need not contain targets.
     """
-    kinds = {_kind(part) for part in (data if isinstance(data, list) else [data])}
     labeled = isinstance(data, tuple) and len({getattr(array, "shape", None) for array in data}) > 1  # (x, y)
-    if labeled or isinstance(data, Mapping) or (kinds and kinds <= _KINDS - {"arrays"}):
+    clients = is_per_device(data) and any(kind_of(part) != "arrays" or isinstance(part, tuple) for part in data)
+    if (
+        labeled
+        or clients
+        or isinstance(data, Mapping)
+        or kind_of(data) in {*DATASET_KINDS, "IterableDataset"} - {"arrays"}
+    ):
         return _collect(data, unlabeled=True).splits("")
-    if _kind(data) in ("DataLoader", "IterableDataset"):
-        raise InputError(f"new examples cannot be a {_kind(data)}; {_HINTS[_kind(data)].partition(',')[0]}")
-    examples = Examples("the new examples", _to_numpy(data, batched=True))
+    examples = Examples("the new examples", to_numpy(data, batched=True))
     return Splits(examples.path, {"train": lambda: examples})
 
 
 def find_object_format(data: Any) -> str:
     """Return the name of the format in `DATASETS` that can read the object `data`; raise `InputError` if none can."""
-    while (isinstance(data, Mapping) and "train" in data) or is_per_device(data):
-        data = data["train" if isinstance(data, Mapping) else 0]
-    if (kind := _kind(data)) in ("dataframe", "huggingface"):
-        return "csv" if kind == "dataframe" else "parquet"
-    if not (kind == "pytorch" or isinstance(data, tuple | list | Mapping)):
-        raise _unknown_kind_error(kind)
-    return "npz"
+    first = next(flatten_container(data)).data
+    if (kind := kind_of(first)) == "dataframe" or _has_text_columns(first):
+        return "csv"
+    return "parquet" if kind == "huggingface" else "npz"
 
 
 class _Objects(NamedTuple):
@@ -135,151 +132,173 @@ class _Objects(NamedTuple):
 
     Attributes:
       kind: type of the user's data: `arrays`, `dataframe`, `pytorch` or `huggingface`.
-      train: training data; one item for each device if `per_device`.
-      tests: the other splits, by name; the first of them is the test set.
-      per_device: whether the user passed a list with the data of each device.
+      pieces: the converted datasets, in the order of `split_names`, and within a split in the order of `clients`.
+      clients: keys of the clients that hold the training data; empty if there is a single training set.
     """
 
     kind: str
-    train: list[Any]
-    tests: dict[str, Any]
-    per_device: bool
+    pieces: list[Piece]
+    clients: list[Any]
 
     @property
-    def all(self) -> list[Any]:
-        """The training data and the test set; any further splits are left out, because a run does not read them."""
-        return [*self.train, *[*self.tests.values()][:1]]
+    def split_names(self) -> list[str]:
+        """Names of the splits: `train`, then the test set, then any others."""
+        return [*dict.fromkeys(piece.split for piece in self.pieces)]
+
+    @property
+    def target(self) -> str:
+        """Name of the target column of a table that was made from `(x, y)` or from dictionaries; else empty."""
+        table = self.pieces[0].data
+        names = [] if isinstance(table, Examples) else [*_TARGET_KEYS.intersection(table.column_names)]
+        return (
+            _TARGET
+            if self.kind == "arrays" and names
+            else names[0]
+            if self.kind == "pytorch" and len(names) == 1
+            else ""
+        )
 
     def splits(self, ignore_columns: str) -> Splits:
         """Return the training data and the other splits as `Splits`, which has a reader function for each split."""
-        if self.kind in ("arrays", "pytorch"):
-            readers: dict[str, Any] = {name: part._replace for name, part in self.tests.items()}
-            return Splits("the arrays", {"train": self._join_arrays, **readers})
-        readers = {
-            name: partial(make_table, f"the {name} data", data, ignore_columns) for name, data in self.tests.items()
-        }
-        return Splits("the table", {"train": partial(self._join_tables, ignore_columns), **readers})
+        arrays = isinstance(self.pieces[0].data, Examples)
+        join: Any = self._join_arrays if arrays else partial(self._join_tables, ignore_columns)
+        places = {client: number for number, client in enumerate(self.clients)}
+        tests = [piece for piece in self.pieces if piece.split in self.split_names[1:2] and piece.client is not None]
+        sizes = [len(piece.data.x if arrays else piece.data) for piece in tests]
+        return Splits(
+            "the arrays" if arrays else "the table",
+            {name: partial(join, name) for name in self.split_names},
+            clients=tuple(map(str, self.clients)),
+            target=self.target,
+            test_owner=np.repeat([places.get(piece.client, -1) for piece in tests], sizes)
+            if tests and places
+            else None,
+        )
 
-    def _join_arrays(self) -> Examples:
-        if not self.per_device:
-            return self.train[0]
-        parts = [part._replace(path=f"device {n}", owner=np.full(len(part.x), n)) for n, part in enumerate(self.train)]
+    def _join_arrays(self, split: str) -> Examples:
+        parts = [piece.data for piece in self.pieces if piece.split == split]
+        if len(parts) == 1 and not (self.clients and split == "train"):
+            return parts[0]
+        parts = [part._replace(path=f"device {n}", owner=np.full(len(part.x), n)) for n, part in enumerate(parts)]
         return concatenate_examples("the arrays", parts)
 
-    def _join_tables(self, ignore_columns: str) -> Table:
-        if not self.per_device:
-            return make_table("the table", self.train[0], ignore_columns)
+    def _join_tables(self, ignore_columns: str, split: str) -> Table:
+        parts = [piece.data for piece in self.pieces if piece.split == split]
+        path = "the table" if split == "train" else f"the {split} data"
+        if len(parts) == 1 and not (self.clients and split == "train"):
+            return make_table(path, parts[0], ignore_columns)
         tables = []
-        for number, data in enumerate(self.train):
-            table = make_table(f"the table of device {number}", data, ignore_columns)
-            device = f"{number:0{len(str(len(self.train) - 1))}}"  # of equal lengths, in case they are sorted as texts
+        for number, data in enumerate(parts):
+            table = make_table(f"{path} of device {number}", data, ignore_columns)
+            device = f"{number:0{len(str(len(parts) - 1))}}"  # of equal lengths, in case they are sorted as texts
             tables.append(table._replace(parts=(table.parts[0]._replace(device=device),)))
-        return concatenate_tables("the table", tables)
+        return concatenate_tables(path, tables)
 
 
 def _collect(data: Any, unlabeled: bool = False) -> _Objects:
-    """Separate in-memory data into splits, and convert each split to `Examples` or to an Arrow table.
+    """Separate in-memory data into splits and clients, and convert each dataset to `Examples` or to an Arrow table.
 
     If `unlabeled` is true, the items of a PyTorch dataset need not contain targets.
     """
-    tests = {}
-    if isinstance(data, Mapping):
-        of_hub = all(_kind(part) == "huggingface" for part in data.values())  # may have splits such as unsupervised
-        if "train" not in data or (data.keys() - SPLIT_WORDS.keys() and not of_hub):
-            raise InputError(f"a dictionary of data needs the key 'train', and may have 'test'; got {[*data]}")
-        names = sorted(data.keys() - {"train"}, key=lambda name: (name != "test", name != "validation", name))
-        data, tests = data["train"], {name: data[name] for name in names}
-    elif isinstance(data, tuple | list) and len(data) == 4 and not is_per_device(data):
-        data, tests = tuple(data[:2]), {"test": tuple(data[2:])}
-    elif isinstance(data, list) and len(data) == 2 and not is_per_device(data):
-        data = tuple(data)
-    per_device = is_per_device(data)
-    train = data if per_device else [data]
-    kinds = {_kind(part) for part in (*train, *tests.values())}
-    if unknown := kinds - _KINDS:
-        raise _unknown_kind_error(min(unknown))
-    convert: Callable[[Any], Any] = _to_arrow
-    if kinds <= {"arrays", "pytorch"}:
-        first: Any = train[0][0] if _kind(train[0]) == "arrays" else None
-        convert = partial(_to_examples, unlabeled, [*first.columns] if _kind(first) == "dataframe" else [])
-    elif len(kinds) > 1:
+    pieces = [*flatten_container(data)]
+    clients = [piece.client for piece in pieces if piece.split == "train" and piece.client is not None]
+    places = {client: number for number, client in enumerate(clients)}
+    order = {"train": 0, "test": 1, "validation": 2}
+    pieces.sort(key=lambda piece: (order.get(piece.split, 3), piece.split, places.get(piece.client, len(places))))
+    first = pieces[0].data[0] if kind_of(pieces[0].data) == "arrays" else None
+    columns = [*first.columns] if is_instance(first, "pandas", "DataFrame") else []  # type: ignore[union-attr]
+    as_tables = any(_has_text_columns(piece.data) for piece in pieces)
+    converted = []
+    for piece in pieces:
+        try:
+            if piece.client is None or piece.split == "train" or _count_examples(piece.data):
+                converted.append(piece._replace(data=_convert(piece.data, unlabeled, columns, as_tables)))
+            if piece.client is not None and piece.split == "train" and not _count_examples(piece.data):
+                raise InputError("it has no example; remove this client")
+        except InputError as error:
+            raise error if piece.client is None else InputError(f"client {piece.client!r}: {error}") from None
+    kinds = {kind_of(piece.data) for piece in pieces}
+    if len({type(piece.data) for piece in converted}) > 1 or (len(kinds) > 1 and not kinds <= {"arrays", "pytorch"}):
         raise InputError(f"all parts of a dataset must be of one kind, but these are {' and '.join(sorted(kinds))}")
-    return _Objects(
-        min(kinds), [*map(convert, train)], {name: convert(part) for name, part in tests.items()}, per_device
-    )
+    return _Objects(min(kinds), converted, clients)
 
 
-def _unknown_kind_error(kind: str) -> InputError:
-    if kind in _HINTS:
-        return InputError(f"a dataset is needed, but got a {kind}; {_HINTS[kind]}")
-    return InputError(f"a dataset must be {_ACCEPTED}; got a {kind}")
+def _count_examples(data: Any) -> int:
+    data = data[1] if kind_of(data) == "arrays" else data
+    return len(data) if hasattr(data, "__len__") and getattr(data, "ndim", 1) else 1
 
 
-def _is_instance(value: Any, module: str, name: str) -> bool:
-    """Return whether `value` is an instance of `module.name`, without importing this optional module."""
-    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+def _has_text_columns(data: Any) -> bool:
+    """Return whether `data` is a pair `(x, y)` whose `x` is a DataFrame with columns that are not numbers."""
+    is_frame = kind_of(data) == "arrays" and is_instance(data[0], "pandas", "DataFrame")
+    return is_frame and any(dtype.kind not in "biuf" for dtype in data[0].dtypes)
 
 
-def _kind(data: Any) -> str:
-    if _is_instance(data, "pandas", "DataFrame"):
-        return "dataframe"
-    if _is_instance(data, "datasets", "Dataset"):
-        return "huggingface"
-    if _is_instance(data, "torch.utils.data", "Dataset"):
-        return "pytorch"
-    if isinstance(data, tuple) and len(data) == 2:
-        nested = any(isinstance(part, str | os.PathLike) or _kind(part) in ("pytorch", "huggingface") for part in data)
-        return "pair of datasets" if nested else "arrays"
-    return type(data).__name__
+def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool) -> Any:
+    """Convert one dataset to `Examples`, or to an Arrow table if its fields have names.
 
-
-def _to_numpy(value: Any, batched: bool = False) -> np.ndarray:
-    """Convert an array of any library to NumPy; the channels of images in PyTorch tensors move to the last axis."""
-    if not _is_instance(value, "torch", "Tensor"):
-        return as_array(value)
-    array = value.numpy(force=True)
-    return np.moveaxis(array, -3, -1) if array.ndim == 3 + batched else array
-
-
-def _to_examples(unlabeled: bool, columns: list[Any], data: Any) -> Examples:
-    """Convert a PyTorch dataset or a pair `(x, y)` to `Examples`.
-
-    If `x` is a DataFrame, its columns are put into the order of `columns`.
+    If `data` is a pair `(x, y)` and `x` is a DataFrame, its columns are put into the order of `columns`. With
+    `as_table`, such a pair becomes a table, so that its categories are encoded.
     """
-    if not isinstance(data, tuple):
-        return Examples("the arrays", *_read_torch_dataset(data, 1 if unlabeled else 2))
+    if (kind := kind_of(data)) == "dataframe":
+        return _frame_to_arrow(data)
+    if kind == "huggingface":
+        return _hub_dataset_to_arrow(data)
+    if kind == "pytorch":
+        if isinstance(fields := read_items(data), dict):
+            return _fields_to_arrow(fields)
+        if len(fields) != 2 and not unlabeled:
+            raise InputError(
+                f"each item of a PyTorch dataset must be a pair (input, target), but one has {len(fields)}"
+            )
+        return Examples("the arrays", fields[0], None if unlabeled else fields[1])
     inputs, targets = data
-    if columns and _kind(inputs) == "dataframe" and [*inputs.columns] != columns:
+    if columns and kind_of(inputs) == "dataframe" and [*inputs.columns] != columns:
         if different := {*inputs.columns} ^ {*columns}:
             raise InputError(f"only some of the DataFrames have the columns {join_names(sorted(map(repr, different)))}")
         inputs = inputs[columns]
-    x, y = (np.atleast_1d(_to_numpy(array, batched=True)) for array in (inputs, targets))
+    as_table = as_table and kind_of(inputs) == "dataframe"
+    x, y = inputs if as_table else np.atleast_1d(to_numpy(inputs, True)), np.atleast_1d(to_numpy(targets, True))
     if len(x) != len(y):
         raise InputError(f"x and y must have the same number of examples, got {len(x)} and {len(y)}")
-    return Examples("the arrays", x, y, source={"names": [*map(str, columns)]} if columns else {})
+    if not as_table:
+        return Examples("the arrays", x, y, source={"names": [*map(str, columns)]} if columns else {})
+    if y.size != len(y) or _TARGET in x:
+        raise InputError("x has columns of categories, so pass one DataFrame, and name its target in --target_column")
+    return _frame_to_arrow(x.assign(**{_TARGET: y.ravel()}))
 
 
-def _read_torch_dataset(data: Any, columns: int) -> list[Any]:
-    """Stack the items of a PyTorch dataset into `[inputs]` if `columns` is 1, or `[inputs, targets]` if it is 2."""
-    iterable = _is_instance(data, "torch.utils.data", "IterableDataset")
-    if not hasattr(data, "__len__") or not len(data):
-        raise InputError("a PyTorch dataset must have a length of at least 1, because ddjax holds it in memory")
-    rows = []
-    for item in data if iterable else (data[index] for index in range(len(data))):
-        item = item if isinstance(item, tuple | list) else (item,)
-        if len(item) < columns or (columns == 2 and len(item) > 2):
-            raise InputError(f"each item of a PyTorch dataset must be a pair (input, target), but one has {len(item)}")
-        rows.append([_to_numpy(value) for value in item[:columns]])
-    return [as_array(column) for column in zip(*rows, strict=True)]
-
-
-def _to_arrow(data: Any) -> Any:
-    """Return the rows of a DataFrame or of a Hugging Face dataset as a table of Arrow."""
+def _frame_to_arrow(frame: Any) -> Any:
     import pyarrow as pa  # slow to import
 
-    if _kind(data) == "huggingface":  # its metadata name the classes and mark the images
-        return data.with_format("arrow")[:].replace_schema_metadata(data.features.arrow_schema.metadata)
-    return pa.table([_to_arrow_column(series) for _, series in data.items()], [*map(str, data.columns)])
+    return pa.table([_to_arrow_column(series) for _, series in frame.items()], [*map(str, frame.columns)])
+
+
+def _hub_dataset_to_arrow(data: Any) -> Any:
+    """Return the rows of a Hugging Face dataset, after its transform and with the columns that its format selects."""
+    if data.format["type"] == "custom":
+        table = _fields_to_arrow(read_items(data))  # type: ignore[arg-type]
+        plain = data.with_format("arrow")[:]
+        unchanged = [n for n in table.column_names if n in plain.column_names and table[n].equals(plain[n])]
+        features = {name: feature for name, feature in data.features.to_dict().items() if name in unchanged}
+        return table.replace_schema_metadata({"huggingface": json.dumps({"info": {"features": features}})})
+    if not data.format["output_all_columns"]:
+        data = data.select_columns([name for name in data.column_names if name in data.format["columns"]])
+    # The metadata name the classes and mark the images.
+    return data.with_format("arrow")[:].replace_schema_metadata(data.features.arrow_schema.metadata)
+
+
+def _fields_to_arrow(fields: Mapping[str, np.ndarray]) -> Any:
+    import pyarrow as pa
+
+    def to_column(array: np.ndarray) -> Any:
+        if array.ndim > 1 and array.dtype.kind in "biuf":
+            return pa.FixedShapeTensorArray.from_numpy_ndarray(
+                array.astype(np.uint8 if array.dtype == bool else array.dtype, "C")
+            )
+        return pa.array(array if array.dtype.kind in "biuf" else array.tolist())
+
+    return pa.table({name: to_column(array) for name, array in fields.items()})
 
 
 def _to_arrow_column(series: Any) -> Any:

@@ -23,6 +23,14 @@ from ddjax.errors import InputError
 from ddjax.registry import Argument, integer_in_range
 
 _USUAL_FOLDERS = (".", "data", "datasets", "~/data", "~/datasets")  # torchvision has no default for its `root`
+_PFLLIB_NAMES = {"mnist": "MNIST", "fashion_mnist": "FashionMNIST", "cifar10": "Cifar10", "cifar100": "Cifar100"}
+# Commits of the repositories on the Hub. Those of FEMNIST and Shakespeare are not pinned.
+_REVISIONS = {
+    "ylecun/mnist": "77f3279092a1c1579b2250db8eafed0ad422088c",
+    "zalando-datasets/fashion_mnist": "531be5e2ccc9dba0c201ad3ae567a4f3d16ecdd2",
+    "uoft-cs/cifar10": "0b2714987fa478483af9968de7c934580d0bb9a2",
+    "uoft-cs/cifar100": "aadb3af77e9048adbea6b47c21a81e47dd092ae5",
+}
 _IDX_FILES = [f"{split}-{part}-ubyte" for split in ("train", "t10k") for part in ("images-idx3", "labels-idx1")]
 _FASHION = ("T-shirt/top", "Trouser", "Pullover", "Dress", "Coat", "Sandal", "Shirt", "Sneaker", "Bag", "Ankle boot")
 _CIFAR10_FIRST_LABELS = ((6, 9, 9, 4), (1, 6, 6, 8), (8, 5, 0, 6), (0, 6, 0, 2), (1, 8, 5, 1))  # of each training batch
@@ -88,11 +96,17 @@ def read_standard_images(name: str, request: ReadOptions) -> Dataset:
 
 
 def _candidate_folders(name: str, folder: str, data_dir: str) -> Iterator[Path]:
-    """Yield the places in which torchvision may have left the files of a dataset."""
+    """Yield the places in which torchvision may have left the files of a dataset, also when PFLlib called it."""
     for place in [data_dir] if data_dir else _USUAL_FOLDERS:
         root = Path(os.path.expanduser(place))
         yield from (root / folder, root / name / folder)
         yield from (root.parents[depth] / folder for depth in (0, 1) if _ends_with(root, folder, depth + 1))
+        yield from (root / above / _PFLLIB_NAMES[name] / "rawdata" / folder for above in ("", "dataset"))
+    if data_dir:
+        yield root / "rawdata" / folder
+        # The files of MNIST and Fashion-MNIST have the same names, so a path that names the other dataset is skipped.
+        if {"mnist": "FashionMNIST", "fashion_mnist": "MNIST"}.get(name) not in root.resolve().parts[-2:]:
+            yield root
 
 
 def _ends_with(root: Path, folder: str, depth: int) -> bool:
@@ -262,14 +276,25 @@ def _download(name: str, repository: str, file: str, request: ReadOptions, remed
     """Return the local path of a file from the Hub; download the file only if it is not yet cached."""
     import huggingface_hub
 
-    cache = os.path.expanduser(request.data_dir) or None
-    fetch: Any = partial(huggingface_hub.hf_hub_download, repository, file, repo_type="dataset", cache_dir=cache)
+    cache, revision = os.path.expanduser(request.data_dir) or None, _REVISIONS.get(repository)
+    options: dict[str, Any] = {"repo_type": "dataset", "revision": revision}
+    fetch = partial(huggingface_hub.hf_hub_download, repository, file, cache_dir=cache, **options)
     with contextlib.suppress(OSError):
         return Path(fetch(local_files_only=True))
+    # Any revision will do, such as one that another program has downloaded without recording its branch.
+    for folder in filter(None, (cache, huggingface_hub.constants.HF_HUB_CACHE)):
+        snapshots = Path(folder, f"datasets--{repository.replace('/', '--')}", "snapshots")
+        for path in sorted(snapshots.glob(f"*/{file}"), key=lambda path: revision not in path.parts):
+            if path.is_file():
+                return path
     connected = False
     try:
         # A single request fails at once without a network, whereas the download logs retries for half a minute.
-        huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(repository, file, repo_type="dataset"))
+        try:
+            huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(repository, file, **options))
+        except huggingface_hub.errors.HfHubHTTPError as error:
+            if error.response.status_code != 429 and error.response.status_code < 500:  # the download retries those
+                raise
         connected = True
         return Path(fetch())
     except Exception as error:  # from the network, the Hub and the disk

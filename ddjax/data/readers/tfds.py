@@ -4,6 +4,8 @@ import contextlib
 import io
 import json
 import logging
+import os
+import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,8 +13,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ddjax.data.dataset import Column, Dataset, draw_test_split, unlabeled_dataset
+from ddjax.data.dataset import Column, Dataset, unlabeled_dataset
 from ddjax.data.labels import join_names, read_targets
+from ddjax.data.partitioning.clients import draw_test_rows
 from ddjax.data.preprocessing.audio import audio_attributes, equalize_lengths
 from ddjax.data.preprocessing.tokens import text_attributes
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
@@ -75,7 +78,7 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
         raise unknown_name_error(f"feature of tfds:{name}", request.owner_key, features)
     training = _read_split(builder, train, *keys)
     notes: tuple[str, ...] = ()
-    held_out = None
+    held_out = positions = None
     for split_name in filter(splits.__contains__, _HELD_OUT):
         read = _read_split(builder, split_name, *keys)
         if not all(np.array_equal(target, -1) for target in read.targets):
@@ -85,7 +88,8 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
         if read.targets:
             notes += (f"the labels of split {split_name!r} are hidden (−1)",)
     if held_out is None:
-        rows, tests, split_notes = draw_test_split(len(training.targets), request.seed, f"tfds:{name}")
+        holders = np.array([*map(_decode_bytes, training.owners)]) if request.owner_key else None
+        rows, tests, split_notes, positions = draw_test_rows(len(training.targets), f"tfds:{name}", request, holders)
         notes += split_notes
         training, held_out = _select_rows(training, rows), _select_rows(training, tests)
     if not training.targets or not held_out.targets:
@@ -121,7 +125,7 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
     dataset = _make_input_dataset(request, name, features, training.inputs, held_out.inputs)
     return dataset._replace(
         y_train=y, y_test=y_test, outputs=outputs, classes=classes, owner=owner, owners=owners,
-        notes=(*notes, *dataset.notes, *target_notes),
+        notes=(*notes, *dataset.notes, *target_notes), rows=positions,
     )  # fmt: skip
 
 
@@ -131,12 +135,12 @@ def _load_builder(request: ReadOptions, name: str) -> Any:
         import tensorflow_datasets as tfds
 
         plain, _, version = name.partition(":")
-        folder = request.data_dir or str(tfds.core.constants.DATA_DIR)
-        prepare = f"tfds build {plain} --file_format=array_record --data_dir={folder}"
+        folder = os.path.expanduser(request.data_dir) or str(tfds.core.constants.DATA_DIR)
+        prepare = f"tfds build {plain} --file_format=array_record --data_dir={shlex.quote(folder)}"
         remedy = f"prepare it with `{prepare}`, which needs the network and TensorFlow ({install_hint('tfds-prepare')})"
         _check_feature_classes(Path(folder).expanduser() / plain)
         try:
-            builder = tfds.builder(name, data_dir=request.data_dir or None)
+            builder = tfds.builder(name, data_dir=folder if request.data_dir else None)
         except tfds.core.DatasetNotFoundError:
             raise InputError(
                 f"tfds:{name} is not in {folder}, and TensorFlow Datasets does not know "

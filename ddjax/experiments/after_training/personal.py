@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.formatting.scores import drop_nan, format_score, score_statistics
 from ddjax.experiments.options.measurements import MEASUREMENTS, Measure, Measurement
@@ -32,8 +33,14 @@ def _report_labels(name: str) -> tuple[str, str, str]:
 def _unsupported_reasons(resolved: ResolvedSettings) -> Iterator[str]:
     if "personal_steps" not in resolved.used:
         yield f"is only for algorithms in which each device takes optimizer steps, unlike {resolved.settings.algorithm}"
-    if not resolved.settings.private_test:
-        yield "needs --private_test, because the shared test set says nothing about personalized models"
+
+
+def _check_experiment(run: Experiment) -> None:
+    if run.problem.private_test is None:
+        raise InputError(
+            "--personal_steps needs --private_test, because the shared test set says nothing about personalized models"
+        )
+    check_has_models(run.simulation.shapes.state)
 
 
 MEASUREMENTS.add(
@@ -46,6 +53,6 @@ MEASUREMENTS.add(
         reported=lambda metric, name: {"personal": Measure(f"{metric}_personal_mean", *_report_labels(name))},
         beside={"data", "messages", "models"},  # the differential privacy guarantee does not cover fine-tuning
         refuse=_unsupported_reasons,
-        check=lambda run: check_has_models(run.simulation.shapes.state),
+        check=_check_experiment,
     )
 )

@@ -19,8 +19,8 @@ from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.construction.profiles import load_profiles
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.options import resolution
-from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population, calibrate_dp_noise
@@ -117,12 +117,13 @@ def _advise_on_divergence(settings: Settings) -> Iterator[None]:
 
 
 def build(
-    settings: Settings,
+    settings: Settings | None = None,
     mesh: jax.sharding.Mesh | None = None,
     like: Simulation | None = None,
     entering: Callable[[str], None] = lambda phase: None,
     *,
     tuning_options: TuningOptions | None = None,
+    **keywords: Any,
 ) -> Experiment:
     """Build an experiment. No results are written, even if `output_dir` is set.
 
@@ -133,6 +134,7 @@ def build(
         is set. It must be on the same mesh, and its experiment may differ only in seed, hyperparameters and data.
       entering: function that is called with `data` when loading begins, and with `compiling` when compilation begins.
       tuning_options: how `autotune` reports its progress; by default, it is silent.
+      **keywords: settings as `ddjax.train` takes them, which replace those of `settings`.
 
     Raises:
       InputError: a setting is wrong, or two settings are incompatible.
@@ -141,8 +143,9 @@ def build(
       >>> [evaluation.round for evaluation in build(settings).run()]
       [0, 5, 10]
     """
+    settings = dataclasses.replace(settings, **keywords) if settings and keywords else settings or Settings(**keywords)
     settings.check()
-    include_files(settings.include)
+    settings = resolution.drop_unused_settings(bind_components(settings), settings._inherited)
     resolution.check_entries()
     resolved = resolution.check_settings(settings)
     execution.check_backend(settings)
@@ -270,7 +273,7 @@ def current_input_digest(settings: Settings) -> str:
       InputError: a setting or a file is wrong.
     """
     settings.check()
-    include_files(settings.include)
+    settings = bind_components(settings)
     with execution.precision_scope(settings):
         resolved = resolution.resolve_settings(settings)
         entry, effective, _ = resolved

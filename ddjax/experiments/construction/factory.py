@@ -20,6 +20,7 @@ from ddjax.experiments.construction.pretrained import adapter_spec, is_legacy
 from ddjax.experiments.options.fields import Role, setting_fields
 from ddjax.experiments.options.resolution import ResolvedSettings, entry_parameters
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.options.stored import has_legacy_inputs
 from ddjax.learning import (
     CLASSIFICATION,
     Group,
@@ -111,6 +112,8 @@ def build_mixer(mixes: str, settings: Settings, values: Hyperparameters) -> Mixe
         else:
             arguments[parameter] = values.get(name, getattr(settings, name))
     inner = choice.build(**arguments)
+    if inner.fewest > 1 and has_legacy_inputs(settings):
+        inner = inner._replace(fewest=1)
     if compressor and "compressor" not in choice.entry.settings.values():
         inner = encoded(inner, COMPRESSORS.parse(compressor).build())
     return delayed(inner, settings.message_delay) if settings.message_delay else inner
@@ -219,14 +222,14 @@ def build_population(
     batch_size = settings.batch_size * (settings.devices if "pooled" in entry.traits else 1)
     phase = batch_size, settings.local_steps, settings.local_epochs
     steps = Population((), *phase).steps_per_round(problem.private_indices.shape[1])
-    rate = _build_step_sizes(settings, "learning_rate", values["learning_rate"])
     if settings.rounds * steps >= 2**31:
         raise InputError(
             f"{settings.rounds} rounds of {steps} steps exceed the largest step count, 2^31 - 1; run fewer rounds"
         )
-    # Optax counts steps, but a schedule counts rounds.
     decay = values["weight_decay"] if settings.weight_decay else None
-    optimizer = build_optimizer(settings.optimizer, lambda count: rate(count // steps), decay)
+    optimizer = build_optimizer(
+        settings.optimizer, _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps), decay
+    )
     tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
     distills = "reference_batch_size" in resolved.used
 
@@ -280,7 +283,8 @@ def build_population(
     mixing = MIXERS.parse(settings.mixing)
     rule = mixing.entry.rule(*mixing.arguments) if mixing.entry.rule and "mixing" in resolved.used else None
     num_clients = count_from_fraction(min(settings.client_fraction, settings.participation), settings.devices)
-    if rule and entry.sends and num_clients < (fewest := mixing.entry.fewest(*mixing.arguments)):
+    fewest = mixing.entry.fewest(*mixing.arguments)
+    if rule and entry.sends and num_clients < fewest and not has_legacy_inputs(settings):
         raise InputError(
             f"--mixing={settings.mixing} needs at least {fewest} devices in a round, but got {num_clients}"
         )
@@ -326,7 +330,7 @@ def build_algorithm(
     entry, settings, _ = resolved
     senders = draw_byzantine_devices(settings, values.get("seed"))
     devices = build_population(resolved, problem, outputs, groups, values, senders, black)
-    arguments = _factory_arguments(resolved, problem, values)
+    arguments = _factory_arguments(resolved, problem, values, devices.steps_per_round(problem.private_indices.shape[1]))
     if _exchanges_parameters(resolved):
         second = build_mixer("parameters", for_parameters(settings), {**values, **values[entry.parameter_mixer]})
         arguments[entry.parameter_mixer] = senders.through(second) if second else None
@@ -342,14 +346,23 @@ def build_algorithm(
     return built._replace(extras={**built.extras, **evaluated})
 
 
-def _build_step_sizes(settings: Settings, name: str, initial: Any) -> optax.Schedule:
-    """Build the schedule that maps a round to the value of `name`: `learning_rate` or `consensus_step_size`."""
-    schedule = schedules.build_schedule(getattr(settings, f"{name}_schedule")).step_sizes(initial, settings.rounds)
-    return schedules.with_warmup(schedule, settings.learning_rate_warmup if name == "learning_rate" else 0)
+def _build_step_sizes(settings: Settings, name: str, initial: Any, steps: int = 1) -> optax.Schedule:
+    """Build the schedule of `learning_rate` or `consensus_step_size`, as a function of a count of steps.
+
+    A round has `steps` steps. The schedules of ddjax change once per round, and those of Optax in every step.
+    """
+    spec = getattr(settings, f"{name}_schedule")
+    schedule = schedules.build_schedule(spec).step_sizes(initial, settings.rounds)
+    warmup = settings.learning_rate_warmup if name == "learning_rate" else 0
+    if schedules.is_complete_schedule(spec):
+        return schedules.with_warmup(schedule, warmup * steps)
+    return lambda count: schedules.with_warmup(schedule, warmup)(count // steps if steps > 1 else count)
 
 
-def _factory_arguments(resolved: ResolvedSettings, problem: Problem, values: Hyperparameters) -> dict[str, Any]:
-    """Return the keyword arguments of the algorithm's factory that come from settings."""
+def _factory_arguments(
+    resolved: ResolvedSettings, problem: Problem, values: Hyperparameters, steps: int
+) -> dict[str, Any]:
+    """Return the keyword arguments of the algorithm's factory that come from settings; a round has `steps` steps."""
     entry, settings, _ = resolved
     arguments: dict[str, Any] = {}
     for parameter, name in entry_parameters(entry, settings).items():
@@ -358,6 +371,9 @@ def _factory_arguments(resolved: ResolvedSettings, problem: Problem, values: Hyp
             value = min(value or math.inf, problem.reference.shape[0])
         elif name == "compressor":
             value = _build_compressor(value)
+        elif name == "learning_rate" and schedules.is_complete_schedule(settings.learning_rate_schedule):
+            by_step = _build_step_sizes(settings, name, value, steps)
+            value = functools.partial(lambda schedule, round: schedule(round * steps), by_step)
         elif name in ("consensus_step_size", "learning_rate"):
             value = _build_step_sizes(settings, name, value)
         elif name == "server_optimizer":

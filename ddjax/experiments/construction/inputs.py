@@ -12,20 +12,23 @@ from ddjax.commands import command_invocation
 from ddjax.data.new_examples import read_reference
 from ddjax.data.partitioning.holdings import count_new_devices
 from ddjax.data.partitioning.partitions import index_file
+from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.pretrained import raw_examples
 from ddjax.data.preprocessing.tokens import apply_tokenizers
+from ddjax.data.problem import NoReferenceError
 from ddjax.errors import InputError
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.options.fields import setting_fields
-from ddjax.experiments.options.resolution import required_datasets, resolve_settings
+from ddjax.experiments.options.resolution import needs_reference, required_datasets, resolve_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import began_with_whole_owners
+from ddjax.experiments.options.stored import began_with_whole_owners, has_legacy_inputs
 from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
-from ddjax.models.modules import check_embeddings
+from ddjax.models.modules import check_embeddings, inspect_model
 from ddjax.models.parameters import load_weights
 from ddjax.networks import TOPOLOGIES, Topology
+from ddjax.registry import bound_objects
 from ddjax.types import Problem
 
 FOR_CLASSES = ("divergence", "temperature", "prior_adjustment", "target_accuracy")  # settings for classification only
@@ -127,6 +130,30 @@ def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str)
     return apply_tokenizers(dataset, readers)
 
 
+def _adapt_to_embeddings(settings: Settings, dataset: data.Dataset) -> data.Dataset:
+    """Treat integers `[M, L]` as token ids if every model is a user's model with an embedding."""
+    x = dataset.x_train
+    if dataset.tokens or x.ndim != 2 or x.dtype.kind not in "iu" or settings.standardize or has_legacy_inputs(settings):
+        return dataset
+    if not (rows := min(inspect_model(name).embedding_rows for name in _model_names(settings))):
+        return dataset
+    place = f"for an embedding of {rows} rows, {settings.dataset}"
+    x, x_test = (as_token_ids(np.asarray(x), rows, place) for x in (x, dataset.x_test))
+    return dataset._replace(x_train=x, x_test=x_test, tokens=True, source={"vocabulary_size": rows})
+
+
+def _scale_for_trained_weights(settings: Settings, dataset: data.Dataset) -> tuple[str, list[str]]:
+    """Return the value of `standardize` for a run, and a note if a model with trained weights has determined it."""
+    if settings.standardize or dataset.tokens or has_legacy_inputs(settings):
+        return settings.standardize, []
+    if not (trained := [name for name in _model_names(settings) if inspect_model(name).has_trained_weights]):
+        return "", []
+    pixels = dataset.x_train.dtype.kind in "iu" and dataset.x_train.ndim > 2
+    scale = "pixels run from 0 to 1, as after ToTensor" if pixels else "the data are taken as they are"
+    note = f"{trained[0]} brings its own weights, so nothing is standardized, and {scale}; --standardize changes this"
+    return "pixels" if pixels else "none", [note]
+
+
 def read_options(flags: Mapping[str, Any]) -> data.ReadOptions:
     """Return the options with which a run reads its data; `flags` maps the names of settings to values."""
     attributes = {name: flags[name] for name in data.ReadOptions._fields if name in flags}
@@ -141,7 +168,9 @@ def load_device_dataset(settings: Settings) -> data.Dataset:
     }
     attributes |= {"devices": count_all_devices(settings), "train": training_examples(settings)}
     attributes |= {"owner_key": data.owner_key(settings.partition), "streamed": True}
-    dataset = data.load_dataset(settings.dataset, **attributes)
+    if has_legacy_inputs(settings) or not settings.partition:
+        attributes["partition"] = "iid"  # which asks nothing of a drawn test set
+    dataset = _adapt_to_embeddings(settings, data.load_dataset(settings.dataset, **attributes))
     return _adapt_to_pretrained(settings, dataset, settings.dataset)._replace(raw=None)  # large, and of no further use
 
 
@@ -158,6 +187,7 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     attributes |= {"devices": settings.devices, "seed": settings.seed, "train": settings.reference_size or 2000}
     attributes |= {"owner_key": data.owner_key(settings.partition)}
     reference = read_reference(settings.reference_dataset, dataset or load_device_dataset(settings), **attributes)
+    reference = _adapt_to_embeddings(settings, reference)
     return _adapt_to_pretrained(settings, reference, settings.reference_dataset)._replace(raw=None)
 
 
@@ -176,7 +206,9 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
     if any(map(is_pretrained, _model_names(settings))) and not dataset.tokens:
         if settings.standardize not in ("", "pixels"):
             raise InputError(f"--standardize={settings.standardize} does not suit a pretrained model; leave it out")
-        choices["standardize"] = "pixels"
+        choices["standardize"], notes = "pixels", []
+    else:
+        choices["standardize"], notes = _scale_for_trained_weights(settings, dataset)
     choices |= {
         "reference_source": settings.reference_dataset
         if "reference_dataset" in resolve_settings(settings).used
@@ -186,10 +218,17 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
         "reference_labels": settings.pretraining_steps > 0,
         "shards": max(2, shards),  # private inputs are prepared only when they are placed, so memory holds them once
         "whole_owners": began_with_whole_owners(settings),
+        "keep_clients": not has_legacy_inputs(settings),
         "extra_test": settings.extra_test or None,
         "reading": read_options(settings.values()),
     }
-    problem, metadata = data.prepare_problem(dataset, topology.network, **choices)
+    try:
+        problem, metadata = data.prepare_problem(dataset, topology.network, **choices)
+    except NoReferenceError:
+        if needs_reference(resolve_settings(settings).entry, settings):
+            raise
+        problem, metadata = data.prepare_problem(dataset, topology.network, **choices | {"reference_source": "none"})
+    metadata["notes"], metadata["legacy_inputs"] = metadata["notes"] + notes, not choices["keep_clients"]
     metadata["digest"], metadata["files"] = digest_inputs(dataset, reference, topology), file_digests(settings)
     if reference is not None and reference.columns and not reference.tokens:
         metadata["notes"] += [f"{settings.reference_dataset}: {note}" for note in reference.notes]
@@ -235,7 +274,7 @@ def auxiliary_files(flags: Mapping[str, Any]) -> list[str]:
 def _is_path(spec: str) -> bool:
     """Return whether a dataset is given by a path rather than by a name; the path need not exist."""
     names = [entry.name for entry in data.DATASETS.entries() if not entry.form]
-    return spec.partition(":")[0] not in names or bool(data.find_dataset(spec).form)
+    return not bound_objects(spec) and (spec.partition(":")[0] not in names or bool(data.find_dataset(spec).form))
 
 
 def graph_files(topology: str) -> list[str]:

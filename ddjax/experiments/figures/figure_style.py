@@ -9,6 +9,7 @@ import logging
 import os
 import sys
 import tempfile
+import threading
 import warnings
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -120,6 +121,9 @@ def metric_label(metric: str, evaluated_on: Iterable[str]) -> str:
     return f"{' and '.join(sorted(set(evaluated_on)))} {AXES[metric][0]}"
 
 
+_DRAWING = threading.RLock()  # Matplotlib's settings are global
+
+
 @contextlib.contextmanager
 def default_style(changes: Mapping[Any, Any] | None = None) -> Iterator[None]:
     """Use Matplotlib's own defaults while figures are made and saved; restore the user's style afterwards.
@@ -130,7 +134,7 @@ def default_style(changes: Mapping[Any, Any] | None = None) -> Iterator[None]:
     Args:
       changes: parameters of Matplotlib that differ from the defaults.
     """
-    with matplotlib.rc_context(), warnings.catch_warnings(record=True) as caught:
+    with _DRAWING, matplotlib.rc_context(), warnings.catch_warnings(record=True) as caught:
         matplotlib.rcdefaults()
         installed = {font.name for font in font_manager.fontManager.ttflist}
         matplotlib.rcParams["font.family"] = ["DejaVu Sans", *(name for name in FONTS if name in installed)]

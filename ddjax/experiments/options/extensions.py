@@ -1,4 +1,4 @@
-"""Users' own algorithms, models and other components: Python files that register them, and Python objects."""
+"""Users' Python files that register their own algorithms, models and other components."""
 
 import ast
 import contextlib
@@ -6,64 +6,136 @@ import hashlib
 import importlib.util
 import itertools
 import sys
+import threading
 import traceback
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from types import ModuleType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import ADDED_SETTINGS
-from ddjax.models.modules import add_networks
+from ddjax.models.modules import NetworkEntry, add_networks
 from ddjax.phrases import install_hint
-from ddjax.registry import Entry, Registry, atomic_registration
+from ddjax.registry import Entry, NamedObject, record_registrations
 
-_included: dict[Path, ModuleType] = {}
+# Held while files are included, and until a run has looked up the names that they register.
+INCLUDING = threading.RLock()
+
+
+class _Included(NamedTuple):
+    """File that has been executed: the digest that its source had then, and the components that it registered."""
+
+    digest: str
+    components: list[NamedObject]
+
+
+class PinnedFile(str):
+    """Path of an included file whose components a run holds, so that later edits of the file do not affect the run.
+
+    Attributes:
+      digest: digest of the source that was executed.
+    """
+
+    digest: str
+
+    def __reduce__(self) -> tuple:
+        """Pickle only the path, because another process has to include the file itself."""
+        return str, (str(self),)
+
+
+_included: dict[Path, _Included] = {}
 
 
 def include_files(paths: Iterable[str]) -> None:
-    """Import users' Python files, each once per process, so that settings can name the components that they register.
+    """Import users' Python files, so that settings can name the components that they register.
 
     A model that such a file defines is registered under the name of its class or function. The file can import other
-    modules from its own folder.
+    modules from its own folder. It is executed once, and again whenever it or one of these modules has been edited.
+    Its components take the place of those that other files registered under the same names in earlier calls.
 
     Raises:
       InputError: a file does not exist, or its import fails. A failed import leaves no registrations behind.
     """
-    for text in paths:
-        try:
-            path = Path(text).expanduser().resolve()
-            is_file = path.is_file()
-        except (OSError, RuntimeError, ValueError):
-            is_file = False
-        if not is_file:
-            raise InputError(f"include {text!r}: there is no such file" + _add_lookup_folder(text))
-        if path in _included or _is_copy(path):
-            continue
-        name = f"ddjax_include_{path.stem}_{len(_included)}"
-        spec = importlib.util.spec_from_file_location(name, path)
-        if spec is None or spec.loader is None:
-            raise InputError(f"include {text!r} is not a Python file; name a .py file")
-        module = importlib.util.module_from_spec(spec)
-        sys.modules[name] = module  # dataclasses look up their module there
-        settings = dict(ADDED_SETTINGS)
-        try:
-            with atomic_registration(), _prepend_import_path(path.parent):
-                spec.loader.exec_module(module)
-                add_networks(module)
-        except (Exception, SystemExit) as error:
-            del sys.modules[name]
-            ADDED_SETTINGS.clear()
-            ADDED_SETTINGS.update(settings)
-            raise InputError(f"include {text!r} fails: {_locate_error(error, path)}") from error
-        _included[path] = module
-        vars(module)["__digest__"] = _source_digest(path)
+    pin_files(paths)
 
 
-def _is_copy(path: Path) -> bool:
-    """Return whether a file with this name and content was included from another folder, such as a run's folder."""
+def pin_files(paths: Iterable[str]) -> tuple[PinnedFile, ...]:
+    """Include files, as `include_files` does, and return their paths with the digests of the executed sources."""
+    pinned, files = [], {}
+    with INCLUDING:
+        for text in paths:
+            if not isinstance(text, PinnedFile):
+                file = _include_file(text)
+                files[Path(text).name, file.digest], text = file, PinnedFile(text)
+                text.digest = file.digest
+            pinned.append(text)
+        components = [named for file in files.values() for named in file.components]
+        counts = Counter((named.registry, named.entry.name) for named in components)
+        for registry, entry, *_ in components:
+            if isinstance(entry, NetworkEntry):  # refused only if it is used, because it may be a helper of both files
+                entry.source.ambiguous = counts[registry, entry.name] > 1
+            elif counts[registry, entry.name] > 1:
+                raise InputError(f"{registry.kind} {entry.name!r} is already registered; choose another name")
+    return tuple(pinned)
+
+
+def is_included(entry: Entry) -> bool:
+    """Return whether an included file has registered an entry."""
+    return any(named.entry is entry for file in _included.values() for named in file.components)
+
+
+def _include_file(text: str) -> _Included:
+    """Execute a file, or register its components again if a file with this name and content has been executed."""
+    try:
+        path = Path(text).expanduser().resolve()
+        is_file = path.is_file()
+    except (OSError, RuntimeError, ValueError):
+        is_file = False
+    if not is_file:
+        raise InputError(f"include {text!r}: there is no such file" + _add_lookup_folder(text))
     digest = _source_digest(path)
-    return any(path.name == file.name and digest == vars(module)["__digest__"] for file, module in _included.items())
+    for place, file in _included.items():
+        if (place.name, file.digest) == (path.name, digest):  # it may be a copy, as in the folder of a run
+            for registry, entry, *_ in file.components:
+                registry._entries[entry.name] = entry
+            return file
+    name = f"ddjax_include_{path.stem}_{_short_hash(bytes(path))}"
+    spec = importlib.util.spec_from_file_location(name, path)
+    if spec is None or path.suffix != ".py":
+        raise InputError(f"include {text!r} is not a Python file; name a .py file")
+    if path in _included:
+        _forget_file(path)
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look up their module there
+    settings = dict(ADDED_SETTINGS)
+    replaceable = [named.entry for file in _included.values() for named in file.components]
+    try:
+        with record_registrations(replaceable) as components, _prepend_import_path(path.parent):
+            # Python's cached bytecode misses an edit that keeps the file's size and falls within the same second.
+            exec(compile(path.read_bytes(), path, "exec"), vars(module))
+            add_networks(module)
+    except (Exception, SystemExit) as error:
+        del sys.modules[name]
+        ADDED_SETTINGS.clear()
+        ADDED_SETTINGS.update(settings)
+        raise InputError(f"include {text!r} fails: {_locate_error(error, path)}") from error
+    _included[path] = _Included(_source_digest(path), components)
+    return _included[path]
+
+
+def _forget_file(path: Path) -> None:
+    """Remove the components of an edited file, and the modules that it imported from its folder."""
+    for registry, entry, *_ in _included.pop(path).components:
+        if registry._entries.get(entry.name) is entry:
+            del registry._entries[entry.name]
+            registry._entries.update({name: builtin for name, builtin in registry.own.items() if name == entry.name})
+    files = {str(file) for file in _find_local_imports(path)}
+    for name, module in [*sys.modules.items()]:
+        if name != "__main__" and (file := getattr(module, "__dict__", {}).get("__file__")) in files:
+            del sys.modules[name]
+            with contextlib.suppress(OSError):
+                Path(importlib.util.cache_from_source(file)).unlink()
+    importlib.invalidate_caches()
 
 
 def _add_lookup_folder(text: str) -> str:
@@ -105,54 +177,7 @@ def include_digests(paths: Iterable[str]) -> str:
     Raises:
       InputError: a file cannot be included.
     """
-    paths = [*paths]
-    include_files(paths)
-    return ",".join(f"{Path(text).name}:{_source_digest(Path(text).expanduser().resolve())}" for text in paths)
-
-
-class NamedObject(NamedTuple):
-    """Python object, such as a model class or a DataFrame, that is registered under a name for use in settings.
-
-    Attributes:
-      registry: registry in which the object is listed, such as that of models or of datasets.
-      entry: registry entry that holds the object's name and builds the object.
-      digest: hash of the object's content or code; it tells apart runs that use different objects of the same name.
-    """
-
-    registry: Registry
-    entry: Entry
-    digest: str
-
-
-_objects: list[NamedObject] = []
-
-
-@contextlib.contextmanager
-def registered_objects(objects: Sequence[NamedObject]) -> Iterator[None]:
-    """Register Python objects for the duration of a `with` block, so that settings can refer to them by name."""
-    with contextlib.ExitStack() as stack:
-        for named in objects:
-            stack.enter_context(named.registry.lend(named.entry))
-            _objects.append(named)
-            stack.callback(_objects.pop)
-        yield
-
-
-def object_digests(values: Mapping[str, Any]) -> str:
-    """Return the names and digests of the Python objects that settings refer to, as in `Net:3f2a…,arrays:91bc…`."""
-    settings = (
-        "dataset",
-        "reference_dataset",
-        "extra_test",
-        "models",
-        "proxy",
-        "optimizer",
-        "server_optimizer",
-        "topology",
-    )
-    texts = (values[name] for name in settings)
-    names = {part.partition(":")[0] for text in texts for part in text.split("+")}
-    return ",".join(sorted({f"{named.entry.name}:{named.digest}" for named in _objects if named.entry.name in names}))
+    return ",".join(f"{Path(file).name}:{file.digest}" for file in pin_files(paths))
 
 
 def read_sources(paths: Iterable[str]) -> dict[str, bytes]:

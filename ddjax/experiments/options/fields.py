@@ -9,7 +9,7 @@ import sys
 from typing import Any, NamedTuple
 
 from ddjax.errors import InputError, check_number
-from ddjax.registry import Registry
+from ddjax.registry import Registry, as_spec
 
 
 class Role(enum.Enum):
@@ -102,10 +102,14 @@ class Field:
         try:
             if self.kind is bool:
                 return {"true": True, "1": True, "false": False, "0": False}[text.lower()]
-            return self.kind(text)
+            return self.cast(text)
         except (ValueError, KeyError):
             names = {int: "a whole number", float: "a number", bool: "true or false"}
             raise InputError(f"--{self.name} takes {names.get(self.kind, 'a text')}, got {text!r}") from None
+
+    def cast(self, value: Any) -> Any:
+        """Give a value the field's type; a specification keeps the components that it carries."""
+        return as_spec(value) if self.kind is str else self.kind(value)
 
     def check(self, value: Any) -> None:
         """Raise `InputError` if the value has the wrong type or is out of bounds."""

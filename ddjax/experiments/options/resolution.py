@@ -13,9 +13,10 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.fields import ADDED_SECTION, ADDED_SETTINGS, Field, Role, builtin_fields, setting_fields
 from ddjax.experiments.options.measurements import measurement_conflicts
 from ddjax.experiments.options.settings import Settings
-from ddjax.learning import OPTIMIZERS
+from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate
 from ddjax.mixing import MIXERS
-from ddjax.registry import Entry, Registry
+from ddjax.registry import Registry
+from ddjax.schedules import is_complete_schedule
 
 # Settings that choose an entry of a registry, which may use settings of its own, in the order of the checks.
 _OF_ALGORITHMS: dict[str, Registry] = {"consensus": CONSENSUS, "detector": DETECTORS}
@@ -136,7 +137,12 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         idle += ["server_learning_rate", "server_epsilon"]
     if has_own_learning_rate(settings.optimizer):
         idle += ["learning_rate", "learning_rate_schedule", "learning_rate_warmup"]
-    if settings.reference_dataset == "none" and _needs_reference(entry, settings):
+    idle += [
+        name
+        for name in ("learning_rate", "consensus_step_size")
+        if is_complete_schedule(getattr(settings, f"{name}_schedule"))
+    ]
+    if settings.reference_dataset == "none" and needs_reference(entry, settings):
         idle.append("reference_dataset")
     used = (frozenset(builtin_fields(Settings)) - _builtin_entry_settings() | names) - {*entry.fixed, *idle}
     return ResolvedSettings(entry, effective, used)
@@ -155,26 +161,41 @@ def pin_added_settings(settings: Settings) -> Settings:
     return dataclasses.replace(settings, added=tuple((name, getattr(settings, name)) for name in sorted(names)))
 
 
-class CompleteOptimizer(Entry):
-    """Registry entry for an Optax optimizer that a user has already built, including its learning rate."""
+def learns_from_reference(entry: AlgorithmEntry) -> bool:
+    """Return whether an algorithm uses the reference set for more than measuring disagreement."""
+    return "labels" in entry.traits or bool(
+        {"reference_batch_size", "distillation_weight", "detector"} & {*entry.names}
+    )
 
 
-def has_own_learning_rate(optimizer: str) -> bool:
-    """Return whether the optimizer with this name ignores the setting `learning_rate`."""
-    return optimizer in OPTIMIZERS and isinstance(OPTIMIZERS[optimizer], CompleteOptimizer)
-
-
-def _needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
+def needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
     """Return whether the algorithm, `--audit` or a setting such as `reference_size` needs a reference set."""
-    learns = "labels" in entry.traits or {"reference_batch_size", "distillation_weight", "detector"} & {*entry.names}
     described = settings.reference_size or settings.reference_classes or settings.reference_alpha
-    return bool(learns or described or settings.audit)
+    return bool(learns_from_reference(entry) or described or settings.audit)
+
+
+def describe_replaced_zeros(settings: Settings, present: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each of the given settings `present` whose value 0 stands for another number in this run."""
+    entry, effective, used = resolve_settings(settings)
+    automatic: dict[str, Any] = dict.fromkeys(("learning_rate", "consensus_step_size"), "an automatic value")
+    automatic |= MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {})
+    automatic["weight_decay"] = default_weight_decay(settings.optimizer)
+    for name, field in setting_fields(settings).items():
+        given_zero = field.role is Role.HYPERPARAMETER and name in present and not getattr(settings, name)
+        if given_zero and name in used and (value := getattr(effective, name) or automatic.get(name)):
+            yield f"--{name}=0 stands for {value} in {settings.algorithm}, not for zero"
 
 
 def unused_settings(settings: Settings, names: Collection[str]) -> list[str]:
     """Return which of the settings `names` make no difference to a run."""
     used = resolve_settings(settings).used
     return [name for name in setting_fields(Settings) if name in names and name not in used]
+
+
+def drop_unused_settings(settings: Settings, names: Collection[str]) -> Settings:
+    """Reset those of the settings `names` that make no difference to a run to their defaults."""
+    fields = setting_fields(Settings)
+    return dataclasses.replace(settings, **{name: fields[name].default for name in unused_settings(settings, names)})
 
 
 def destabilizing_settings(settings: Settings) -> list[str]:

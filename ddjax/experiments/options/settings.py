@@ -9,8 +9,16 @@ from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
 from ddjax.algorithms.dynamic_averaging import BALANCING
 from ddjax.data import DATASETS, PARTITIONS, SHIFTS
 from ddjax.errors import InputError
-from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import ADDED_SETTINGS, Role, Sweep, setting, setting_fields
+from ddjax.experiments.options.fields import (
+    ADDED_SETTINGS,
+    Role,
+    Sweep,
+    builtin_fields,
+    setting,
+    setting_fields,
+    stored_name,
+)
+from ddjax.experiments.options.keywords import convert_keywords, include_named_files
 from ddjax.learning import AUGMENTATIONS, DIVERGENCES, MIN_TEMPERATURE, OPTIMIZERS
 from ddjax.mixing import ATTACKS, COMPRESSORS, MIXERS
 from ddjax.models import ACTIVATIONS, ADAPTERS, MODELS
@@ -33,29 +41,43 @@ _execution = partial(setting, section="Execution", role=Role.EXECUTION)
 _tuning = partial(_execution, section="Execution tuning", kw_only=True, sweep=Sweep.WHOLE)
 
 
-def _accept_added_settings(cls: Any) -> Any:
-    """Let the constructor of a settings class, and thus `dataclasses.replace`, take user-added settings as keywords."""
-    construct = cls.__init__
+def _accept_keywords_of_train(cls: Any) -> Any:
+    """Let the constructor of a settings class, and thus `dataclasses.replace`, take what `ddjax.train` takes."""
+    construct, builtin = cls.__init__, builtin_fields(cls)
+
+    def is_plain(name: str, value: Any) -> bool:
+        if (field := builtin.get(name) or ADDED_SETTINGS.get(name)) is None:
+            return name == "added"
+        return isinstance(value, field.kind) or (type(value) is int and field.kind is float)
 
     @wraps(construct)
     def __init__(self: Any, *args: Any, **keywords: Any) -> None:
-        if unknown := keywords.keys() - cls.__dataclass_fields__.keys():
-            include_files(keywords.get("include", ()) if unknown - ADDED_SETTINGS.keys() else ())
-            added = {name: keywords.pop(name) for name in unknown & ADDED_SETTINGS.keys()}
-            keywords["added"] = tuple(sorted((dict(keywords.get("added", ())) | added).items()))
-        construct(self, *args, **keywords)
+        keywords, inherited = dict(zip(cls.__match_args__, args, strict=False), **keywords), frozenset[str]()
+        added = dict(keywords.pop("added", ()))
+        if not all(map(is_plain, keywords, keywords.values())):
+            if keywords.keys() - builtin.keys() - ADDED_SETTINGS.keys():
+                include_named_files(keywords)  # they may add settings
+            fields = setting_fields(cls)
+            if unknown := [name for name in keywords if stored_name(name) not in (*fields, "flagfile")]:
+                raise TypeError(f"{cls.__name__}() got an unexpected keyword argument {unknown[0]!r}")
+            keywords, inherited = convert_keywords(keywords, fields)
+        added |= {name: keywords.pop(name) for name in keywords.keys() - builtin.keys()}
+        construct(self, **keywords, added=tuple(sorted(added.items())))
+        object.__setattr__(self, "_inherited", inherited)
 
     cls.__init__ = __init__
     return cls
 
 
-@_accept_added_settings
+@_accept_keywords_of_train
 @dataclasses.dataclass(frozen=True)
 class Settings:
     """Settings of one experiment; each is a keyword of `ddjax.train` and a flag of `ddjax train`.
 
-    For some settings, an empty string or 0 means that the value is derived from other settings; their help text says
-    so. `experiments.build` calls `check`, which rejects invalid values. Settings that users define with `add_setting`
+    The constructor takes the same objects as `ddjax.train`, and `flagfile`. A setting then holds a name that carries
+    the object. `None` selects the default. For some settings, the default is an empty string or 0, which means that the
+    value is derived from other settings; their help text says so.
+    `experiments.build` calls `check`, which rejects invalid values. Settings that users define with `add_setting`
     are keywords and attributes, too.
     """
 
@@ -397,6 +419,12 @@ class Settings:
         kw_only=True,
         minimum=0,
         positive=True,
+    )
+    head: str = _mixing(
+        "",
+        "Layers that stay on each device as its personal head, by their names in the model, joined by +, as in "
+        "fc1+fc2. Default: the last matrix multiplication, and the parameters that follow it.",
+        kw_only=True,
     )
     server_step_size: float = _weight(
         1.0, "η_g: global step size, by which the server scales the mean update of the devices."
@@ -791,6 +819,8 @@ class Settings:
     # included the file that adds them.
     added: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True)
 
+    _inherited = frozenset[str]()  # names from a flag file that may have no effect (see `GivenSettings.inherited`)
+
     if not TYPE_CHECKING:  # which would accept misspelled attributes
 
         def __getattr__(self, name: str) -> Any:
@@ -827,6 +857,8 @@ class Settings:
 
     def values(self) -> dict[str, Any]:
         """Return name → JSON-compatible value, for every built-in setting and every user-added setting that is set."""
-        kinds = {name: field.kind for name, field in setting_fields(self).items()}
-        values = {name: value for name, value in (*vars(self).items(), *self.added) if name in kinds}
-        return {name: list(value) if kinds[name] is tuple else kinds[name](value) for name, value in values.items()}
+        fields = setting_fields(self)
+        values = {
+            name: fields[name].cast(value) for name, value in (*vars(self).items(), *self.added) if name in fields
+        }
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}

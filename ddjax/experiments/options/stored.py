@@ -44,6 +44,19 @@ def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
+def has_legacy_inputs(settings: Settings) -> bool:
+    """Return whether a run is resumed that began with commit 0fe83f4 or earlier.
+
+    Such a run keeps its inputs: its held-out examples may be all of a client's, the indices of a partition file count
+    the examples that a drawn test set leaves, and inputs are standardized whatever the model. It may also apply a
+    robust aggregation rule to too few messages.
+    """
+    if not (settings.resume and settings.output_dir):
+        return False
+    path = Path(settings.output_dir).expanduser() / "config.json"
+    return path.exists() and json.loads(path.read_text()).get("data", {}).get("legacy_inputs", True)
+
+
 def began_with_whole_owners(settings: Settings) -> bool:
     """Return whether training devices and held-out new devices must have disjoint data owners, such as writers.
 

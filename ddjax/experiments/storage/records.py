@@ -15,8 +15,9 @@ from ddjax.experiments.construction.inputs import device_groups, group_labels
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.descriptions import privacy
 from ddjax.experiments.formatting.scores import drop_nan, mean_and_worst, score_statistics
-from ddjax.experiments.options.extensions import include_digests, object_digests
+from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.objects import code_fingerprints, object_digests
 from ddjax.experiments.options.resolution import has_own_learning_rate
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.files import csv_text
@@ -40,6 +41,7 @@ def build_config(experiment: Experiment) -> dict:
         "picked": automatic_settings(experiment),
         "include": include_digests(settings.include),
         **({"objects": objects} if (objects := object_digests(settings.values())) else {}),
+        **({"code": code} if (code := code_fingerprints(settings.values())) else {}),
         "data": metadata,
         **describe_environment(),
     }

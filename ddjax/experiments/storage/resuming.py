@@ -13,17 +13,19 @@ from ddjax.data.partitioning.partitions import index_file
 from ddjax.errors import InputError, changed_parameters_message
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.execution import backend_metadata
-from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.construction.inputs import auxiliary_files, weight_files
+from ddjax.experiments.construction.experiment import Experiment, current_input_digest
+from ddjax.experiments.construction.inputs import auxiliary_files, file_digests, weight_files
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.construction.profiles import profile_files
-from ddjax.experiments.options.extensions import include_digests, object_digests
+from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import Role, setting_fields
+from ddjax.experiments.options.objects import code_fingerprints, object_digests
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.stored import upgrade_flags
 from ddjax.experiments.storage.files import is_vacant
 from ddjax.experiments.storage.readings import changed_reading
+from ddjax.registry import BoundSpec, bound_objects
 from ddjax.schedules import SCHEDULES, build_schedule
 from ddjax.simulation import Evaluation, Snapshot, accounting
 from ddjax.version import __version__
@@ -131,7 +133,9 @@ def recorded_models(settings: Settings) -> Iterator[Settings]:
     for name in ("models", "proxy"):
         with contextlib.suppress(InputError):  # `check_resume` refuses other differences
             places |= find_new_places(config["flags"][name], getattr(settings, name))
-            settings = dataclasses.replace(settings, **{name: config["flags"][name]})
+            if getattr(settings, name) != config["flags"][name]:
+                stored = BoundSpec(config["flags"][name], bound_objects(getattr(settings, name)))
+                settings = dataclasses.replace(settings, **{name: stored})
     with use_recorded(config, places):
         yield settings
 
@@ -161,6 +165,9 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
         raise InputError(
             f"cannot resume with the included files {files or 'none'}: the run had {saved_files or 'none'}"
         )
+    for name, fingerprint in code_fingerprints(settings.values()).items():
+        if config.get("code", {}).get(name, fingerprint) != fingerprint:
+            raise InputError(f"cannot resume: the {name}, or a value that it reads, has changed since the run began")
     if saved["rounds"] == settings.rounds:
         return
     if settings.epsilon:
@@ -252,6 +259,22 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
         f"cannot resume: the graph of --topology={settings.topology} has changed since the run began; "
         "bring the old file back, or begin a new run in another --output_dir"
     )
+
+
+def check_files(settings: Settings, config: Mapping[str, Any]) -> None:
+    """Raise `InputError` if the data of a complete run have been replaced; files that are gone do not matter."""
+    saved = config.get("data", {})
+    try:
+        changed = [path for path, digest in file_digests(settings).items() if digest not in saved["files"].values()]
+        if "data_dir" in resolve_settings(settings).used and current_input_digest(settings) != saved["digest"]:
+            changed.append(f"--dataset={settings.dataset}")
+    except (OSError, InputError, KeyError):
+        return
+    if changed:
+        raise InputError(
+            f"cannot resume: the data in {changed[0]} have changed since the run; bring the old data back, or begin a "
+            "new run in another --output_dir"
+        )
 
 
 def note_changed_messages(experiment: Experiment, snapshot: Snapshot, last: Evaluation) -> str:

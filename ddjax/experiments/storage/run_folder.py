@@ -1,5 +1,6 @@
 """Output folder of one run, which holds `config.json`, `metrics.csv`, `devices.csv` and `summary.json`."""
 
+import contextlib
 import csv
 import datetime
 import io
@@ -24,7 +25,7 @@ from ddjax.experiments.storage.files import (
     truncate_file,
     write_atomically,
 )
-from ddjax.experiments.storage.resuming import check_data, check_resume, saved_config
+from ddjax.experiments.storage.resuming import check_data, check_files, check_resume, saved_config
 from ddjax.experiments.trained.storage import Trained, remove_models, save_models
 from ddjax.phrases import format_count
 from ddjax.simulation import Checkpoints
@@ -88,7 +89,7 @@ class RunFolder:
 
         Raises:
           InputError: the run ended without a checkpoint, and either a different number of rounds is requested or the
-            run was killed during the measurements after its last round.
+            run was killed during the measurements after its last round; or its data have changed.
         """
         if not ((self.path / "summary.json").exists() and self.checkpoints.latest() is None):
             return False
@@ -103,7 +104,15 @@ class RunFolder:
                 "cannot resume: the run was killed during the measurements after its last round, without a checkpoint; "
                 f"its other results and its models are in {str(self.path)!r}"
             )
+        check_files(self._settings, saved_config(self.path))
         return True
+
+    def early_stop(self) -> int | None:
+        """Return the round after which a callback stopped the complete run in this folder; `None` if none did."""
+        with contextlib.suppress(ValueError):
+            summary = json.loads((self.path / "summary.json").read_text())
+            return summary["rounds"] if summary.get("stopped_early") else None
+        return None
 
     def close(self) -> None:
         """Release the folder, and remove it if nothing was written into it."""

@@ -2,6 +2,7 @@
 
 import dataclasses
 import hashlib
+import itertools
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -149,6 +150,9 @@ def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
         reporter.say(f"note: {IGNORED_NO_REFERENCE}")
     if unused:
         reporter.say(f"not used: {', '.join(f'--{LISTED[name].flag}' for name in unused)}")
+    zeros = (resolution.describe_replaced_zeros(run.settings, command_line.present) for run in runs)
+    for warning in dict.fromkeys(itertools.chain(*zeros)):
+        reporter.warn(warning)
     column = plan.selection_column(settings, runs)
     if column:
         return select(runs, column, command_line, settings, reporter).code
@@ -258,6 +262,7 @@ def execute(
     number, count = plan.parse_shard(settings.shard)
     check_runs(cells)
     store = Store(path, cells)
+    store.check_finished_runs()
     cells = store.cells
     shard_runs = cells[number::count]
     todo = [run for run in shard_runs if not store.holds(run)]

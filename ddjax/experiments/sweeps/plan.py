@@ -14,10 +14,16 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
-from ddjax.experiments.options.extensions import include_digests, object_digests
+from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, Role, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.measurements import MEASUREMENTS
-from ddjax.experiments.options.resolution import describe_setting_users, pin_added_settings, resolve_settings
+from ddjax.experiments.options.objects import bind_components, object_digests
+from ddjax.experiments.options.resolution import (
+    describe_setting_users,
+    drop_unused_settings,
+    pin_added_settings,
+    resolve_settings,
+)
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import TASKS
 from ddjax.phrases import install_hint
@@ -144,8 +150,7 @@ def plan_runs(
     candidates = []
     for point in itertools.product(*axes):
         point_values = {name: LISTED[name].parse(text) for part in point for name, text in part.items()}
-        uses = resolve_settings(Settings(**common, **point_values)).used
-        settings = Settings(**common, **{name: value for name, value in point_values.items() if name in uses})
+        settings = drop_unused_settings(bind_components(Settings(**common, **point_values)), point_values)
         values = used_values(settings)
         matches = {text for text, exclusion in excluded.items() if all(values[n] == v for n, v in exclusion.items())}
         matched |= matches

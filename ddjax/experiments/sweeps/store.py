@@ -14,7 +14,9 @@ from typing import Any
 
 import pandas as pd
 
+from ddjax.data import digest_path
 from ddjax.errors import InputError
+from ddjax.experiments.options.objects import code_fingerprints
 from ddjax.experiments.storage import files
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.sweeps import legacy
@@ -84,12 +86,13 @@ class Store:
             raise InputError(f"{path_text!r} is damaged; restore it, or name a new sweep_dir") from None
 
     def _saved_digests(self) -> dict[str, str]:
-        """Return path → digest of each input file, as recorded by the finished runs."""
+        """Return the digests of input files and the fingerprints of users' code that the finished runs recorded."""
         digests: dict[str, str] = {}
         for run in filter(self.holds, self.cells):
             config_path = self._folder(run.name) / "config.json"
             try:
-                digests |= json.loads(config_path.read_text(encoding="utf-8")).get("data", {}).get("files", {})
+                config = json.loads(config_path.read_text(encoding="utf-8"))
+                digests |= config.get("data", {}).get("files", {}) | config.get("code", {})
             except (OSError, ValueError, AttributeError):
                 raise InputError(
                     f"{str(config_path)!r} is damaged; remove {str(config_path.parent)!r} to repeat that run"
@@ -104,6 +107,17 @@ class Store:
                     f"{path!r} has changed since other runs of {str(self.path)!r} were executed; restore the old file, "
                     "or name a new sweep_dir"
                 )
+
+    def check_finished_runs(self) -> None:
+        """Raise `InputError` if a file or a user's code has changed since the finished runs used it."""
+        self.check_data({path: digest_path(path) for path in self._digests if Path(path).expanduser().exists()})
+        for run in self.cells:
+            for name, fingerprint in code_fingerprints(vars(run.settings)).items():
+                if self._digests.get(name, fingerprint) != fingerprint:
+                    raise InputError(
+                        f"the {name}, or a value that it reads, has changed since runs of {str(self.path)!r} were "
+                        "executed; undo the change, or name a new folder"
+                    )
 
     def holds(self, cell: SweepRun) -> bool:
         """Return whether a run is finished."""

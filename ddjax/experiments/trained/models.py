@@ -20,7 +20,6 @@ from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError, changed_parameters_message, unknown_name_error
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.pretrained import adapter_spec, use_recorded
-from ddjax.experiments.options.extensions import NamedObject, registered_objects
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.trained.storage import Contents, Trained, load_models
 from ddjax.learning import CLASSIFICATION, REGRESSION, Group, Population, supervised_learner
@@ -28,6 +27,7 @@ from ddjax.models import MODELS, build_model, by_name, from_names
 from ddjax.models.modules import NetworkEntry
 from ddjax.models.pytorch.graph import find_networks
 from ddjax.models.views import view_range, view_shape
+from ddjax.registry import BoundSpec, NamedObject
 from ddjax.simulation.metrics import map_in_blocks
 from ddjax.types import Device, Learner, PyTree
 
@@ -87,12 +87,12 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         contents: Contents | None = None,
     ):
         self._folder, self._config, self._read, self._included = folder, config, read, included
-        self._new_places, self._objects, self._contents = places or {}, objects, contents
+        self._new_places, self._contents = places or {}, contents
         self._learner = functools.cache(self._make_learner)
         self._functions: dict[str | int, TrainedModel] = {}
         if not (models := contents.models if contents else load_models(folder)):
             raise InputError("the run has kept no trained models" if contents else _explain_missing_models(folder))
-        self._models = models
+        self._models = [trained._replace(model=BoundSpec(trained.model, objects)) for trained in models]
         self._owners = [owner for trained in models for owner in trained.owners]
         self._places = {
             number: (place, row) for place, trained in enumerate(models) for row, number in enumerate(trained.devices)
@@ -101,11 +101,9 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         named = len({*self._owners}) == len(numbers)
         self._numbers = dict(zip(self._owners if named else map(str, numbers), numbers, strict=True))
 
-    @contextlib.contextmanager
-    def _recorded(self) -> Iterator[None]:
-        """Within the `with` block, make model names refer to the same models as during training."""
-        with use_recorded(self._config, self._new_places), registered_objects(self._objects):
-            yield
+    def _recorded(self) -> contextlib.AbstractContextManager[None]:
+        """Within the `with` block, make the names of pretrained models refer to the same models as during training."""
+        return use_recorded(self._config, self._new_places)
 
     @property
     def absent(self) -> int:
@@ -184,7 +182,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         weights, trained = self.weights(device), self.select(device)[0]
         with self._recorded():
             if not (self._can_construct(trained) or flags["adapters"]):
-                return {name: torch.from_numpy(array.copy()) for name, array in weights.items()}
+                return {name: torch.from_numpy(np.array(array)) for name, array in weights.items()}
             with execution.precision_scope(Settings(precision=flags["precision"])):
                 self._check(trained)
             shape = tuple(metadata["inputs"]["shape"])

@@ -20,8 +20,8 @@ from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.inputs import read_options
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.descriptions.messages import reference_bytes
-from ddjax.experiments.objects import ObjectNames
-from ddjax.experiments.options.extensions import NamedObject, include_digests
+from ddjax.experiments.options.extensions import INCLUDING, include_digests
+from ddjax.experiments.options.objects import ObjectNames, bind_registered
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
@@ -31,6 +31,7 @@ from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.storage import Contents, collect_models, select_models
 from ddjax.models import MODELS
 from ddjax.phrases import format_count
+from ddjax.registry import BoundSpec, NamedObject, bound_objects
 from ddjax.simulation.runner import evaluate_snapshot
 
 if TYPE_CHECKING:
@@ -77,23 +78,26 @@ class TrainedRun:
     ):
         self.path: Path = cast(Path, None) if folder is None else Path(folder).expanduser()
         self._say, self._contents = say, contents
-        self._objects = [named for named in objects if named.registry is MODELS]  # data need not stay in memory
         try:
             self._config = contents.config if contents else saved_config(self.path)
             self._flags, self._metadata = self._config["flags"], self._config["data"]
         except (InputError, KeyError):
             raise InputError(f"{str(self.path)!r} holds no run (no readable config.json)") from None
         self.classes: tuple[str, ...] = tuple(self._metadata["classes"] or ())
-        self._included = bool(include or self._objects or contents)
+        self._included = bool(include or objects or contents)
         self._places = find_new_places(self._flags["models"], models) if models else {}
         recorded = dict(text.split(":") for text in self._config.get("objects", "").split(",") if text)
-        for named in self._objects:
-            if named.entry.name not in recorded:
-                raise InputError(f"the run has no model {named.entry.name!r}; its models are {self._flags['models']}")
-            if named.digest != recorded[named.entry.name]:
-                say(f"the code of {named.entry.name} differs from the code with which the run was trained")
+        objects = [named for named in objects if named.registry is MODELS]
+        for named in () if contents else objects:
+            if (name := named.entry.name) not in recorded:
+                raise InputError(f"the run has no model {name!r}; its models are {self._flags['models']}")
+            fingerprint = self._config.get("code", {}).get(f"model {name}", named.fingerprint)
+            if (named.digest, named.fingerprint) != (recorded[name], fingerprint):
+                say(f"the code of {name} differs from the code with which the run was trained")
         of_features = self._metadata["inputs"].get("feature_extractor", {}).get("include", "").split(",")
-        strange = {*include_digests(include).split(",")} - {*self._config["include"].split(","), *of_features, ""}
+        with INCLUDING:
+            strange = {*include_digests(include).split(",")} - {*self._config["include"].split(","), *of_features, ""}
+            self._objects = bound_objects(bind_registered(BoundSpec(self._flags["models"], objects), MODELS))
         if strange and not (recorded and not self._config["include"]):  # a file may define a model that was an object
             raise InputError(
                 f"{join_names([name.partition(':')[0] for name in sorted(strange)])} has changed since the run, or "
@@ -304,9 +308,6 @@ class RunCollector(Callback):
 
     run: TrainedRun
 
-    def __init__(self, objects: Sequence[NamedObject]):
-        self._objects = objects
-
     def on_end(self, run: RunState) -> None:
         """Copy the results and the trained models to host memory, and store them in `self.run`."""
         selection = select_models(run.experiment, run.evaluation.score)
@@ -315,7 +316,8 @@ class RunCollector(Callback):
             [records.build_config(run.experiment), run.summary | {"models": selection.facts()}]
         )
         config, summary = json.loads(records_as_stored)
-        self.run = TrainedRun(run.folder, objects=self._objects, contents=Contents(config, summary, run.rows, models))
+        objects = bound_objects(run.experiment.settings.models)
+        self.run = TrainedRun(run.folder, objects=objects, contents=Contents(config, summary, run.rows, models))
 
     def on_interrupt(self, run: RunState) -> None:
         """Keep the results and the models of an interrupted run.

@@ -141,15 +141,13 @@ def collect_models(experiment: Experiment, state: Any, selection: Selection) -> 
         if len(numbers) < stop - start:
             params = {name: leaf[numbers - start] for name, leaf in params.items()}
         if len(numbers):
-            # Entries are compared by identity, because comparing their fields would construct their networks.
-            parts = (group.model, MODELS), (settings.activation, ACTIVATIONS)
             models.append(
                 Trained(
-                    group.model,
+                    str(group.model),
                     group.view,
                     devices=[] if server else numbers.tolist(),
                     owners=owners if server or not owners else [owners[number] for number in numbers],
-                    included=any(registry[name] is new for name, registry in parts for new in registry.additions()),
+                    included=not (MODELS.is_builtin(group.model) and ACTIVATIONS.is_builtin(settings.activation)),
                     params={name: sharding.to_host(leaf) for name, leaf in params.items()},
                     schema=describe_schema(experiment.facts),
                 )

@@ -26,6 +26,7 @@ from ddjax.models.pytorch.fingerprint import fingerprint_module
 from ddjax.models.pytorch.graph import Graph, Network
 from ddjax.models.pytorch.layers import standardize_weights
 from ddjax.models.pytorch.recorder import Recorder
+from ddjax.models.pytorch.state import torch_state
 from ddjax.models.pytorch.steps import Step, Value, with_custom_gradient
 from ddjax.models.pytorch.tracing import COTANGENT, CUSTOM_GRADIENT, in_mode, make_traceable
 from ddjax.models.pytorch.translation import copy_tensor, name_of, options_of, translate_argument
@@ -87,6 +88,8 @@ def convert_module(
         module = make()
         if not isinstance(module, torch.nn.Module):
             raise InputError(f"model {name!r} is a function that returns {type(module).__name__}, not a module")
+        if not tokens and {parameter.dtype for parameter in module.parameters()} == {torch.float64}:
+            dtype, example = torch.float64, example.double()
         if any(map(torch.nn.parameter.is_lazy, module.parameters())):
             _draw_lazy_parameters(module, example, name)
         if adapt:
@@ -114,7 +117,9 @@ def convert_module(
 
     @functools.cache
     def export_again(trains: bool, batch_size: int) -> Graph:
-        program = _export_program(module, trains, torch.ones((batch_size, *shape), dtype=dtype), name, dynamic=False)
+        with torch_state():
+            x = torch.ones((batch_size, *shape), dtype=dtype)
+            program = _export_program(module, trains, x, name, dynamic=False)
         return _translate_program(program, aliases, name, outputs, causal, evaluated)
 
     network = Network(
@@ -268,10 +273,13 @@ def _explain_failure(error: Exception, name: str, example: torch.Tensor) -> str:
 def _select_output(shapes: list[Any], name: str, outputs: int, causal: bool) -> list[int]:
     """Return the indices of those `shapes` that match `[B, outputs]`, or `[B, L, outputs]` if `causal` is true.
 
-    Raise `ShapeError` if no shape matches.
+    For two classes, a single logit `[B, 1]` or `[B]` will do, too. Raise `ShapeError` if no shape matches.
     """
     if fitting := [n for n, shape in enumerate(shapes) if shape and len(shape) == 2 + causal and shape[-1] == outputs]:
         return fitting
+    single = [n for n, shape in enumerate(shapes) if shape and tuple(shape[1:]) in ((), (1,))]
+    if single and outputs <= 2 and not causal:
+        return single
     returned = ", ".join(str(["B", *shape[1:]]).replace("'", "") for shape in shapes if shape) or "no batch"
     form = f"[B, L, {outputs}] for next tokens" if causal else f"[B, {outputs}] for these data"
     raise ShapeError(f"model {name!r} gives {returned}, but one output must be {form}")

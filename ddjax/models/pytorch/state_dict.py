@@ -10,6 +10,7 @@ from ddjax.models.hub import is_pretrained, load_language_model
 from ddjax.models.modules import NetworkEntry
 from ddjax.models.pytorch.adapters import merge_lora
 from ddjax.models.pytorch.fine_tuned import LanguageModel
+from ddjax.models.pytorch.state import torch_state
 from ddjax.models.registry import MODELS
 
 
@@ -17,7 +18,7 @@ def construct_network(name: str, input_shape: tuple[int, ...], outputs: int, nex
     """Construct the PyTorch module of a model without adapters; the arguments are those of `build_model`."""
     if next_token and is_pretrained(name):
         return LanguageModel(load_language_model(name))
-    with torch.random.fork_rng(devices=[]):
+    with torch_state():
         torch.manual_seed(0)  # as in the conversion, which keeps buffers that the constructor draws
         return cast(NetworkEntry, MODELS[name]).source.construct(input_shape, outputs)
 
@@ -34,7 +35,7 @@ def complete_state_dict(network: torch.nn.Module, trained: Mapping[str, np.ndarr
       InputError: an adapter cannot be merged.
     """
     state = network.state_dict(keep_vars=True)
-    merged = merge_lora(network, {name: torch.from_numpy(array.copy()) for name, array in trained.items()})
+    merged = merge_lora(network, {name: torch.from_numpy(np.array(array)) for name, array in trained.items()})
     values = {id(state[name]): tensor for name, tensor in merged.items() if name in state}
     for tensor in state.values():
         if id(tensor) not in values:

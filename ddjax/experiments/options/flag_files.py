@@ -1,9 +1,10 @@
-"""Flag files, which hold command-line flags, comment lines that begin with `#` or `//`, and further `--flagfile`s.
+"""Flag files, which hold command-line flags, comments that begin with `#` or `//`, and further `--flagfile`s.
 
 ddjax does not use absl's reader of flag files, because that reader uses the encoding of the locale, and its error
 messages do not name the line.
 """
 
+import itertools
 import os
 import re
 from collections import Counter
@@ -14,7 +15,7 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.fields import stored_name
 from ddjax.text_files import read_text
 
-PUBLISHED = Path(__file__).parent / "published"  # flag files of ddjax, which are found by name
+PUBLISHED = Path(__file__).parents[2] / "cli" / "published"  # flag files of ddjax, which are found by name
 
 _FLAG = re.compile(r"--?[^-=\s][^=\s]*(=.*)?", re.DOTALL)
 _NAMES = ("--flagfile", "-flagfile")
@@ -41,6 +42,17 @@ def expand_flag_files(arguments: Sequence[str]) -> list[str]:
       InputError: a file cannot be read or includes itself, or one of its lines is not a flag.
     """
     return [*map(_by_stored_name, _expand_arguments(arguments, ()))]
+
+
+def included_files(arguments: Sequence[str]) -> list[str]:
+    """List the `--include` files in the arguments and in their flag files, without parsing the other flags."""
+    files: list[str] = []
+    remainder = itertools.takewhile(lambda argument: argument != "--", expand_flag_files(arguments))
+    for argument in remainder:
+        flag, equals, value = argument.partition("=")
+        if flag in ("--include", "-include"):
+            files += [value] if equals else itertools.islice(remainder, 1)
+    return files
 
 
 def _by_stored_name(argument: str) -> str:
@@ -159,14 +171,13 @@ def _split_flags(line: str) -> list[str]:
     """Split a line into flags as a shell does, except that values may have spaces without quotes.
 
     Raises:
-      InputError: a part of the line is not a flag, a comment follows a value, a quote is not closed, or a variable is
-        not set.
+      InputError: a part of the line is not a flag, a quote is not closed, or a variable is not set.
     """
     flags = [""]
     for part in _PARTS.finditer(line.strip()):
         kind, text = part.lastgroup or "", part[part.lastgroup or 0]
         if kind == "comment":
-            raise InputError(f"the comment {text.strip()!r} follows a value; put it on a line of its own")
+            break
         if kind == "unclosed":
             raise InputError(f"the quote {text} is not closed")
         if kind == "next":

@@ -1,0 +1,153 @@
+"""Draws of test, validation and reference examples that respect a given assignment of examples to clients."""
+
+from typing import NamedTuple
+
+import numpy as np
+
+from ddjax.data.dataset import Dataset, draw_test_split
+from ddjax.data.partitioning.index_files import read_client_indices
+from ddjax.data.partitioning.partitions import index_file
+from ddjax.data.registry import PARTITIONS, ReadOptions
+from ddjax.errors import InputError
+from ddjax.phrases import format_count
+
+_SMALLEST_TEST_SHARE = 0.05  # of the examples; fewer unlisted ones are a remainder, and no test set
+
+
+class Draw(NamedTuple):
+    """Division of the rows of a dataset into training and test rows.
+
+    Attributes:
+      train: numbers of the training rows.
+      test: numbers of the test rows.
+      notes: messages that tell the user about the draw.
+      rows: the value for `Dataset.rows`.
+    """
+
+    train: np.ndarray
+    test: np.ndarray
+    notes: tuple[str, ...]
+    rows: np.ndarray | None = None
+
+
+def draw_test_rows(count: int, source: str, options: ReadOptions, owner: np.ndarray | None = None) -> Draw:
+    """Draw a fifth of a dataset's `count` examples for testing, in a way that suits `options.partition`.
+
+    `source` names the dataset in errors, and `owner` `[count]` has the owner of each example, if there are owners.
+
+    Raises:
+      InputError: there are too few examples, or the file of the partition `indices:FILE` cannot be read.
+    """
+    train, test, notes = draw_test_split(count, options.seed, source)
+    order, size = np.concatenate([test, train]), len(test)
+    if path := index_file(options.partition):
+        parts, tests = read_client_indices(path, count, options.devices)
+        owner = np.full(count, -1)
+        for device, part in enumerate(parts):
+            owner[part] = device
+        if tests:
+            order, size = (
+                order[np.argsort(~np.isin(order, np.concatenate(tests)), kind="stable")],
+                len({*np.concatenate(tests)}),
+            )
+            return Draw(order[size:], order[:size], (), np.roll(order, -size))
+        order = order[np.argsort(owner[order] >= 0, kind="stable")]
+        if (unlisted := int((owner < 0).sum())) >= _SMALLEST_TEST_SHARE * count:
+            size = min(size, unlisted)
+    elif owner is None or not keeps_owners_apart(options.partition, owner, options.devices):
+        return Draw(train, test, notes)
+    size = min(size, count - len(np.unique(owner)))
+    if size < 1:
+        raise InputError(f"{source}: every client has a single example, so none is left for testing; give a test set")
+    order = spare_last_examples(order, size, owner)
+    notes = (notes[0].replace(f"so {len(test)} of", f"so {size} of"),)
+    return Draw(order[size:], order[:size], notes, np.roll(order, -size) if path else None)
+
+
+def keeps_owners_apart(partition: str, owner: np.ndarray, devices: int) -> bool:
+    """Return whether a partition gives each of the owners in `owner` `[M]` at least one device of its own."""
+    return bool(partition) and PARTITIONS.parse(partition).entry.by_owner and len(np.unique(owner)) <= devices
+
+
+def spare_last_examples(order: np.ndarray, count: int, owner: np.ndarray) -> np.ndarray:
+    """Reorder examples so that the first `count` of them leave an example to each owner, if that is possible.
+
+    `order` `[M]` is a permutation of the examples, and `owner` `[M]` has the owner of each example. An order that needs
+    no change is returned as it is.
+    """
+    _, from_end = np.unique(owner[order[::-1]], return_index=True)
+    last = np.sort(len(order) - 1 - from_end)
+    last = last[owner[order[last]] != -1] if owner.dtype.kind == "i" else last
+    return order if (last >= count).all() else np.concatenate([np.delete(order, last), order[last]])
+
+
+def check_owners_remain(dataset: Dataset, owners: np.ndarray, private: np.ndarray) -> None:
+    """Raise `InputError` if one of the `owners` has no example among the training rows `private`."""
+    if len(lost := np.setdiff1d(owners, np.asarray(dataset.owner)[private])):
+        raise InputError(
+            f"the reference set and the validation examples take all examples of client {dataset.owners[lost[0]]}; "
+            "use a smaller --reference_size or fewer --validation_examples"
+        )
+
+
+def apply_index_file(path: str, dataset: Dataset, devices: int) -> tuple[Dataset, list[np.ndarray], tuple[str, ...]]:
+    """Look up the examples that a partition file lists, and move those that it lists for testing into the test set.
+
+    The indices count the rows of the user's data (see `Dataset.rows`). A file that also lists test examples counts the
+    training and the test set together, as FL-bench does.
+
+    Returns:
+      The dataset; for each of the `devices`, the positions of its examples in `x_train`; and messages to the user.
+
+    Raises:
+      InputError: the file cannot be read, or does not suit the dataset or the number of devices.
+    """
+    size, total = len(dataset.y_train), len(dataset.y_train) + len(dataset.y_test)
+    if dataset.rows is None:
+        parts, tests = read_client_indices(path, size, devices, total)
+    else:
+        positions = np.argsort(dataset.rows)
+        parts, tests = ([positions[part] for part in side] for side in read_client_indices(path, total, devices))
+    if len(parts) != devices:
+        raise InputError(
+            f"{path} lists the examples of {format_count(len(parts), 'device')}, but the run has {devices:,}, "
+            "including new devices; set --devices accordingly"
+        )
+    if not tests:
+        lost = len(np.unique(np.concatenate([part[part >= size] for part in parts])))
+        note = f"the partition differs from {path}: the test set takes {lost:,} of the examples that it lists"
+        return dataset, [part[part < size] for part in parts], (note,) * bool(lost)
+    test, listed = np.concatenate(tests), np.concatenate(parts)
+    if len(both := np.intersect1d(test, listed)):
+        raise InputError(f"{path} lists {format_count(len(both), 'example')} both for training and for testing")
+    train = np.setdiff1d(np.union1d(np.arange(size), listed), test)
+    x, y = np.concatenate([dataset.x_train, dataset.x_test]), np.concatenate([dataset.y_train, dataset.y_test])
+    missing = np.concatenate(dataset.missing) if dataset.missing else None
+    owner = np.repeat(np.arange(len(tests)), [*map(len, tests)])
+    dataset = dataset._replace(
+        x_train=x[train], y_train=y[train], x_test=x[test], y_test=y[test], owner=None, owners=(), raw=None, rows=None,
+        missing=None if missing is None else (missing[train], missing[test]),
+        test_owner=np.where(owner < devices, owner, -1),
+    )  # fmt: skip
+    note = f"the test set consists of the {len(test):,} examples that {path} lists for testing"
+    return dataset, [np.searchsorted(train, part) for part in parts], (note,)
+
+
+def find_local_tests(dataset: Dataset, parts: list[np.ndarray], by_owner: bool) -> tuple[np.ndarray, np.ndarray] | None:
+    """Return the rows `[P]` of the test examples that belong to a device, and their devices `[P]`.
+
+    `parts` has the training rows of each device. If `by_owner` is false, `dataset.test_owner` holds the numbers of
+    devices. The result is `None` if the owners have no test sets, or if an owner is spread over several devices.
+    """
+    if (holders := dataset.test_owner) is None:
+        return None
+    if by_owner:
+        owners = [np.unique(np.asarray(dataset.owner)[part]) for part in parts]
+        if len(np.unique(np.concatenate(owners))) < sum(map(len, owners)):
+            return None
+        devices = np.full(len(dataset.owners) + 1, -1)  # the last entry is for the owner −1
+        devices[np.concatenate(owners)] = np.repeat(np.arange(len(parts)), [*map(len, owners)])
+        holders = devices[holders]
+    rows = np.flatnonzero((holders >= 0) & (holders < len(parts)))
+    rows = rows[np.argsort(holders[rows], kind="stable")]
+    return (rows, holders[rows]) if len(rows) else None

@@ -1,0 +1,151 @@
+"""The containers in which users hold data in memory: lists and dictionaries of clients and of splits."""
+
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ddjax.data.dataset import Dataset
+from ddjax.data.examples import SPLIT_WORDS
+from ddjax.errors import InputError
+from ddjax.phrases import format_count
+
+DATASET_KINDS = {"arrays", "dataframe", "pytorch", "huggingface"}
+_ACCEPTED = (
+    "a name, a path, arrays (x, y), a DataFrame, a dataset or DataLoader of PyTorch, a dataset of Hugging Face, a list "
+    "or dictionary with one of these objects per device, or {'train': …, 'test': …}"
+)
+_HINTS = {
+    **dict.fromkeys(("ndarray", "Tensor", "Series"), "pass the inputs with their targets, as (x, y)"),
+    "IterableDataset": "load it without streaming, because ddjax holds it in memory",
+    "pair of datasets": "write {'train': …, 'test': …}",
+}
+_ARRAY_NAMES = {frozenset(names): names for names in (("x", "y"), ("x_train", "y_train", "x_test", "y_test"))}
+
+
+class Piece(NamedTuple):
+    """One dataset within a container.
+
+    Attributes:
+      split: name of the split, such as `train` or `test`.
+      client: key or position of the client that holds the dataset; `None` if it belongs to no client.
+      data: a dataset whose `kind_of` is in `DATASET_KINDS`.
+    """
+
+    split: str
+    client: Any
+    data: Any
+
+
+def is_instance(value: Any, module: str, name: str) -> bool:
+    """Return whether `value` is an instance of `module.name`, without importing this optional module."""
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def kind_of(data: Any) -> str:
+    """Return the item of `DATASET_KINDS` that describes a single dataset; for anything else, the name of its type."""
+    if is_instance(data, "pandas", "DataFrame"):
+        return "dataframe"
+    if is_instance(data, "datasets", "Dataset"):
+        return "huggingface"
+    if is_instance(data, "datasets", "IterableDataset"):
+        return "IterableDataset"
+    if any(is_instance(data, "torch.utils.data", name) for name in ("Dataset", "DataLoader")) or _are_examples(data):
+        return "pytorch"
+    if isinstance(data, tuple | list) and len(data) == 2:
+        if any(isinstance(part, str | os.PathLike) for part in data):
+            return type(data).__name__
+        if _are_arrays(data):
+            return "arrays"
+        return "pair of datasets" if isinstance(data, tuple) else "list"
+    return type(data).__name__
+
+
+def is_per_device(data: Any) -> bool:
+    """Return whether `data` is a list with the data of each device, as opposed to a list of arrays or of examples."""
+    return isinstance(data, list) and bool(data) and kind_of(data) == "list" and not _are_arrays(data)
+
+
+def flatten_container(data: Any, split: str = "", client: Any = None) -> Iterator[Piece]:
+    """Yield the datasets in a container. Splits can contain clients, and clients can contain splits.
+
+    Raises:
+      InputError: a part of the container is no dataset.
+    """
+    if isinstance(data, Dataset):
+        data = data[:4]
+    if isinstance(data, Mapping) and frozenset(data) in _ARRAY_NAMES:
+        data = tuple(data[name] for name in _ARRAY_NAMES[frozenset(data)])
+    kind, is_sequence = kind_of(data), isinstance(data, tuple | list) and bool(data)
+    if kind in DATASET_KINDS:
+        yield Piece(split or "train", client, data)
+        return
+    if is_sequence and _are_arrays(data):
+        if len(data) != 4:
+            count = format_count(len(data), "array")
+            raise InputError(f"expected the arrays (x, y) or (x_train, y_train, x_test, y_test), got {count}")
+        data = {"train": tuple(data[:2]), "test": tuple(data[2:])}
+    elif kind == "pair of datasets" and (client is not None or {*map(kind_of, data)} == {"arrays"}):
+        data = dict(zip(("train", "test"), data, strict=True))  # as in Flower's examples, and in Keras
+    elif is_sequence and kind != "pair of datasets":
+        data = dict(enumerate(data))
+    if not (isinstance(data, Mapping) and data):
+        hint = f"a dataset is needed, but got a {kind}; {_HINTS[kind]}" if kind in _HINTS else ""
+        raise InputError(hint or f"a dataset must be {_ACCEPTED}; got a {kind}")
+    if not split and data.keys() & SPLIT_WORDS.keys():
+        of_hub = all(kind_of(part) == "huggingface" for part in data.values())  # may have splits such as unsupervised
+        if "train" not in data or (data.keys() - SPLIT_WORDS.keys() and not of_hub):
+            raise InputError(f"a dictionary of data needs the key 'train', and may have 'test'; got {[*data]}")
+        for name, part in data.items():
+            yield from flatten_container(part, name, client)
+    elif client is None:
+        numbered = all(isinstance(key, int | np.integer) for key in data)
+        for key in sorted(data) if numbered else data:
+            yield from flatten_container(data[key], split, key)
+    else:
+        raise InputError(f"the data of client {client!r} must be one dataset, or its splits; got a {kind}")
+
+
+def _are_arrays(items: tuple | list) -> bool:
+    """Return whether all items are arrays; a list of DataFrames is a list of datasets instead."""
+    tables = isinstance(items, list) and all(is_instance(item, "pandas", "DataFrame") for item in items)
+    return not tables and all(map(_is_array, items))
+
+
+def _is_array(value: Any) -> bool:
+    """Return whether a value is an array of any library, or a list of numbers, texts, rows or arrays."""
+    if not isinstance(value, tuple | list):
+        arraylike = isinstance(value, range) or hasattr(value, "shape")
+        return arraylike and not is_instance(value, "datasets", "Dataset") and not isinstance(value, Mapping)
+    is_pair = len(value) == 2 and len({np.ndim(part) for part in value if hasattr(part, "shape")}) == 2
+    is_pair |= (
+        isinstance(value, tuple) and len(value) == 2 and all(isinstance(p, list) or hasattr(p, "shape") for p in value)
+    )
+    return not (is_pair or _are_examples(value)) and (not value or np.isscalar(value[0]) or _is_array(value[0]))
+
+
+def _are_examples(data: Any) -> bool:
+    """Return whether `data` is a list of examples, each a pair `(input, target)` or a dictionary."""
+    if not (isinstance(data, list) and data):
+        return False
+    first = data[0]
+    if isinstance(first, Mapping):
+        return not first.keys() & SPLIT_WORDS.keys() and any(map(_is_single, first.values()))
+    if not (isinstance(first, tuple | list) and len(first) == 2) or isinstance(first[0], int | float | np.number):
+        return False
+    x, y = first
+    if _is_single(y):
+        return True
+    if not (hasattr(x, "shape") and hasattr(y, "shape") and len(x.shape) and isinstance(first, tuple)):
+        return False
+    # The inputs of a client have a batch axis, which is as long as the targets.
+    single_targets = len(data) > 2 and all(
+        isinstance(item, tuple) and np.size(np.asarray(item[1])) == 1 for item in data
+    )
+    return single_targets or (len(x.shape) == 1 and np.asarray(x).dtype.kind == "f")
+
+
+def _is_single(value: Any) -> bool:
+    return np.isscalar(value) or getattr(value, "shape", None) == ()

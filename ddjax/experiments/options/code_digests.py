@@ -1,0 +1,180 @@
+"""Hashes of users' classes, functions and modules, by which a stored run notices that its code has changed."""
+
+import contextlib
+import dataclasses
+import enum
+import functools
+import hashlib
+import inspect
+import os
+import sysconfig
+import types
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ddjax.models.modules import is_torch
+
+_PLAIN = (str, bytes, int, float, complex, type(None), np.generic)
+_LIBRARIES = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]) + "/")
+
+
+def digest_code(value: Any) -> str:
+    """Compute a digest of a class, a function or a module that changes if its code, arguments or weights change.
+
+    The digest also covers the classes, functions and constants that the code uses from its own Python module. It is
+    computed from bytecode, because a class from a notebook has no source file. The names of the runs of stored sweeps
+    depend on it, so it must not change; `fingerprint_code` covers more.
+    """
+    return _Walk().digest(value)
+
+
+def fingerprint_code(value: Any) -> str:
+    """Compute a digest like `digest_code`, which also covers the user's other modules and configuration objects.
+
+    Of an object such as `args`, only the attributes that the code names count, so `args.rounds` may change.
+    """
+    walk = _WideWalk()
+    while True:  # an attribute can lead to further code, which names further attributes
+        names, walk.seen = len(walk.names), set()
+        digest = walk.digest(value)
+        if len(walk.names) == names:
+            return digest
+
+
+class _Walk:
+    """Traversal of what determines the behaviour of a value, without memory addresses and line numbers."""
+
+    def __init__(self) -> None:
+        self.seen: set[int] = set()
+
+    def digest(self, value: Any) -> str:
+        digest = hashlib.sha256()
+        for part in self.describe(value):
+            digest.update(part if isinstance(part, bytes) else part.encode())
+        return digest.hexdigest()[:12]
+
+    def describe(self, value: Any) -> Iterator[str | bytes]:
+        if isinstance(value, _PLAIN):
+            yield repr(value)
+            return
+        if id(value) in self.seen:
+            return
+        parts: list[Any] = []
+        if isinstance(value, type | types.FunctionType):
+            self.seen.add(id(value))
+            yield value.__name__
+        if isinstance(value, type):
+            bases = [base for base in value.__mro__ if self.follows(base, value.__module__)]
+            members = [member for base in bases for name, member in vars(base).items() if name[:2] != "__"]
+            parts = [*map(inspect.unwrap, [*members, *(getattr(value, name) for name in ("__init__", "__call__"))])]
+            parts = [part for part in parts if self.follows(part, value.__module__)]
+        elif isinstance(value, types.FunctionType):
+            names = sorted(set(_global_names(value.__code__)) & value.__globals__.keys())
+            used = [value.__globals__[name] for name in names]
+            cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
+            parts = [value.__code__, value.__defaults__, value.__kwdefaults__, *cells]
+            parts += [part for part in used if self.follows(part, value.__module__)]
+        elif isinstance(value, types.CodeType):
+            parts = [value.co_code, value.co_names, value.co_consts]
+        elif isinstance(value, functools.partial):
+            parts = [value.func, value.args, value.keywords]
+        elif isinstance(value, Mapping | list | tuple):
+            parts = [*(value.items() if isinstance(value, Mapping) else value)]
+        elif is_torch(value):
+            parts = [type(value), repr(value), value.state_dict()]
+        elif hasattr(value, "__array__"):
+            yield self.array_bytes(value.detach().cpu().double() if hasattr(value, "detach") else value)
+        else:
+            yield type(value).__name__
+            parts = self.attributes(value)
+        for part in parts:
+            yield from self.describe(part)
+
+    def follows(self, value: Any, module: str) -> bool:
+        """Return whether a value is plain data, or a class or function that is defined in `module`."""
+        if isinstance(value, type | types.FunctionType):
+            return value.__module__ == module
+        return isinstance(value, (*_PLAIN, tuple, list, dict))
+
+    def attributes(self, value: Any) -> list[Any]:
+        return []
+
+    def array_bytes(self, array: Any) -> bytes:
+        return np.asarray(array).tobytes()
+
+
+class _WideWalk(_Walk):
+    """Traversal that follows all code of the user, and the attributes of objects that this code names."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.names: set[str] = set()
+        self._visited: list[Any] = []  # kept, so that no other object gets the same id
+
+    def describe(self, value: Any) -> Iterator[str | bytes]:
+        if isinstance(value, type | types.FunctionType | types.ModuleType) and _is_library(value):
+            yield value.__name__  # its code changes with the library's version
+            for cell in getattr(value, "__closure__", None) or ():  # such as the learning rate of an optimizer
+                if cell != types.CellType() and id(cell) not in self.seen:
+                    self.seen.add(id(cell))
+                    yield from self.describe(cell.cell_contents)
+            return
+        if isinstance(value, types.CodeType):
+            texts = [constant for constant in value.co_consts if isinstance(constant, str)]
+            names = *value.co_names, *value.co_varnames[: value.co_argcount + value.co_kwonlyargcount], *texts
+            self.names.update(name for name in names if not name.startswith("__"))
+        if isinstance(value, dict | list) and id(value) not in self.seen:  # it may contain itself
+            self.seen.add(id(value))
+            self._visited.append(value)
+            value = tuple(value.items() if isinstance(value, dict) else value)
+        if isinstance(value, set | frozenset):
+            value = tuple(sorted(repr(item) for item in value if isinstance(item, _PLAIN)))
+        yield from super().describe(value)
+
+    def follows(self, value: Any, module: str) -> bool:
+        return not (isinstance(value, type) and _is_library(value))
+
+    def attributes(self, value: Any) -> list[Any]:
+        self.seen.add(id(value))
+        self._visited.append(value)
+        if isinstance(value, types.MethodType):
+            return [value.__func__, value.__self__]
+        if dataclasses.is_dataclass(value) and _is_library(type(value)):  # such as a registry entry
+            return [getattr(value, "__dict__", {}).get(name) for name in ("build", "fixed", "settings")]
+        if isinstance(value, os.PathLike | enum.Enum):
+            return [str(value)]
+        if type(value).__name__.endswith(("Namespace", "FlagValues", "FlagHolder", "Config", "ConfigDict")):
+            parts = []
+            for name in sorted(self.names):
+                with contextlib.suppress(Exception):  # of any type, for a name that the object lacks
+                    parts.append((name, getattr(value, name)))
+            return parts
+        if _is_library(type(value)) and not isinstance(value, types.ModuleType):
+            return []
+        attributes = getattr(value, "__dict__", {})
+        return [type(value), *((name, attributes[name]) for name in sorted(self.names & attributes.keys()))]
+
+    def array_bytes(self, array: Any) -> bytes:
+        array = np.asarray(array)
+        return (array.astype(str) if array.dtype.hasobject else array).tobytes()
+
+
+def _is_library(value: Any) -> bool:
+    """Return whether a module, a class or a function belongs to Python, to ddjax or to an installed package."""
+    module = value if isinstance(value, types.ModuleType) else inspect.getmodule(value)
+    if module is None or module.__name__ == "__main__":
+        return False
+    file = getattr(module, "__file__", None)
+    return (
+        not file or file.startswith(_LIBRARIES) or not {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
+    )
+
+
+def _global_names(code: types.CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _global_names(constant)

@@ -1,0 +1,139 @@
+"""Conversion of Python keywords, whose values may be objects, paths or lists, into the values of settings."""
+
+import os
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import numpy as np
+
+from ddjax.data.readers.containers import is_per_device
+from ddjax.errors import InputError
+from ddjax.experiments.options.extensions import include_files
+from ddjax.experiments.options.fields import Field, stored_name
+from ddjax.experiments.options.flag_files import expand_flag_files, included_files
+from ddjax.experiments.options.objects import ObjectNames
+from ddjax.learning.optimizers import has_own_learning_rate
+from ddjax.schedules import is_complete_schedule
+
+# Setting → the character that joins its parts, for settings that a list may give.
+_JOINED = dict.fromkeys(("metrics", "augment", "ignore_columns", "input_key", "reference_classes", "clock"), "+")
+_JOINED |= dict.fromkeys(("head", "ablate"), "+")
+_JOINED |= dict.fromkeys(("target_accuracy", "select_per", "select_megabytes"), ",")
+_SCHEDULED = ("learning_rate", "consensus_step_size")
+
+
+def include_named_files(keywords: Mapping[str, Any]) -> None:
+    """Include the files that the keyword `include` names or, without that keyword, those of the flag file."""
+    if (files := keywords.get("include")) is not None:
+        include_files(map(os.fspath, files if isinstance(files, list | tuple) else [files]))
+    elif keywords.get("flagfile"):
+        include_files(included_files([f"--flagfile={os.fspath(keywords['flagfile'])}"]))
+
+
+def convert_keywords(
+    keywords: Mapping[str, Any], fields: Mapping[str, Field], listed: Collection[str] = ()
+) -> tuple[dict[str, Any], frozenset[str]]:
+    """Convert keywords into the values of settings; bounds and types are not checked.
+
+    Args:
+      keywords: setting → value, where `None` stands for the default. `flagfile` names a file with further settings.
+      fields: the accepted settings, by their stored names.
+      listed: names of the settings for which a sweep takes a list of values; each of these gets a list.
+
+    Returns:
+      The values of the settings that are given or that the objects imply, by their stored names; and the names of the
+        settings from the flag file that are allowed to have no effect (see `GivenSettings.inherited`).
+
+    Raises:
+      InputError: a setting is given twice, it does not take such an object, or the flag file cannot be read.
+    """
+    keywords = {name: value for name, value in keywords.items() if value is not None}
+    from_file = _read_flag_file(keywords.pop("flagfile"), fields, listed) if "flagfile" in keywords else {}
+    axes = {stored_name(name): _axis(stored_name(name), value, listed) for name, value in keywords.items()}
+    if len(axes) < len(keywords):
+        twice = next(name for name in keywords if stored_name(name) != name and stored_name(name) in keywords)
+        raise InputError(f"{twice} and {stored_name(twice)} are the same setting; give only one")
+    for name in _SCHEDULED:
+        if any(map(callable, axes.get(name, ()))):
+            if not all(map(callable, axes[name])) or axes.get(f"{name}_schedule", ["constant"]) != ["constant"]:
+                raise InputError(f"a schedule as {name} cannot be combined with numbers, or with {name}_schedule")
+            axes[f"{name}_schedule"] = axes.pop(name)
+    names, models = ObjectNames(), axes.pop("models", None)
+    axes = {name: [_convert(fields[name], item, names) for item in axis] for name, axis in axes.items()}
+    axes |= {name: [value] for name, value in names.implied.items() if axes.get(name, [""]) == [""]}
+    if models is not None:
+        counts = axes.get("devices") or np.ravel(from_file.get("devices", fields["devices"].default)).tolist()
+        if len(counts) > 1 and any(isinstance(item, list | tuple) for item in models):
+            raise InputError("a list of models divides one number of devices; give one value of devices")
+        fields["devices"].check(counts[0])
+        axes["models"] = [names.name_models(item, counts[0]) for item in models]
+    _check_complete_objects(axes, fields)
+    values = {name: axis if name in listed else axis[0] for name, axis in axes.items()}
+    inherited = from_file.keys() - values.keys() if from_file.keys() & values.keys() else ()
+    return from_file | values, frozenset(inherited)
+
+
+def _check_complete_objects(axes: Mapping[str, list[Any]], fields: Mapping[str, Field]) -> None:
+    """Refuse a step size beside an optimizer or a schedule that has its own."""
+
+    def is_set(name: str) -> bool:
+        return any(value != fields[name].default for value in axes.get(name, ()))
+
+    for prefix in ("", "server_"):
+        rates = f"{prefix}learning_rate", f"{prefix}learning_rate_schedule"
+        if all(map(has_own_learning_rate, axes.get(f"{prefix}optimizer", [""]))) and any(map(is_set, rates)):
+            optimizer = f"{prefix}optimizer" if prefix else "the optimizer"
+            raise InputError(f"{optimizer} has its own learning rate; pass a function such as optax.adam instead")
+    for name in _SCHEDULED:
+        if all(map(is_complete_schedule, axes.get(f"{name}_schedule", [""]))) and is_set(name):
+            raise InputError(f"the Optax schedule has its own values; leave out {name}")
+
+
+def _read_flag_file(path: Any, fields: Mapping[str, Field], listed: Collection[str]) -> dict[str, Any]:
+    values: dict[str, Any] = {}
+    for flag in expand_flag_files([f"--flagfile={os.fspath(path)}"]):
+        name, equals, text = flag.lstrip("-").partition("=")
+        if not equals:  # a switch
+            name, text = (name, "true") if name in fields else (name.removeprefix("no"), "false")
+        if (field := fields.get(name)) is None:
+            raise InputError(f"flag file {os.fspath(path)!r} has the flag {flag}, which this function does not take")
+        if field.kind is tuple:
+            values[name] = (*values.get(name, ()), text)
+        else:
+            values[name] = [*map(field.parse, text.split(","))] if name in listed else field.parse(text)
+    return values
+
+
+def _axis(name: str, value: Any, listed: Collection[str]) -> list[Any]:
+    """Return the values to run for the setting `name`: several if a sweep varies it, and otherwise just `[value]`."""
+    if name not in listed:
+        return [value]
+    if name in ("dataset", "reference_dataset", "extra_test"):
+        several = isinstance(value, list) and all(isinstance(item, str | os.PathLike | list) for item in value)
+        if not several and isinstance(value, list) and is_per_device(value):
+            raise InputError(
+                f"in a sweep, a list of datasets is ambiguous; write {name}=[[first, second]] for one dataset per "
+                "device, or run one sweep for each dataset"
+            )
+    else:
+        several = isinstance(value, list | range | np.ndarray) or type(value) is tuple
+    if several and not len(value):
+        raise InputError(f"{name} is an empty list, so the sweep has no runs")
+    return [*value] if several else [value]
+
+
+def _convert(field: Field, value: Any, names: ObjectNames) -> Any:
+    if value is None:
+        return field.default
+    if field.kind is tuple:
+        return tuple(map(_join_group, value if isinstance(value, list | tuple) else [value]))
+    if field.name in _JOINED and not isinstance(value, str | os.PathLike):
+        return _JOINED[field.name].join(map(str, value if isinstance(value, list | tuple) else [value]))
+    return names.name(field.name, value.item() if isinstance(value, np.generic) else value)
+
+
+def _join_group(item: Any) -> str:
+    """Format one item of the setting `include`, `zip` or `exclude` as it would be written on the command line."""
+    if isinstance(item, Mapping):
+        return ",".join(f"{name}={value}" for name, value in item.items())
+    return item if isinstance(item, str) else ",".join(item) if isinstance(item, list | tuple) else str(item)

@@ -1,0 +1,243 @@
+"""Python objects as values of settings: each gets a name, in a `BoundSpec` that carries the object."""
+
+import dataclasses
+import functools
+import os
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import optax
+from flax import nnx
+
+from ddjax.data import DATASETS
+from ddjax.data.readers.memory import wrap_dataset
+from ddjax.errors import InputError
+from ddjax.experiments.options.code_digests import digest_code, fingerprint_code
+from ddjax.experiments.options.extensions import INCLUDING, is_included, pin_files
+from ddjax.experiments.options.fields import setting_fields
+from ddjax.learning import OPTIMIZERS
+from ddjax.learning.optimizers import CompleteOptimizer
+from ddjax.mixing import COMPRESSORS, MIXERS, Compressor, MixerEntry
+from ddjax.mixing.registry import ON_GRAPH
+from ddjax.models import MODELS
+from ddjax.models.modules import is_torch, module_entry
+from ddjax.models.pytorch.state import torch_state
+from ddjax.networks import TOPOLOGIES, Topology, TopologyEntry
+from ddjax.phrases import format_count
+from ddjax.registry import BoundSpec, Entry, NamedObject, Registry, bound_objects
+from ddjax.schedules import SCHEDULES, CompleteSchedule, Schedule
+from ddjax.types import Mixer
+
+
+def bind_components(settings: Any) -> Any:
+    """Include the files of `settings.include`, and return settings that carry the users' components that they name.
+
+    Later changes of the registries or of the files do not affect a run with the returned settings.
+
+    Raises:
+      InputError: a file cannot be included.
+    """
+    with INCLUDING:
+        changes: dict[str, Any] = {"include": pin_files(settings.include)}
+        for name, field in setting_fields(settings).items():
+            registry = DATASETS if name in ("reference_dataset", "extra_test") else field.registry
+            if registry and isinstance(spec := getattr(settings, name), str):
+                changes[name] = bind_registered(spec, registry)
+    return dataclasses.replace(settings, **changes)
+
+
+def bind_registered(spec: str, registry: Registry) -> str:
+    """Bind the names in `spec` that stand for components that users have registered; other names stay as they are."""
+    objects = {named.entry.name: named for named in bound_objects(spec)}
+    for entry in registry.additions():
+        if entry.name not in objects and entry.name in re.split("[:+]", spec):
+            fingerprint = "" if is_included(entry) else fingerprint_code(entry)
+            objects[entry.name] = NamedObject(registry, entry, fingerprint=fingerprint)
+    return BoundSpec(spec, objects.values()) if objects else spec
+
+
+def object_digests(values: Mapping[str, Any]) -> str:
+    """Return the names and digests of the Python objects that settings carry, as in `Net:3f2a…,arrays:91bc…`."""
+    return ",".join(
+        sorted({f"{named.entry.name}:{named.digest}" for named in bound_objects(*values.values()) if named.digest})
+    )
+
+
+def code_fingerprints(values: Mapping[str, Any]) -> dict[str, str]:
+    """Return `NamedObject.fingerprint` of the components that settings carry, by a name such as `model Net`."""
+    objects = bound_objects(*values.values())
+    return {f"{named.registry.kind} {named.entry.name}": named.fingerprint for named in objects if named.fingerprint}
+
+
+class ObjectNames:
+    """Assigns names to the Python objects, such as models or datasets, that one library call passes as settings.
+
+    Attributes:
+      objects: the objects that have been named.
+      implied: settings that follow from the objects, such as the number of `devices` of a graph.
+    """
+
+    def __init__(self) -> None:
+        self.objects: list[NamedObject] = []
+        self.implied: dict[str, Any] = {}
+        self._specs: dict[tuple[str, int], str] = {}
+
+    def name(self, setting: str, value: Any) -> Any:
+        """Return the specification that stands for a Python object in a setting; return a plain value unchanged.
+
+        Raises:
+          InputError: the setting does not take such an object.
+        """
+        if isinstance(value, str | os.PathLike):
+            return os.fspath(value)
+        kind = setting.removeprefix("parameter_")
+        kind = "models" if kind == "proxy" else "schedule" if kind.endswith("_schedule") else kind
+        namers: dict[str, Callable[[Any], str]] = {
+            "dataset": self._name_dataset,
+            "reference_dataset": functools.partial(self._name_dataset, private=False),
+            "extra_test": functools.partial(self._name_dataset, private=False),
+            "models": self._name_model,
+            "optimizer": self._name_optimizer,
+            "server_optimizer": functools.partial(self._name_optimizer, prefix="server_"),
+            "topology": self._name_topology,
+            "mixing": self._name_mixer,
+            "compressor": self._name_compressor,
+            "schedule": self._name_schedule,
+        }
+        if kind not in namers:
+            return value
+        # One object has one name, even if it is both the dataset and the reference dataset.
+        key = "" if kind in ("dataset", "reference_dataset", "extra_test") else kind, id(value)
+        if key not in self._specs:
+            self._specs[key] = BoundSpec(namers[kind](value), self.objects)
+        return self._specs[key]
+
+    def name_models(self, models: Any, devices: int) -> str:
+        """Return the setting `models` for a model, a mapping model → count, or a list that splits `devices` evenly."""
+        if isinstance(models, Mapping):
+            return BoundSpec("+".join(f"{self.name('models', m)}:{count}" for m, count in models.items()), self.objects)
+        if not isinstance(models, list | tuple):
+            return self.name("models", models)
+        if not 0 < len(models) <= devices:
+            raise InputError(
+                f"models lists {len(models)} models for {format_count(devices, 'device')}; each model needs a device"
+            )
+        groups: list[list[Any]] = []
+        modules: dict[str, Any] = {}
+        for place, model in enumerate(models):
+            if is_torch(model) and not isinstance(model, type):  # copies of one module are one architecture
+                with torch_state():
+                    model = modules.setdefault(fingerprint_code(model), model)
+            name, count = self.name("models", model), devices // len(models) + (place < devices % len(models))
+            if groups and groups[-1][0] == name:
+                groups[-1][1] += count
+            else:
+                groups.append([name, count])
+        return groups[0][0] if len(groups) == 1 else BoundSpec("+".join(f"{n}:{c}" for n, c in groups), self.objects)
+
+    def _free_name(self, name: str) -> str:
+        stem = re.sub(r"\W", "", name)
+        names = {named.entry.name for named in self.objects}
+        return next(name for name in (stem, *(f"{stem}_{n}" for n in range(2, len(names) + 2))) if name not in names)
+
+    def _add(self, registry: Registry, entry: Entry, code: Any) -> str:
+        with torch_state():  # the conversion in another thread may have replaced a module's parameters
+            self.objects.append(NamedObject(registry, entry, digest_code(code), fingerprint_code(code)))
+        return entry.name
+
+    def _imply(self, setting: str, value: Any) -> None:
+        if self.implied.setdefault(setting, value) != value:
+            raise InputError(f"the data and graphs imply both {setting}={self.implied[setting]} and {setting}={value}")
+
+    def _name_dataset(self, data: Any, private: bool = True) -> str:
+        with torch_state():
+            wrapped = wrap_dataset(data, self._free_name)
+        for setting, value in wrapped.implied.items() if private else ():
+            self._imply(setting, value)
+        self.objects.append(NamedObject(DATASETS, wrapped.entry, wrapped.digest))
+        return wrapped.entry.name
+
+    def _name_model(self, model: Any) -> str:
+        if isinstance(model, nnx.Module):
+            raise InputError("models takes a Flax class, or a function of `rngs`, but not a constructed Flax module")
+        if not callable(model):
+            raise InputError(f"models takes names, PyTorch or Flax classes, or functions; got a {type(model).__name__}")
+        function = model.func if isinstance(model, functools.partial) else model
+        name = self._free_name(getattr(function, "__name__", type(model).__name__))
+        return self._add(MODELS, module_entry(model, name), model)
+
+    def _name_optimizer(self, optimizer: Any, prefix: str = "") -> str:
+        name = self._free_name(f"{prefix}optax")
+        if isinstance(optimizer, optax.GradientTransformation):
+            return self._add(OPTIMIZERS, CompleteOptimizer(name, lambda learning_rate: optimizer), optimizer)
+        if not callable(optimizer) or getattr(optimizer, "__module__", "").startswith("torch"):
+            raise InputError(
+                f"{prefix}optimizer takes a name, an Optax optimizer such as optax.adam(0.01), or a function of the "
+                f"learning rate such as optax.adam; got {optimizer!r}"
+            )
+        registered = (entry.name for entry in OPTIMIZERS.entries() if entry.build is optimizer)
+        return next(registered, "") or self._add(OPTIMIZERS, Entry(name, optimizer), optimizer)
+
+    def _name_schedule(self, schedule: Any) -> str:
+        if isinstance(schedule, Schedule):
+            return self._add(SCHEDULES, Entry(self._free_name("schedule"), lambda: schedule), schedule)
+        if not callable(schedule) or getattr(schedule, "__module__", "").startswith("torch"):
+            raise InputError(f"a schedule must be a name such as cosine, or an Optax schedule; got {schedule!r}")
+        complete = Schedule(lambda initial, rounds: schedule, stretches=False, power=None)
+        return self._add(SCHEDULES, CompleteSchedule(self._free_name("optax_schedule"), lambda: complete), schedule)
+
+    def _name_mixer(self, mixer: Any) -> str:
+        if not isinstance(mixer, Mixer):
+            raise InputError(f"mixing takes a name or a Mixer, such as ddjax.weighted_average(); got {mixer!r}")
+        name = self._free_name(f"given_{mixer.name.split()[-1]}")
+        uses = () if "central" in mixer.traits else ON_GRAPH
+        rule = (lambda: mixer.rule) if mixer.rule else None
+        entry = MixerEntry(name, lambda: mixer, uses=uses, rule=rule, fewest=lambda: mixer.fewest)
+        return self._add(MIXERS, entry, mixer)
+
+    def _name_compressor(self, compressor: Any) -> str:
+        if not isinstance(compressor, Compressor):
+            raise InputError(f"compressor takes a name or a Compressor; got {compressor!r}")
+        return self._add(COMPRESSORS, Entry(self._free_name("compressor"), lambda: compressor), compressor)
+
+    def _name_topology(self, topology: Any) -> str:
+        if not isinstance(topology, Topology):
+            return self._name_graph(topology)
+
+        def build(request: Any) -> Topology:
+            if request.devices != topology.network.devices:
+                raise InputError(
+                    f"the graph has {topology.network.devices} nodes, but there are {request.devices} devices"
+                )
+            if request.weights or request.product:
+                raise InputError("it has its own mixing matrix; leave out --mixing_weights and --mixing_product")
+            return topology
+
+        self._imply("devices", topology.network.devices)
+        matrices = [(matrix.indptr, matrix.indices, matrix.data) for matrix in topology.matrices]
+        return self._add(TOPOLOGIES, TopologyEntry(self._free_name("topology"), build, whole=True), matrices)
+
+    def _name_graph(self, graph: Any) -> str:
+        import networkx as nx  # slow to import
+
+        if not isinstance(graph, nx.Graph):
+            raise InputError(f"topology takes a name, a NetworkX graph or a Topology, got a {type(graph).__name__}")
+        try:
+            numbered = nx.convert_node_labels_to_integers(graph, ordering="sorted")
+        except TypeError:
+            raise InputError("devices are the graph's nodes in sorted order, but they cannot be sorted") from None
+        links = nx.DiGraph() if graph.is_directed() else nx.Graph()
+        links.add_nodes_from(range(len(graph)))
+        links.add_edges_from(numbered.edges())
+        if any("weight" in attributes for *_, attributes in graph.edges(data=True)):
+            links.graph["note"] = "the weights of the edges are not used; --mixing_weights determines the matrix"
+
+        def build(devices: int, seed: int) -> nx.Graph:
+            if devices != len(links):
+                raise InputError(f"the graph has {len(links)} nodes, but there are {devices} devices")
+            return links
+
+        self._imply("devices", len(links))
+        content = len(links), links.is_directed(), sorted(links.edges())
+        return self._add(TOPOLOGIES, TopologyEntry(self._free_name("networkx"), build), content)
