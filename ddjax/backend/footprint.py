@@ -6,6 +6,8 @@ from typing import Any
 
 from jax.extend.core import Var
 
+KERNEL_PRIMITIVE = "ddjax_kernel"  # see `models.kernels.primitive`
+
 
 def unpadded_bytes(shape: Any) -> int:
     """Return the size in bytes, without padding, of an array or a `jax.ShapeDtypeStruct`."""
@@ -74,11 +76,11 @@ def outline_program(jaxpr: Any) -> Iterator[tuple]:
     """Yield `(name, scan length, input shapes)` for each operation of a jaxpr, including nested operations.
 
     The length is `None` unless the operation is a scan. Input shapes are listed only for matrix multiplications,
-    convolutions and calls of foreign functions.
+    convolutions and the CPU kernels.
     """
     for equation in jaxpr.eqns:
         name = equation.primitive.name
-        costly = name in ("dot_general", "conv_general_dilated", "ffi_call")
+        costly = name in ("dot_general", "conv_general_dilated", KERNEL_PRIMITIVE)
         yield name, equation.params.get("length"), [variable.aval.shape for variable in equation.invars if costly]
         for inner in _inner_jaxprs(equation.params):
             yield from outline_program(inner)
@@ -93,6 +95,8 @@ def matmul_flops(jaxpr: Any) -> Iterator[float]:
             yield 2 * outputs * math.prod(shapes[0][axis] for axis in params["dimension_numbers"][0][0])
         elif equation.primitive.name == "conv_general_dilated":
             yield 2 * outputs * math.prod(shapes[1]) / shapes[1][params["dimension_numbers"].rhs_spec[0]]
+        elif equation.primitive.name == KERNEL_PRIMITIVE and params["flops"]:
+            yield params["flops"]
         for inner in params.values():
             if hasattr(inner, "eqns"):
                 yield from (params.get("length", 1) * operations for operations in matmul_flops(inner))

@@ -1,12 +1,16 @@
-"""CPU cores and memory that are available to this process, within the limits of its control group (cgroup)."""
+"""CPU cores, memory and the cache folder of this process, within the limits of its control group (cgroup)."""
 
 import contextlib
 import ctypes
 import os
 import platform
 import re
+import stat
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
+
+import jax
 
 _PROCESS, _GROUPS, _MEMORY = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup"), Path("/proc/meminfo")
 _CPUS = Path("/proc/cpuinfo")
@@ -51,13 +55,40 @@ def available_host_memory() -> int:
 
 
 def cache_folder() -> Path | None:
-    """Return ddjax's folder in the user's cache; `None` if there is no home folder, or it is not writable."""
-    try:
-        folder = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "ddjax"
-        folder.mkdir(parents=True, exist_ok=True)
-    except (OSError, RuntimeError):
-        return None
-    return folder if os.access(folder, os.W_OK) else None
+    """Return the folder in which ddjax keeps compiled code; `None` if there is no suitable folder.
+
+    This is JAX's compilation cache if the user has set one, and otherwise `ddjax` in the user's cache. The folder must
+    be local, writable and private (see `is_private`), because its content is executed.
+    """
+    default = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache") / "ddjax"
+    chosen = jax.config.values["jax_compilation_cache_dir"]
+    for candidate in (Path(chosen), default) if chosen and "://" not in str(chosen) else (default,):
+        with contextlib.suppress(OSError, RuntimeError):
+            folder = candidate.expanduser()
+            folder.mkdir(0o700, parents=True, exist_ok=True)
+            if not is_private(folder.stat()):
+                warnings.warn(
+                    f"ddjax keeps no compiled code in {str(folder)!r}, because other users can write to it; remove "
+                    "their permission with chmod go-w",
+                    stacklevel=1,
+                )
+            elif os.access(folder, os.W_OK):
+                return folder
+    return None
+
+
+def is_private(status: os.stat_result) -> bool:
+    """Return whether no other user can write to a file or folder; a group that holds only this user is no obstacle."""
+    if not hasattr(os, "geteuid"):  # Windows
+        return True
+    import grp
+    import pwd
+
+    personal_group = False
+    with contextlib.suppress(KeyError):
+        group = grp.getgrgid(status.st_gid)
+        personal_group = group.gr_name == pwd.getpwuid(status.st_uid).pw_name and not group.gr_mem
+    return status.st_uid == os.geteuid() and not status.st_mode & (stat.S_IWOTH | stat.S_IWGRP * (not personal_group))
 
 
 def release_freed_memory() -> None:

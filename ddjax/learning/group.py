@@ -49,16 +49,21 @@ class Group(NamedTuple):
         Returns:
           The updated `carried` and the outputs, both with a leading device axis.
         """
+        total, shards = jax.tree.leaves((carried, arguments))[0].shape[0], sharding.shard_count()
+        # A core that skips its dummy devices helps the others with their convolutions.
+        skips_dummies = self.chunk == 1 and total % shards and sharding.mesh_platform() == "cpu"
 
         def apply_on_shard(shared: PyTree, *arguments: PyTree):
-            return self._map(jax.vmap(partial(function, shared)), *arguments)
+            rows = -(-total // shards)
+            real = jnp.clip(total - rows * jax.lax.axis_index(sharding.AXIS), 0, rows) if skips_dummies else None
+            return self._map(jax.vmap(partial(function, shared)), *arguments, real_devices=real)
 
         return map_device_shards(apply_on_shard, shared, carried, *arguments)
 
-    def _map(self, function: Callable, carried: PyTree, *arguments: PyTree):
+    def _map(self, function: Callable, carried: PyTree, *arguments: PyTree, real_devices: jax.Array | None = None):
         devices = jax.tree.leaves((carried, arguments))[0].shape[0]
         max_chunk = self.chunk or self._fitting(devices, function, carried, *arguments)
-        if devices <= max_chunk:
+        if devices <= max_chunk and real_devices is None:
             return function(carried, *arguments)
         # A remainder needs its own compiled program, so prefer a divisor of the number of devices, unless it is much
         # smaller.
@@ -78,7 +83,8 @@ class Group(NamedTuple):
         shapes = jax.eval_shape(function, carried, *arguments)[1]
         outputs = jax.tree.map(lambda shape: jnp.zeros(shape.shape, shape.dtype), shapes)
         full_chunks = devices // size
-        state = jax.lax.fori_loop(0, full_chunks, lambda i, carry: apply(i * size, size, *carry), (carried, outputs))
+        count = full_chunks if real_devices is None else real_devices
+        state = jax.lax.fori_loop(0, count, lambda i, carry: apply(i * size, size, *carry), (carried, outputs))
         return apply(full_chunks * size, devices % size, *state) if devices % size else state
 
     @staticmethod

@@ -10,12 +10,14 @@ along the rows. *Row-out* moves less memory than im2col if there are many input 
 """
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import lax
+
+from ddjax.errors import InputError
 
 _LAYOUT, TORCH_LAYOUT = ("NHWC", "HWIO", "NHWC"), ("NHWC", "OIHW", "NHWC")
 
@@ -26,18 +28,65 @@ def conv_general_dilated(
     """Convolve images `[B, H, W, C]` with a kernel `[kh, kw, C, O]`; return images `[B, H', W', O]`.
 
     This function replaces `lax.conv_general_dilated` in a Flax layer. Strides, dilations, kernel size, padding and
-    feature groups may have any value.
+    feature groups may have any value. For other layouts, see `convolve_any_layout`.
+    """
+    return convolve_any_layout(_multiply_patches, lhs, rhs, window_strides, padding, kwargs)
+
+
+def convolve_any_layout(
+    convolve: Callable[..., jax.Array],
+    lhs: jax.Array,
+    rhs: jax.Array,
+    strides: Sequence[int],
+    padding: str | Sequence[tuple[int, int]],
+    options: Mapping[str, Any],
+) -> jax.Array:
+    """Check the shapes of a convolution, and compute it with `convolve` if that can, or else with XLA.
+
+    `convolve` gets images and a kernel that pass `check_layout`, explicit padding, and all options. A sequence with its
+    channels last becomes an image with one row.
 
     Raises:
-      NotImplementedError: `batch_group_count` is not 1, or the images or the kernel have an unsupported axis order.
+      InputError: the inputs do not have the channels that the kernel expects.
     """
-    rhs = to_standard_kernel(rhs, check_layout(lhs, rhs, kwargs))
-    steps = kwargs.get("rhs_dilation") or (1, 1)
-    for axis, gap in enumerate(kwargs.get("lhs_dilation") or (1, 1), 1):
+    default = _LAYOUT if lhs.ndim == 4 else None
+    layout = lax.conv_dimension_numbers(lhs.shape, rhs.shape, options.get("dimension_numbers") or default)
+    ones, groups = (1,) * (lhs.ndim - 2), options.get("feature_group_count", 1)
+    options = {**options, "dimension_numbers": layout, "feature_group_count": groups}
+    options |= {name: tuple(options.get(name) or ones) for name in ("lhs_dilation", "rhs_dilation")}
+    channels, (outputs, inputs, *sizes) = lhs.shape[layout.lhs_spec[1]], (rhs.shape[axis] for axis in layout.rhs_spec)
+    if channels != inputs * groups:
+        raise InputError(f"a convolution of the model expects {inputs * groups} channels, but its input has {channels}")
+    native = functools.partial(lax.conv_general_dilated, window_strides=strides, padding=padding, **options)
+    spans = [(size - 1) * gap + 1 for size, gap in zip(sizes, options["rhs_dilation"], strict=False)]
+    extents = [lhs.shape[axis] for axis in layout.lhs_spec[2:]]
+    pads = lax.padtype_to_pads(extents, spans, strides, padding) if isinstance(padding, str) else padding
+    pads = tuple((int(low), int(high)) for low, high in pads)
+    axes = strides, pads, options["lhs_dilation"], options["rhs_dilation"]
+    regular = {len(part) for part in axes} == {len(ones)} and min(*strides, *axes[2], *axes[3], groups) > 0
+    regular = regular and lhs.size and rhs.size and not outputs % groups and options.get("batch_group_count", 1) == 1
+    if not regular or any(
+        (extent - 1) * gap + 1 + sum(pad) < span
+        for extent, gap, pad, span in zip(extents, options["lhs_dilation"], pads, spans, strict=True)
+    ):
+        return native(lhs, rhs)  # which refuses what is wrong, and computes what is empty
+    if layout == ((0, 2, 1), (2, 1, 0), (0, 2, 1)):
+        options |= {name: (1, *options[name]) for name in ("lhs_dilation", "rhs_dilation")}
+        options["dimension_numbers"] = _LAYOUT
+        return convolve(lhs[:, None], rhs[None], (1, *strides), ((0, 0), *pads), **options)[:, 0]
+    try:
+        check_layout(lhs, rhs, options)
+    except NotImplementedError:
+        return native(lhs, rhs)
+    return convolve(lhs, rhs, tuple(strides), pads, **options)
+
+
+def _multiply_patches(
+    lhs: jax.Array, rhs: jax.Array, window_strides: Sequence[int], padding: Sequence[tuple[int, int]], **kwargs: Any
+) -> jax.Array:
+    rhs, steps = to_standard_kernel(rhs, check_layout(lhs, rhs, kwargs)), kwargs["rhs_dilation"]
+    for axis, gap in enumerate(kwargs["lhs_dilation"], 1):
         lhs = _pad_axis(lhs, axis, 0, 0, gap - 1) if gap > 1 else lhs
-    if isinstance(padding, str):
-        spans = [(size - 1) * step + 1 for size, step in zip(rhs.shape, steps, strict=False)]
-        padding = lax.padtype_to_pads(lhs.shape[1:3], spans, window_strides, padding)
     kh, kw, c, o = rhs.shape
     down, across = (
         _Window(axis, rhs.shape[axis - 1], stride, int(low), int(high), lhs.shape[axis], step)

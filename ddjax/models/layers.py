@@ -99,12 +99,13 @@ def max_pool(x: jax.Array) -> jax.Array:
 
 
 def _block_maxima(x: jax.Array) -> jax.Array:
+    def first_maximum(a: jax.Array, b: jax.Array) -> jax.Array:
+        """Of equal values, the first gets the gradient, as in the kernels and in PyTorch."""
+        return jnp.where((b > a) | jnp.isnan(b), b, a)
+
     # On CPUs, a reduction over the blocks is much slower than these slices.
     x = x[:, : x.shape[1] // 2 * 2, : x.shape[2] // 2 * 2]
-    return jnp.maximum(
-        jnp.maximum(x[:, ::2, ::2], x[:, ::2, 1::2]),
-        jnp.maximum(x[:, 1::2, ::2], x[:, 1::2, 1::2]),
-    )
+    return first_maximum(*(first_maximum(x[:, row::2, ::2], x[:, row::2, 1::2]) for row in (0, 1)))
 
 
 def with_channels(x: jax.Array) -> jax.Array:

@@ -10,7 +10,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, subjaxprs
 
 from ddjax.backend import sharding, strategies
-from ddjax.backend.footprint import byte_counter_for, peak_bytes
+from ddjax.backend.footprint import KERNEL_PRIMITIVE, byte_counter_for, peak_bytes
 from ddjax.learning import CLASSIFICATION, infer_task
 from ddjax.stacked import expand_like
 from ddjax.types import Problem, working_dtype
@@ -198,8 +198,9 @@ def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
 
 
 def _convolves(program: Jaxpr) -> bool:
-    """Return whether a jaxpr contains an FFI call, which indicates one of ddjax's custom CPU convolution kernels."""
-    return any(step.primitive.name == "ffi_call" for step in program.eqns) or any(map(_convolves, subjaxprs(program)))
+    """Return whether a jaxpr calls one of ddjax's CPU kernels."""
+    calls = any(step.primitive.name == KERNEL_PRIMITIVE for step in program.eqns)
+    return calls or any(map(_convolves, subjaxprs(program)))
 
 
 def additional_scores(measures: Measures, problem: Problem) -> dict[str, np.ndarray]:

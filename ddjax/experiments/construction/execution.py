@@ -173,9 +173,10 @@ def _enable_compilation_cache() -> None:
     """Store compiled programs in the user's cache folder if possible, unless JAX already has a cache folder."""
     # A program is half written while another process writes it, or after that was killed; JAX then compiles it again.
     warnings.filterwarnings("ignore", "Error reading persistent compilation cache entry")
-    if "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS" not in os.environ:
+    threshold = jax.config.values["jax_persistent_cache_min_compile_time_secs"]
+    if threshold == 1 and "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS" not in os.environ:  # JAX's default
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.03)  # below, reading takes as long
-    if not os.environ.get("JAX_COMPILATION_CACHE_DIR") and (folder := cache_folder()):
+    if not jax.config.values["jax_compilation_cache_dir"] and (folder := cache_folder()):
         jax.config.update("jax_compilation_cache_dir", str(folder))
 
 

@@ -129,7 +129,7 @@ def build(
 
     Args:
       settings: settings of the experiment.
-      mesh: mesh on which to run; all accelerators if `None`.
+      mesh: mesh on which to run; all accelerators if `None`. A run uses at most one CPU device per simulated device.
       like: simulation whose compiled programs are reused if the array shapes agree and neither `autotune` nor `augment`
         is set. It must be on the same mesh, and its experiment may differ only in seed, hyperparameters and data.
       entering: function that is called with `data` when loading begins, and with `compiling` when compilation begins.
@@ -169,6 +169,8 @@ def _build_experiment(
     topology = factory.build_run_topology(resolved, mixer)
     groups, profiles = device_groups(settings), load_profiles(settings.clock, settings.devices)
     mesh = mesh or sharding.make_device_mesh()
+    if sharding.mesh_platform(mesh) == "cpu" and jax.process_count() == 1:  # the kernels use the remaining cores
+        mesh = sharding.make_device_mesh(list(mesh.devices.flat)[: 1 if "pooled" in entry.traits else settings.devices])
     capacity.check_memory_before_loading(resolved, topology, groups)
     entering("data")
     problem, facts = inputs.prepare_inputs(settings, topology, mesh.size)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from importlib.metadata import version
 from typing import Any
 
+import jax
 import numpy as np
 
 from ddjax.experiments.construction import execution
@@ -22,6 +23,8 @@ from ddjax.experiments.options.resolution import has_own_learning_rate
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.files import csv_text
 from ddjax.mixing import MIXERS
+from ddjax.models import MODELS
+from ddjax.models.build import resolve_convolution
 from ddjax.simulation import Evaluation
 from ddjax.version import __version__
 
@@ -39,12 +42,21 @@ def build_config(experiment: Experiment) -> dict:
     return {
         "flags": settings.values(),
         "picked": automatic_settings(experiment),
+        **({"convolution": convolution} if (convolution := _find_convolution(experiment)) else {}),
         "include": include_digests(settings.include),
         **({"objects": objects} if (objects := object_digests(settings.values())) else {}),
         **({"code": code} if (code := code_fingerprints(settings.values())) else {}),
         "data": metadata,
         **describe_environment(),
     }
+
+
+def _find_convolution(experiment: Experiment) -> str:
+    """Return the name of the implementation of convolutions that runs; empty if no model has a convolution."""
+    settings = experiment.resolved.settings
+    names = [group.model for group in device_groups(settings)] + [settings.proxy] * bool(settings.proxy)
+    with jax.set_mesh(experiment.simulation.mesh), execution.precision_scope(settings):
+        return resolve_convolution(settings.convolution) if any(MODELS[name].convolutional for name in names) else ""
 
 
 def automatic_settings(experiment: Experiment) -> dict[str, Any]:

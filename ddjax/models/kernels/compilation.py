@@ -15,16 +15,16 @@ from pathlib import Path
 import jax
 import jaxlib
 
-from ddjax.backend.host import cache_folder
+from ddjax.backend.host import cache_folder, is_private
 
 _SOURCES = Path(__file__).parent
-_OPTIONS = ("-std=c++17", "-O2", "-ffp-contract=fast", "-shared", "-fPIC")
+_OPTIONS = ("-std=c++17", "-O2", "-ffp-contract=fast", "-shared", "-fPIC", "-pthread")
 _TIMEOUT = 120  # seconds; compiling takes about ten
 
 
 @functools.cache
 def load_kernels() -> str:
-    """Register the kernels with XLA, compiling them first if they are not in the user's cache folder.
+    """Register the kernels with XLA, compiling them first unless the cache folder holds an intact copy.
 
     The compiler is `$CXX`, or else `c++`.
 
@@ -34,7 +34,7 @@ def load_kernels() -> str:
     try:
         with tempfile.TemporaryDirectory(dir=(cache := cache_folder())) as work:
             path = (cache or Path(work)) / f"kernels-{_digest_build()}.so"
-            if not path.exists():
+            if not _is_intact(path):
                 compiler = shlex.split(os.environ.get("CXX") or "c++")
                 if not (compiler and shutil.which(compiler[0])):
                     return "there is no C++ compiler"
@@ -45,9 +45,18 @@ def load_kernels() -> str:
         return f"the C++ compiler failed ({lines[0] if lines else f'exit code {error.returncode}'})"
     except (OSError, ValueError, subprocess.TimeoutExpired) as error:
         return f"the kernels could not be built or loaded ({error})"
-    for name in re.findall(r"^EXPORT\((\w+)\)", (_SOURCES / "kernels.cc").read_text("utf-8"), re.MULTILINE):
+    for name in re.findall(r"^EXPORT\((\w+),", (_SOURCES / "kernels.cc").read_text("utf-8"), re.MULTILINE):
         jax.ffi.register_ffi_target(f"ddjax_{name}", jax.ffi.pycapsule(library[f"ddjax_{name}"]), platform="cpu")
     return ""
+
+
+def _is_intact(path: Path) -> bool:
+    """Return whether a library is the user's own, and ends with the checksum that `_compile_kernels` appended."""
+    try:
+        content = path.read_bytes() if path.is_file() and is_private(path.lstat()) else b""
+    except OSError:
+        return False
+    return hashlib.sha256(content[:-32]).digest() == content[-32:]
 
 
 def _compile_kernels(compiler: list[str], path: Path) -> Path:
@@ -61,6 +70,9 @@ def _compile_kernels(compiler: list[str], path: Path) -> Path:
         errors="replace",
         timeout=_TIMEOUT,
     )
+    content = path.read_bytes()
+    path.write_bytes(content + hashlib.sha256(content).digest())
+    path.chmod(0o700)
     return path
 
 

@@ -7,6 +7,8 @@
 struct Axis {
   int input, output, size, stride, dilation, padding;  // `padding` is that before the first pixel
 
+  Index reach() const { return Index(output - 1) * stride + Index(size - 1) * dilation + 1 + padding + input; }
+  bool is_valid() const { return std::min({input, output, size, stride, dilation}) > 0 && padding >= 0; }
   int padded() const { return std::max((output - 1) * stride + (size - 1) * dilation + 1, padding + input); }
   int pixel(int place, int tap) const { return place * stride + tap * dilation - padding; }
   int first_tap(int place) const { return divide_up(std::max(-pixel(place, 0), 0), dilation); }
@@ -17,7 +19,15 @@ struct Axis {
 struct Geometry {
   Axis down, across;
   int batch, inputs, outputs, tap_step, input_step, output_step;
+  int first_block = 0, block_step = 1;  // the blocks of output channels that this thread computes
 
+  // Offsets within an image or a kernel have 32 bits.
+  bool is_valid() const {
+    return down.is_valid() && across.is_valid() && std::min({batch, inputs, outputs}) > 0 &&
+           std::min({tap_step, input_step, output_step}) >= 0 &&
+           double(down.reach()) * across.reach() * std::max(inputs, outputs) < 1 << 30 &&
+           double(batch) * down.output * across.output < 1 << 30;
+  }
   int taps() const { return down.size * across.size; }
   int places() const { return down.output * across.output; }
   Index input_size() const { return Index(down.input) * across.input * inputs; }
@@ -63,7 +73,8 @@ struct Patches {
 
   explicit Patches(const Geometry& g)
       : g(g), row(g.across.padded() * g.inputs), image(g.down.padded() * row),
-        images(std::clamp(512 / g.places(), 1, g.batch)), results(multiples(images * g.places(), g.outputs)) {
+        images(std::clamp(std::min(512 / g.places(), (1 << 30) / std::max(image, int(g.output_size()))), 1, g.batch)),
+        results(multiples(images * g.places(), g.outputs)) {
     for (int n = 0; n < images; ++n)
       for (int i = 0; i < g.down.output; ++i)
         for (int j = 0; j < g.across.output; ++j)
@@ -195,7 +206,7 @@ INLINE void for_windows(const Geometry& g, Visit visit) {
 }
 
 // Depthwise kernels are [taps, channels].
-inline void convolve_depthwise(const Geometry& g, const float* x, const float* kernel, float* y) {
+inline void depthwise_convolve(const Geometry& g, const float* x, const float* kernel, float* y) {
   for_windows(g, [&](const Window& window, Index place, int c, int count) {
     Vector sum = {};
     window.for_taps([&](Index at, int tap) { sum += load(x + at + c, count) * load(kernel + tap * g.inputs + c, count); });

@@ -2,6 +2,8 @@
 #pragma once
 
 #include <algorithm>
+#include <array>
+#include <cstddef>
 #include <cstdint>
 #include <cstring>
 #include <vector>
@@ -58,7 +60,7 @@ INLINE void store(float* to, Vector value, int count) {
 
 // Aligned memory that a thread keeps from call to call; `slot` tells apart the buffers of one call.
 inline float* scratch(int slot, Index size) {
-  thread_local std::vector<Vector> buffers[4];
+  thread_local std::vector<Vector> buffers[5];
   if (Index(buffers[slot].size()) * kLanes < size) buffers[slot] = std::vector<Vector>(size / kLanes + 1);
   return reinterpret_cast<float*>(buffers[slot].data());
 }

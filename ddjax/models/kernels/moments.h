@@ -20,15 +20,14 @@ INLINE void average_pixels(int pixels, int channels, float* mean, Term term) {
   for (int c = 0; c < channels; ++c) mean[c] /= pixels;
 }
 
-// For each image and channel: the mean of `u`, the mean of `v` and their covariance, as [batch, 3, 1, channels].
+// For each image and channel: the mean of `u`, and the covariance of `u` and `v`, as [batch, 2, 1, channels].
 inline void channel_moments(const Geometry& g, const float* u, const float* v, float* moments) {
-  const int pixels = g.places(), channels = g.inputs;
-  for (int image = 0; image < g.batch; ++image, u += g.input_size(), v += g.input_size(), moments += 3 * channels) {
-    float *mean_u = moments, *mean_v = moments + channels;
+  const int pixels = g.down.input * g.across.input, channels = g.inputs;
+  for (int image = 0; image < g.batch; ++image, u += g.input_size(), v += g.input_size(), moments += 2 * channels) {
+    float *mean_u = moments, *mean_v = u == v ? mean_u : scratch(0, channels);
     average_pixels(pixels, channels, mean_u, LAMBDA(Index at, int, int count) { return load(u + at, count); });
-    if (u == v) std::copy_n(mean_u, channels, mean_v);
-    else average_pixels(pixels, channels, mean_v, LAMBDA(Index at, int, int count) { return load(v + at, count); });
-    average_pixels(pixels, channels, moments + 2 * channels, LAMBDA(Index at, int c, int count) {
+    if (u != v) average_pixels(pixels, channels, mean_v, LAMBDA(Index at, int, int count) { return load(v + at, count); });
+    average_pixels(pixels, channels, moments + channels, LAMBDA(Index at, int c, int count) {
       return (load(u + at, count) - load(mean_u + c, count)) * (load(v + at, count) - load(mean_v + c, count));
     });
   }

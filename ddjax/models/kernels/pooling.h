@@ -16,7 +16,9 @@ struct Block {
 };
 
 inline bool has_blocks(const Geometry& g) {
-  const auto halves = [](const Axis& a) { return a.size == 2 && a.stride == 2 && !a.padding && a.input % 2 == 0; };
+  const auto halves = [](const Axis& a) {
+    return a.size == 2 && a.stride == 2 && a.dilation == 1 && !a.padding && a.input == 2 * a.output;
+  };
   return halves(g.down) && halves(g.across);
 }
 
@@ -43,9 +45,16 @@ INLINE Vector window_maximum(const Pool& window, const float* x, int count) {
   return most;
 }
 
-inline void max_pool(const Geometry& g, const float* x, const float*, float* y) {
+// Take `v` at the pixel of each window at which `x` is largest; the derivative of pooling is the same with a tangent.
+inline void max_pool(const Geometry& g, const float* x, const float* v, float* y) {
   for_pools(g, LAMBDA(const auto& window, Index place, int c, int count) {
-    store(y + place + c, window_maximum(window, x + c, count), count);
+    Vector most = window_maximum(window, x + c, count), chosen = v == x ? most : Vector{};
+    if (v != x) window.for_taps(LAMBDA(Index at, int) {
+      const auto largest = load(x + at + c, count) == most;
+      chosen = largest ? load(v + at + c, count) : chosen;
+      most = largest ? Vector{} + std::numeric_limits<float>::quiet_NaN() : most;  // no later pixel equals it
+    });
+    store(y + place + c, chosen, count);
   });
 }
 

@@ -127,7 +127,7 @@ struct WeightBlocks {
 
   WeightBlocks(const Geometry& g, bool kept)
       : points(1, std::min(g.inputs, kChannelBlock), std::min(g.outputs, kChannelBlock),
-               kept ? divide_up(g.inputs, kChannelBlock) * divide_up(g.outputs, kChannelBlock) : 1),
+               kept ? divide_up(g.inputs, kChannelBlock) * divide_up(g.outputs, kChannelBlock * g.block_step) : 1),
         start(points.data), plain(scratch(3, 9 * (kChannelBlock * kChannelBlock + 16))), kept(kept) {}
   void select(int block) { points.data = start + kept * block * kPoints * points.step; }
   INLINE float* tap(int i, int j, int c, int o) const { return plain + (i * 3 + j) * steps.tap + c * steps.row + o; }
@@ -143,7 +143,7 @@ inline void convolve_winograd(const Geometry& g, const float* x, const float* ke
   for (int first = 0; first < tiles; first += block) {
     const int count = std::min(block, tiles - first);
     transform_inputs(g, x, first, count, inputs);
-    for (int o0 = 0, number = 0; o0 < g.outputs; o0 += kChannelBlock) {
+    for (int o0 = g.first_block * kChannelBlock, number = 0; o0 < g.outputs; o0 += g.block_step * kChannelBlock) {
       const int width = std::min(kChannelBlock, g.outputs - o0);
       for (int c0 = 0; c0 < g.inputs; c0 += kChannelBlock) {
         const int depth = std::min(kChannelBlock, g.inputs - c0);
@@ -192,7 +192,7 @@ inline void winograd_kernel_gradient(const Geometry& g, const float* x, const fl
   for (int first = 0; first < tiles; first += block) {
     const int count = std::min(block, tiles - first);
     transform_inputs(g, x, first, count, inputs);
-    for (int o0 = 0, number = 0; o0 < g.outputs; o0 += kChannelBlock) {
+    for (int o0 = g.first_block * kChannelBlock, number = 0; o0 < g.outputs; o0 += g.block_step * kChannelBlock) {
       const int width = std::min(kChannelBlock, g.outputs - o0);
       transform_tiles<4>(g, dy + o0, first, count, width, outputs, LAMBDA(int i, int j) { return kAt[j][i]; });
       for (int c0 = 0; c0 < g.inputs; c0 += kChannelBlock) {

@@ -18,6 +18,7 @@ import jax
 import numpy as np
 import torch
 
+from ddjax.backend.host import cache_folder
 from ddjax.models.pytorch.graph import Graph
 from ddjax.models.pytorch.values import OPERATIONS
 
@@ -25,16 +26,15 @@ from ddjax.models.pytorch.values import OPERATIONS
 def find_cache_file(*key: Any) -> Path | None:
     """Return the path of the file that caches the PyTorch conversion identified by `key`.
 
-    `key` consists of plain Python values. Return `None` if JAX's compilation cache is disabled or remote.
+    `key` consists of plain Python values. Return `None` if JAX's compilation cache is disabled.
     """
     config: Any = jax.config
-    folder = config.jax_compilation_cache_dir
-    if not folder or "://" in folder or not config.jax_enable_compilation_cache:
+    if not (config.jax_compilation_cache_dir and config.jax_enable_compilation_cache and (folder := cache_folder())):
         return None
     versions = sys.version, torch.__version__, torch.version.git_version, jax.__version__, np.__version__
     operations = [(name, getattr(function, "__module__", "")) for name, function in OPERATIONS.items()]
     digest = hashlib.sha256(repr((key, versions, sorted(operations), _digest_converter())).encode())
-    return Path(folder) / f"torch-{digest.hexdigest()}"
+    return folder / f"torch-{digest.hexdigest()}"
 
 
 @functools.cache
