@@ -8,9 +8,7 @@ import textwrap
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Never, Unpack
-
-import pandas as pd
+from typing import TYPE_CHECKING, Any, Never, Unpack
 
 from ddjax.api.keywords import SweepKeywords, TrainKeywords
 from ddjax.api.translation import errors_in_keywords, in_keywords, read_keywords
@@ -24,11 +22,13 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, MetricsLogger
 from ddjax.experiments.stopwatch import Clock
 from ddjax.experiments.sweeps import plan
-from ddjax.experiments.sweeps.course import run_sweep
 from ddjax.experiments.sweeps.reporter import Reporter, SweepDisplay
 from ddjax.experiments.trained.run import RunCollector, TrainedRun
 from ddjax.experiments.training import PHASES, Caller, run_training
 from ddjax.registry import bound_objects
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 
 def _say(text: str) -> None:
@@ -136,7 +136,7 @@ class _Reporter(Reporter):
         return Display(total, done, works, stage) if self._verbose else super().display(total, done, works, stage)
 
 
-def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> pd.DataFrame:
+def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> "pd.DataFrame":
     """Train with every combination of the listed values of the settings, as the command `ddjax sweep` does.
 
     The keywords are those of `train`, but a list gives several values to try. A nested list is one value, with the
@@ -165,6 +165,10 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
       >>> results[results["round"] == 10]["bytes_sent_total"].tolist()
       [0, 208000]
     """
+    import pandas as pd  # slow to import, and `train` needs neither
+
+    from ddjax.experiments.sweeps.course import run_sweep
+
     _refuse_positional("sweep", positional)
     keywords: dict[str, Any] = dict(settings)
     folders = {Path(folder) for name in ("output_dir", "sweep_dir") if (folder := keywords.pop(name, None))}

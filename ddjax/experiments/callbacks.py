@@ -95,22 +95,18 @@ class PhaseTimer(Callback):
     """Record in `clock` how much of a run's wall time was spent compiling, training and evaluating."""
 
     def __init__(self, clock: Clock):
-        self._clock, self._before, self._compiling, self._training = clock, 0.0, 0.0, 0.0
+        self._clock, self._before, self._training = clock, 0.0, 0.0
 
     def on_start(self, run: RunState) -> None:
         """If the run is resumed, remember its earlier training time, so that this time is not counted again."""
         self._before = run.progress.seconds_train
 
     def on_progress(self, run: RunState) -> None:
-        """Record the seconds of compilation and training that the training loop has measured so far."""
-        self._compiling, self._training = run.progress.seconds_compile, run.progress.seconds_train - self._before
-
-    def on_evaluation(self, run: RunState) -> None:
-        """Count the wall time from now on as evaluation; `close` later subtracts compilation and training."""
+        """Count the wall time from the end of compilation on as evaluation; `close` later subtracts the training."""
         self._clock.enter("evaluating")
+        self._training = run.progress.seconds_train - self._before
 
     def close(self) -> None:
-        """Move the seconds spent compiling and training out of the evaluation time, and start timing `drawing`."""
+        """Move the seconds spent training out of the evaluation time, and start timing `drawing`."""
         self._clock.enter("drawing")
-        self._clock.move(self._compiling, "evaluating", "compiling")
         self._clock.move(self._training, "evaluating", "training")

@@ -25,7 +25,7 @@ from ddjax.networks.links import from_matrices
 from ddjax.networks.matrices import Dense
 from ddjax.networks.matrix_files import read_matrices
 from ddjax.networks.network import Network
-from ddjax.networks.weights import default_weights, mixing_matrix
+from ddjax.networks.weights import Adjacency, default_weights, metropolis_hastings, mixing_matrix
 from ddjax.registry import Argument, Entry, Registry, integer_in_range, number_in_range
 
 if TYPE_CHECKING:
@@ -185,6 +185,19 @@ def build_topology(
         raise error if str(error).startswith("topology") else InputError(f"topology {spec!r}: {error}") from None
 
 
+def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
+    """Build the ring of an algorithm without neighbours, without the half second that NetworkX takes to load."""
+    if devices < 3 or (product and product not in PRODUCTS):
+        return build_topology("ring", devices, "", 0, stochastic, product)
+    offsets, degrees = [1 - devices, -1, 1, devices - 1], np.full(devices, 2.0)
+    links = scipy.sparse.diags_array([1.0] * 4, offsets=offsets, shape=(devices, devices), format="csr")
+    links.indices, links.indptr = links.indices.astype(np.int64), links.indptr.astype(np.int64)
+    matrix = metropolis_hastings(Adjacency(links, degrees, degrees, directed=False))
+    return _store_matrices([matrix], Request(devices, "metropolis_hastings", 0, stochastic, product))._replace(
+        name="ring"
+    )
+
+
 def build_graph(spec: str, devices: int, seed: int = 0) -> "nx.Graph":
     """Build the graph that `spec` names on nodes `0 … devices − 1`, without self-loops.
 
@@ -232,8 +245,12 @@ def topology_from_matrices(matrices: Sequence[scipy.sparse.csr_array], request: 
     """Make a topology from one mixing matrix, or from several matrices that are used in turn."""
     for matrix in matrices:
         check_stochastic(matrix, request.stochastic)
+    check_connected(sum(matrices))
+    return _store_matrices(matrices, request)
+
+
+def _store_matrices(matrices: Sequence[scipy.sparse.csr_array], request: Request) -> Topology:
     union = sum(matrices)
-    check_connected(union)
     if request.product != "dense" and (request.product or is_sparse(union)):
         network: Any = from_matrices(*matrices, form=request.product)
     else:

@@ -1,7 +1,9 @@
 """Runs of a simulation, with evaluations along the way."""
 
+import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import jax
@@ -78,7 +80,7 @@ class Progress(NamedTuple):
     Attributes:
       round: number of rounds done.
       seconds_train: seconds spent on training rounds, as in `Evaluation`.
-      seconds_compile: seconds spent on compiling the loop over rounds.
+      seconds_compile: seconds spent on compiling the initialization, the evaluation and the loop over rounds.
       seconds_evaluate: seconds spent on the initial evaluation, without compilation; 0 if the run was resumed.
     """
 
@@ -128,15 +130,17 @@ def iterate(
     """
     if rounds < 0 or eval_every < 1:
         raise InputError(f"rounds must be at least 0 and eval_every at least 1, got {rounds} and {eval_every}")
-    seconds_evaluate = 0.0
+    seconds_evaluate = seconds_compile = 0.0
     if resume is None:
-        with waiting_for("initializing the devices"):
-            state = simulation.init(key)
-            totals = simulation.begin(state)
-        messages = accounting.as_counts(totals.info.messages)
-        with waiting_for("compiling the evaluation"):
-            simulation.lower("measure").compile()
         start = time.perf_counter()
+        with _compiling_rounds(simulation) if rounds and simulation.mesh.size > 1 else contextlib.nullcontext():
+            with waiting_for("initializing the devices"):
+                state = simulation.init(key)
+                totals = simulation.begin(state)
+            with waiting_for("compiling the evaluation"):
+                simulation.lower("measure").compile()
+        messages = accounting.as_counts(totals.info.messages)
+        seconds_compile, start = time.perf_counter() - start, time.perf_counter()
         last = _evaluate_state(simulation, state, messages, None, 0, None, 0.0)
         seconds_evaluate = time.perf_counter() - start
         snapshot = Snapshot(state, messages, totals, 0.0)
@@ -147,11 +151,12 @@ def iterate(
     rounds_done = int(state.round)
     if rounds_done >= rounds:
         return
+    host.release_freed_memory()  # of earlier compilations, which would add to the peak of this one
     start = time.perf_counter()
     with waiting_for("compiling the rounds"):
         state, totals = simulation.advance(key, state, totals, rounds_done)  # runs no round
     host.release_freed_memory()
-    seconds_compile = time.perf_counter() - start
+    seconds_compile += time.perf_counter() - start
     progress(Progress(rounds_done, seconds, seconds_compile, seconds_evaluate))
     pace = 1
     while rounds_done < rounds:
@@ -173,6 +178,24 @@ def iterate(
         last = _evaluate_state(simulation, state, messages, totals, rounds_done, last, seconds)
         totals = simulation.renew(totals)
         yield Snapshot(state, messages, totals, seconds), last
+
+
+@contextlib.contextmanager
+def _compiling_rounds(simulation: Simulation) -> Iterator[None]:
+    """Compile the loop over rounds on another core during the `with` block; JAX keeps the result for the first call."""
+    with waiting_for("compiling the rounds"):
+        lowered = simulation.lower("advance")
+    precision, x64 = (jax.config.values[name] for name in ("jax_default_matmul_precision", "jax_enable_x64"))
+
+    def compile_rounds() -> None:
+        with jax.set_mesh(simulation.mesh), jax.default_matmul_precision(precision), jax.enable_x64(x64):
+            lowered.compile()
+
+    with ThreadPoolExecutor(1) as pool:
+        compiled = pool.submit(compile_rounds)
+        yield
+        with waiting_for("compiling the rounds"):
+            compiled.result()
 
 
 def evaluate_snapshot(simulation: Simulation, snapshot: Snapshot, last: Evaluation) -> Evaluation:

@@ -142,6 +142,8 @@ class Simulation:
         if not isinstance(algorithm, Algorithm):
             # A function that is mapped over several shards must not close over a traced value.
             algorithm = algorithm(self.hyperparameters if self.mesh.size > 1 else traced)
+            if self.mesh.size > 1 and sharding.mesh_platform(self.mesh) == sharding.mesh_platform() == "cpu":
+                self._algorithm = algorithm  # building it again would give the same
         return with_faults(algorithm) if self._faulty else algorithm
 
     def _trace(self, state: Any) -> jax.stages.Traced:
@@ -351,7 +353,7 @@ class Simulation:
         state = self._place(state, self.layout)
         with jax.set_mesh(self.mesh):
             key = self._stream(key, 1)
-            inputs = self.problem, self.hyperparameters, np.int32(until), self.timing
+            inputs = self.problem, self.hyperparameters, self._place(np.int32(until)), self.timing
             state, totals = self._advance(key, state, totals, *inputs)
         if (failed := np.asarray(totals.failed)).any():
             device = int(failed.argmax())

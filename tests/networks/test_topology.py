@@ -11,6 +11,7 @@ from small import SPECS
 
 from ddjax.errors import InputError
 from ddjax.networks import as_network, build_graph, build_topology, check_network, mixing_matrix
+from ddjax.networks.topology import build_idle_ring
 
 
 @pytest.mark.parametrize("devices", [2, 8, 16])
@@ -280,3 +281,12 @@ def test_directed_graph_without_doubly_stochastic_weights_is_refused(tmp_path):
 def test_a_matrix_that_does_not_average_is_refused(matrix, message):
     with pytest.raises(InputError, match=message):
         check_network(as_network(np.array(matrix, float)))
+
+
+@pytest.mark.parametrize("devices", [1, 2, 3, 4, 16, 100])
+def test_the_idle_ring_has_the_bits_of_the_ring_so_that_stored_runs_resume(devices):
+    idle, ring = build_idle_ring(devices, "doubly", ""), build_topology("ring", devices)
+    assert (idle.name, idle.weights, idle.note) == (ring.name, ring.weights, ring.note)
+    for part in ("indptr", "indices", "data"):
+        np.testing.assert_array_equal(*(getattr(built.matrices[0], part) for built in (idle, ring)), strict=True)
+    jax.tree.map(np.testing.assert_array_equal, idle.network, ring.network)

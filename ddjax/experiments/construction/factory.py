@@ -46,6 +46,7 @@ from ddjax.mixing.registry import FAULTS
 from ddjax.models import build_model, by_name, micro_batch_for
 from ddjax.networks import TOPOLOGIES, Faulty, Topology, build_topology
 from ddjax.networks.faults import draw_rates
+from ddjax.networks.topology import build_idle_ring
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
@@ -128,7 +129,10 @@ def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topol
     stochastic, product = entry.weights(mixer, settings), settings.mixing_product
     if mixer and "by_link" in mixer.traits and not TOPOLOGIES.parse(spec).entry.whole:
         product = product or "gather"
-    built = build_topology(spec, settings.devices, weights, settings.seed, stochastic, product)
+    if "topology" in used or weights:
+        built = build_topology(spec, settings.devices, weights, settings.seed, stochastic, product)
+    else:
+        built = build_idle_ring(settings.devices, stochastic, product)
     if not any(getattr(settings, name) != setting_fields(Settings)[name].default for name in (*FAULTS, "link_rates")):
         return built
 

@@ -4,11 +4,13 @@ import contextlib
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
-
-import pandas as pd
+from typing import TYPE_CHECKING
 
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.phrases import format_count
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 
 class SweepDisplay:
@@ -51,7 +53,7 @@ class Reporter:
         """
         return contextlib.nullcontext(SweepDisplay())
 
-    def conclude(self, path: Path, finished: int, total: int, failures: pd.DataFrame) -> None:
+    def conclude(self, path: Path, finished: int, total: int, failures: "pd.DataFrame") -> None:
         """Report that `finished` of `total` runs are stored in `path`.
 
         `failures` has a row for each run of this process that diverged or failed.

@@ -7,6 +7,7 @@ import json
 import math
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import jax
@@ -134,6 +135,8 @@ def _count_models(params: dict[str, Any]) -> int:
 def collect_models(experiment: Experiment, state: Any, selection: Selection) -> list[Trained]:
     """Copy the selected models to host memory. In a multi-process run, every process must call this function."""
     settings, owners, server = experiment.settings, records.device_owners(experiment), not hasattr(state, "devices")
+    if server and hasattr(state, "params"):  # on the host, adding an axis compiles nothing
+        state = SimpleNamespace(params=jax.tree.map(sharding.to_host, state.params))
     models, start = [], 0
     for group, params in zip(device_groups(settings), _stacked_parameters(state), strict=False):
         stop = start + _count_models(params)
