@@ -7,6 +7,10 @@ from ddjax import deprecated  # noqa: F401 (first, because it installs an import
 
 # isort: split
 from ddjax import algorithms, data, learning, mixing, models, networks, registry, simulation, theory
+from ddjax.algorithms.ad_psgd import ad_psgd
+from ddjax.algorithms.apfl import apfl
+from ddjax.algorithms.async_distillation import async_distillation
+from ddjax.algorithms.augmented_distillation import augmented_distillation
 from ddjax.algorithms.cmfd import cmfd
 from ddjax.algorithms.co_regularization import co_regularization
 from ddjax.algorithms.corlsr import corlsr
@@ -22,9 +26,11 @@ from ddjax.algorithms.exact_diffusion import exact_diffusion
 from ddjax.algorithms.fed_distill import fed_distill
 from ddjax.algorithms.fedavg import fedavg, fedprox
 from ddjax.algorithms.fedbn import fedbn
+from ddjax.algorithms.fedbuff import fedasync, fedbuff
 from ddjax.algorithms.fedct import fedct, fedct_neighbors
 from ddjax.algorithms.feddf import feddf
 from ddjax.algorithms.feddyn import feddyn
+from ddjax.algorithms.federated_lora import fedsa_lora, ffa_lora
 from ddjax.algorithms.fedgh import fedgh
 from ddjax.algorithms.fedmd import fedmd
 from ddjax.algorithms.fednova import fednova
@@ -34,10 +40,13 @@ from ddjax.algorithms.fml import fml
 from ddjax.algorithms.gossip import gossip
 from ddjax.algorithms.gradient_tracking import gradient_tracking
 from ddjax.algorithms.idkd import idkd
+from ddjax.algorithms.ifca import ifca
 from ddjax.algorithms.kt_pfl import kt_pfl
 from ddjax.algorithms.lg_fedavg import lg_fedavg
 from ddjax.algorithms.local import local
 from ddjax.algorithms.moon import moon
+from ddjax.algorithms.pfedme import pfedme
+from ddjax.algorithms.qffl import qffl
 from ddjax.algorithms.quasi_global_momentum import quasi_global_momentum
 from ddjax.algorithms.relaysgd import relaysgd
 from ddjax.algorithms.scaffold import scaffold
@@ -108,8 +117,12 @@ __all__ = [
     "Simulation",
     "StepInfo",
     "Traffic",
+    "ad_psgd",
     "adaptive",
     "algorithms",
+    "apfl",
+    "async_distillation",
+    "augmented_distillation",
     "build_model",
     "build_topology",
     "choco",
@@ -128,8 +141,10 @@ __all__ = [
     "encoded",
     "exact_diffusion",
     "fed_distill",
+    "fedasync",
     "fedavg",
     "fedbn",
+    "fedbuff",
     "fedct",
     "fedct_neighbors",
     "feddf",
@@ -141,11 +156,14 @@ __all__ = [
     "fedproto",
     "fedprox",
     "fedrep",
+    "fedsa_lora",
     "fedtgp",
+    "ffa_lora",
     "fml",
     "gossip",
     "gradient_tracking",
     "idkd",
+    "ifca",
     "iterate",
     "kt_pfl",
     "learning",
@@ -158,8 +176,10 @@ __all__ = [
     "models",
     "moon",
     "networks",
+    "pfedme",
     "pool",
     "push_sum",
+    "qffl",
     "quasi_global_momentum",
     "relaysgd",
     "run",

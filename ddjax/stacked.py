@@ -1,9 +1,12 @@
 """Stacked pytrees: every leaf begins with the device axis, `[N, …]`."""
 
 import math
+from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from ddjax.types import PyTree
 
@@ -68,9 +71,51 @@ def without_statistics(x: PyTree) -> PyTree:
     return jax.tree_util.tree_map_with_path(hide, x)
 
 
-def weighted_sum(weights: jax.Array, x: jax.Array) -> jax.Array:
-    """Sum `x` `[N, …]` with `weights` `[N]`, in full precision even if models use a lower precision."""
-    return jnp.tensordot(weights, x, 1, precision=jax.lax.Precision.HIGHEST)
+def _map_present(function: Callable, *trees: PyTree) -> PyTree:
+    """Map a function over the leaves of pytrees; a leaf of the result is `None` where that of any argument is."""
+
+    def apply(*leaves: Any) -> Any:
+        return None if any(leaf is None for leaf in leaves) else function(*leaves)
+
+    return jax.tree.map(apply, *trees, is_leaf=lambda leaf: leaf is None)
+
+
+def add(x: PyTree, y: PyTree) -> PyTree:
+    """Compute `x + y`. Each is one model or a stack of models, and a leaf that is `None` in either stays `None`."""
+    return _map_present(jnp.add, x, y)
+
+
+def subtract(x: PyTree, y: PyTree) -> PyTree:
+    """Compute `x − y`. Each is one model or a stack of models, and a leaf that is `None` in either stays `None`."""
+    return _map_present(jnp.subtract, x, y)
+
+
+def scale(factors: Any, x: PyTree) -> PyTree:
+    """Multiply `x` by a number, or each model of a stack `x` by its own entry of `factors` `[N]`."""
+    return jax.tree.map(lambda leaf: expand_like(jnp.asarray(factors), leaf) * leaf, x)
+
+
+def weighted_sum(weights: jax.Array, x: PyTree) -> PyTree:
+    """Sum a stack `x` with `weights` `[N]`, in full precision even if models use a lower precision."""
+    return jax.tree.map(lambda leaf: jnp.tensordot(weights, leaf, 1, precision=jax.lax.Precision.HIGHEST), x)
+
+
+def inner_products(x: PyTree, y: PyTree) -> jax.Array:
+    """Compute the inner product `[N]` of each model of the stack `x` with `y`, without running statistics.
+
+    `y` is one model, or a stack like `x`.
+    """
+    return jax.vmap(optax.tree.sum)(_map_present(jnp.multiply, without_statistics(x), y))
+
+
+def norms(x: PyTree) -> jax.Array:
+    """Compute the Euclidean norm `[N]` of each model of the stack `x`, without running statistics."""
+    return jax.vmap(optax.tree.norm)(without_statistics(x))
+
+
+def replicate_tree(tree: PyTree, count: int) -> PyTree:
+    """Stack `count` copies of a pytree."""
+    return jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (count, *jnp.shape(leaf))), tree)
 
 
 def flatten_stacked(x: PyTree) -> jax.Array:
@@ -79,12 +124,16 @@ def flatten_stacked(x: PyTree) -> jax.Array:
 
 
 def unflatten_stacked(flat: jax.Array, x: PyTree) -> PyTree:
-    """Undo `flatten_stacked`: split `flat` `[N, P]` into a pytree with the structure and shapes of `x`."""
+    """Undo `flatten_stacked`: split `flat` into a pytree with the structure and shapes of the stack `x`.
+
+    `flat` `[N, P]` gives a stack, and a vector `[P]` gives one model.
+    """
     leaves, structure = jax.tree.flatten(x)
     sizes = [math.prod(leaf.shape[1:]) for leaf in leaves]
     stops = [sum(sizes[: i + 1]) for i in range(len(sizes) - 1)]
-    parts = jnp.split(flat, stops, axis=1)
-    return jax.tree.unflatten(structure, [part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)])
+    parts = jnp.split(flat, stops, axis=-1)
+    shapes = (leaf.shape[2 - flat.ndim :] for leaf in leaves)
+    return jax.tree.unflatten(structure, list(map(jnp.reshape, parts, shapes)))
 
 
 def tree_shapes(tree: PyTree) -> PyTree:

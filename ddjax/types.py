@@ -64,6 +64,10 @@ class Problem(NamedTuple):
       selected: result of client selection for the current round (see `simulation.selection`): the indices `[m]` of the
         selected devices, and the weights `[N]` of all devices in the server's average. `None` if the server draws
         devices uniformly.
+      timing: speeds of the devices under one hardware profile (`simulation.Timing`), if simulated time decides what is
+        learned, as in asynchronous algorithms; otherwise `None`.
+      triggered_test: test inputs with the trigger of a backdoor, and the labels that the attacker wants for them;
+        `None` without such an attack.
     """
 
     x: jax.Array
@@ -81,6 +85,8 @@ class Problem(NamedTuple):
     protection: Protection | None = None
     extra_test: tuple[jax.Array, ...] | None = None
     selected: tuple[jax.Array, jax.Array] | None = None
+    timing: Any = None
+    triggered_test: tuple[jax.Array, ...] | None = None
 
 
 class Device(NamedTuple):
@@ -172,6 +178,7 @@ class Learner(NamedTuple):
       training_outputs: `(params, x [B, …], key) → [B, K]`, the outputs in training mode, which `follow` differentiates.
       returns_probabilities: `() → bool`, whether a call of the model has shown that it ends with a softmax or a
         sigmoid, which `outputs` turns back into logits.
+      training_decisions: `(params, x [B, …], key) → [B, K]`, the soft decisions in training mode.
     """
 
     init: Callable[[jax.Array], Device]
@@ -194,6 +201,7 @@ class Learner(NamedTuple):
     features: Callable[[PyTree, jax.Array], Any] = lambda params, x: None
     training_outputs: Any = None
     returns_probabilities: Callable[[], bool] = lambda: False
+    training_decisions: Any = None
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.
@@ -326,7 +334,7 @@ class Algorithm(NamedTuple):
       message_bytes: `(problem) → Traffic` of ints, the exact bytes of one message of each kind.
       check: `(problem)`, called on the host by `Simulation`; raises `InputError` for a problem that the algorithm
         cannot handle.
-      extras: optional hooks and metadata, by name. An algorithm may set `start` and `shared`:
+      extras: optional hooks and metadata, by name. An algorithm may set `start`, `shared` and `devices`:
 
         - `start`: `(state, problem) → state`, called on the host after `init`, for work that cannot be compiled. A
           compiled program must not call back to the host, because the call can deadlock with a thread that is waiting
@@ -334,6 +342,7 @@ class Algorithm(NamedTuple):
         - `shared`: names of the state's global fields, such as the server's parameters; `round` need not be listed. All
           other fields are per device, and their leaves must be `[N, …]`. If a device misses a round (see
           `networks.Faulty`), its entries in the per-device fields stay unchanged.
+        - `devices`: `(state) →` the devices' personalized models, as in the field `devices`, if the state lacks it.
         - ddjax itself sets `average` (the averaged model), `population` (the devices' learners) and `scored` (a mask of
           the devices to evaluate), and uses them for evaluation (see `simulation.metrics` and `simulation.personal`).
     """

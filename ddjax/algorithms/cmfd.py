@@ -5,12 +5,13 @@ import dataclasses
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.registry import ALGORITHMS, ATTACKABLE, UNTIMED, AlgorithmEntry
+from ddjax.algorithms.registry import ALGORITHMS, ATTACKABLE, AlgorithmEntry
 from ddjax.errors import check_number
-from ddjax.learning import Population, round_keys
+from ddjax.learning import CLASSIFICATION, Population, round_keys
 from ddjax.learning.reference_phase import check_reference_training, distill_on_reference, draw_reference
 from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.registry import OVER_LINKS
+from ddjax.registry import Argument
 from ddjax.stacked import fill_missing
 from ddjax.types import (
     Algorithm,
@@ -26,19 +27,29 @@ from ddjax.types import (
 )
 
 
-def cmfd(population: Population, *, reference_batch_size: int, sharing_rate: float = 1.0) -> Algorithm:
+def cmfd(
+    population: Population,
+    by_degree: bool = False,
+    *,
+    reference_batch_size: int,
+    sharing_rate: float = 1.0,
+    divergence: str = "squared_euclidean",
+) -> Algorithm:
     """Consensus-based multi-hop federated distillation (CMFD; Taya et al., IEEE TSIPN 2022, algorithm 2).
 
     In a round, devices take their local steps, and send their softmax outputs on `b` reference examples to their
     neighbours. Each device then trains for one epoch on these examples, with the unweighted mean of its neighbours'
-    outputs as targets. The device's own outputs are excluded. As in the authors' code, this training minimizes the
-    squared error, averaged over the classes, by plain SGD with the step size `ε`. In the authors' experiments, devices
-    send their outputs on the whole reference set after each local epoch.
+    outputs as targets. The device's own outputs are excluded. As in the authors' code, this training uses plain SGD
+    with the step size `ε`, and teachers with BatchNorm use their running statistics. In the authors' experiments,
+    devices send their outputs on the whole reference set after each local epoch.
 
     Args:
       population: the devices; their architectures may differ.
+      by_degree: whether a device multiplies `ε` by its number of neighbours, an option of the authors' code.
       reference_batch_size: `b`, number of reference examples drawn without replacement in each round.
       sharing_rate: `ε ≥ 0`, the step size for fitting the neighbours' outputs; with 0, the devices learn alone.
+      divergence: `squared_euclidean` for the squared error, averaged over the classes; or another name in
+        `DIVERGENCES`, such as `cross_entropy`, which the authors' code also offers.
 
     Raises:
       InputError: `ε` is negative. `Algorithm.check` raises this error if the task is regression.
@@ -49,6 +60,15 @@ def cmfd(population: Population, *, reference_batch_size: int, sharing_rate: flo
     """
     check_number("sharing_rate", sharing_rate)
     mixer = mixer_from_rule(_mean_of_neighbors, name="cmfd", weights="links")
+
+    loss = CLASSIFICATION.divergence(divergence)
+
+    def compare(outputs: jax.Array, targets: jax.Array) -> jax.Array:
+        """Compute the loss of each example; with `by_degree`, the last column of `targets` holds its factor."""
+        targets, factor = (targets[:, :-1], targets[:, -1]) if by_degree else (targets, 1)
+        if divergence == "squared_euclidean":
+            return factor * jnp.square(jax.nn.softmax(outputs) - targets).mean(-1)
+        return factor * loss(jax.nn.log_softmax(outputs), targets)
 
     def with_plain_steps(learner: Learner) -> Learner:
         def update(device: Device, gradient: PyTree) -> Device:
@@ -68,10 +88,14 @@ def cmfd(population: Population, *, reference_batch_size: int, sharing_rate: flo
         reference = draw_reference(keys.reference, problem, reference_batch_size)
         devices, phase = population.train(keys.train, state.round, state.devices, problem)
         s = population.heard(keys.mix, state.round, jax.nn.softmax(population.outputs(devices, reference)), None)
-        targets, _, sent = mixer.mix(keys.mix, s, MixerState(), problem.network.at_round(keys.graph, state.round))
+        network = problem.network.at_round(keys.graph, state.round)
+        targets, _, sent = mixer.mix(keys.mix, s, MixerState(), network)
         informed = targets.any((1, 2))
+        if by_degree:
+            degrees = jnp.zeros(len(s)).at[network.received.pairs()[0]].add(network.received.links())
+            targets = jnp.concatenate([targets, jnp.broadcast_to(degrees[:, None, None], (*s.shape[:2], 1))], -1)
         devices, distance = distill_on_reference(
-            students, keys.mix, state.round, devices, problem, reference, targets, _mean_squared_error, 1, informed
+            students, keys.mix, state.round, devices, problem, reference, targets, compare, 1, informed
         )
         return DevicesState(state.round + 1, devices), Info(phase.loss, distance * phase.steps, phase.steps, sent)
 
@@ -91,17 +115,20 @@ def _mean_of_neighbors(values: jax.Array, weights: jax.Array) -> jax.Array:
     return jnp.where(arrived, values[1:], 0).sum(0) / jnp.maximum(arrived.sum(), 1)
 
 
-def _mean_squared_error(outputs: jax.Array, targets: jax.Array) -> jax.Array:
-    return jnp.square(jax.nn.softmax(outputs) - targets).mean(-1)
+def _parse_degree(text: str) -> bool:
+    if text != "degree":
+        raise ValueError("must be the word degree")
+    return True
 
 
 ALGORITHMS.add(
     AlgorithmEntry(
         "cmfd",
         cmfd,
-        settings={name: name for name in ("reference_batch_size", "sharing_rate")},
+        (Argument("degree", _parse_degree, optional=True),),
+        settings={name: name for name in ("reference_batch_size", "sharing_rate", "divergence")},
         uses=(*ATTACKABLE, *OVER_LINKS),
-        refuses=UNTIMED,
+        traits={"digests"},
         sends="soft_decisions",
         contents={"value": "{batch} {decisions}"},
     )

@@ -16,12 +16,14 @@ from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, draw_without_replacement, infer_task, round_keys
 from ddjax.learning.proxy import get_proxies, proxy_population, set_proxies
+from ddjax.learning.reference_phase import map_devices
 from ddjax.mixing.checks import check_mixing, largest_step_size
 from ddjax.networks import Network
 from ddjax.networks.spectrum import gershgorin_step_size
 from ddjax.registry import ConfiguredEntry
+from ddjax.stacked import without_statistics
 from ddjax.theory.convergence import measure_distillation
-from ddjax.types import Algorithm, Device, Info, Mixer, MixerState, Problem, Traffic
+from ddjax.types import Algorithm, Device, Info, Learner, Mixer, MixerState, Problem, Traffic
 
 
 class State(NamedTuple):
@@ -72,9 +74,10 @@ def distillation(
       Nedić, Olshevsky, Shi 2017.
 
     The third rule, `neighbors`, has no `z`. Its targets are `Σ_m W[n, m] s_m(B)`; the devices exchange the soft
-    decisions before the local steps. In classification, targets are clipped to [0, 1], because `z` may temporarily
-    leave this interval (with `gradient`, only if `W[n, n] < ζ`). A message contains `b · K` numbers, where `K` is the
-    number of outputs.
+    decisions before the local steps. Models with BatchNorm compute them with the statistics of `B`, as they do in the
+    steps, because with running statistics even two copies of one model would disagree. In classification, targets are
+    clipped to [0, 1], because `z` may temporarily leave this interval (with `gradient`, only if `W[n, n] < ζ`). A
+    message contains `b · K` numbers, where `K` is the number of outputs.
 
     Each device may hold only a subset of the reference examples (`Problem.known`). In this case, `z` for an example is
     an estimate of the mean soft decision of the `k` devices that hold the example. The other devices relay the
@@ -116,6 +119,14 @@ def distillation(
     def message(problem: Problem) -> jax.ShapeDtypeStruct:
         rows = jax.ShapeDtypeStruct((reference_batch_size, *problem.reference.shape[1:]), problem.reference.dtype)
         return jax.eval_shape(population.predict, population.shapes, rows)
+
+    def teach(key: jax.Array, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:
+        def decide(learner: Learner, shared: tuple, device: Device, n: jax.Array) -> tuple[Device, jax.Array]:
+            return device, learner.training_decisions(device.params, *shared)
+
+        if any(len(jax.tree.leaves(without_statistics(d.params))) < len(jax.tree.leaves(d.params)) for d in devices):
+            return map_devices(proxy_view, decide, (x, key), devices)[1]
+        return proxy_view.predict(devices, x)
 
     def init(key: jax.Array, problem: Problem) -> State:
         size = problem.reference.shape[0]
@@ -169,7 +180,7 @@ def distillation(
 
         estimate, previous = state.estimate, state.previous
         if estimate is None:
-            targets, mixer_state, sent = mix(proxy_view.predict(get_proxies(state.devices), reference))
+            targets, mixer_state, sent = mix(teach(keys.reference, get_proxies(state.devices), reference))
             devices, phase = train(targets)
         else:
             z = gather(estimate)

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, UNTIMED, AlgorithmEntry
+from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population, round_keys
 from ddjax.learning.projection import (
@@ -282,7 +282,8 @@ ALGORITHMS.add(
             name: name for name in ("reference_batch_size", "learning_rate", "divergence", "temperature", "ablate")
         },
         uses=(*TRAINING, *MIXING),
-        refuses=UNTIMED | {"audit": "its attacker does not model logits on mixtures of reference examples"},
+        traits={"digests"},
+        refuses={"audit": "its attacker does not model logits on mixtures of reference examples"},
         mixes="logits",
         contents={"value": "{batch} {logits}"},
         measure=measure_averaging,

@@ -9,16 +9,21 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.registry import ALGORITHMS, SAMPLING, AlgorithmEntry
+from ddjax.algorithms.registry import ALGORITHMS, SAMPLING, UNTIMED, AlgorithmEntry
 from ddjax.algorithms.server_link import Residuals, ServerLink, init_residuals, server_link
+from ddjax.algorithms.variants import Clients, Hooks, Uploads, Variant, complete_parameters
+from ddjax.backend.eager import infer_shapes
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Group, Phase, Population, draw_without_replacement, round_keys, single_group
 from ddjax.learning.draws import RoundKeys, count_from_fraction
+from ddjax.learning.private_losses import compute_private_losses
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.mixing import Compressor
-from ddjax.stacked import select_devices, weighted_sum
-from ddjax.types import Algorithm, Device, Info, Problem, PyTree, Traffic, working_dtype
+from ddjax.mixing.server import hear_updates
+from ddjax.models import by_name, from_names
+from ddjax.stacked import fill_missing, replicate_tree, select_devices, stacked_bytes, weighted_sum
+from ddjax.types import Algorithm, Device, Info, Learner, Problem, PyTree, Traffic, working_dtype
 
 
 class State(NamedTuple):
@@ -42,49 +47,6 @@ class State(NamedTuple):
     memory: PyTree = ()
 
 
-class Clients(NamedTuple):
-    """The `m` devices that the server has drawn for a round, before they take their local steps.
-
-    Attributes:
-      received: the parameters that they received, stacked.
-      memory: the state that they kept from earlier rounds, such as control variates, stacked.
-      examples: `[m]` their numbers of examples.
-      mean_examples: `[]` the mean number of examples over all `N` devices.
-      weights: `[m]` their weights in the server's average.
-    """
-
-    received: PyTree
-    memory: PyTree
-    examples: jax.Array
-    mean_examples: jax.Array
-    weights: jax.Array
-
-
-class Variant(NamedTuple):
-    """Hooks that turn `fedavg` into a related algorithm; the defaults give plain `fedavg`.
-
-    Attributes:
-      init: `(key, params, problem) → (server, memory)`: the initial additional state of the server, and the initial
-        state `[N, …]` of all devices.
-      broadcast: `(params, server) →` the parameters that the server sends.
-      local: `(Clients) →` keyword arguments for `Population.train_group` that change local training. Use `correct` and
-        `corrections` to correct the gradient, or `term` and `arrays` to add a loss term.
-      finish: `(Clients, trained parameters, steps [m]) → (parameters to send, memory)`, called after local training.
-      remember: `(server, parameters that it sent, average that it received, number of devices that replied) → server`,
-        which updates the server's additional state.
-      equal_weights: whether the average gives all devices the same weight.
-      extra_numbers: number of scalars that each message contains besides the parameters.
-    """
-
-    init: Callable[[jax.Array, PyTree, Problem], tuple[PyTree, PyTree]] = lambda key, params, problem: ((), ())
-    broadcast: Callable[[PyTree, PyTree], PyTree] = lambda params, server: params
-    local: Callable[[Clients], dict[str, Any]] = lambda clients: {}
-    finish: Callable[[Clients, PyTree, jax.Array], tuple] = lambda clients, params, steps: (params, clients.memory)
-    remember: Callable[[PyTree, PyTree, PyTree, jax.Array], PyTree] = lambda server, sent, average, answers: server
-    equal_weights: bool = False
-    extra_numbers: int = 0
-
-
 @renamed_parameters(learners="population")
 def fedavg(
     population: Population,
@@ -92,6 +54,7 @@ def fedavg(
     fraction: float = 1.0,
     compressor: Compressor | None = None,
     server_optimizer: optax.GradientTransformation | None = None,
+    aggregate: Callable[..., Any] | None = None,
 ) -> Algorithm:
     """Federated averaging (McMahan et al., AISTATS 2017, algorithm 1).
 
@@ -111,6 +74,7 @@ def fedavg(
       fraction: `C` in (0, 1], the fraction of the devices that take part in a round.
       compressor: compression of messages, as in `ServerLink`.
       server_optimizer: optimizer of the server; with `None`, the average becomes the server's new parameters.
+      aggregate: hook in place of the average, as in `Variant`; for example, `clipping.clipped_average`.
 
     Raises:
       InputError: the devices have several architectures, or `C` is outside (0, 1].
@@ -121,7 +85,12 @@ def fedavg(
       {'parameters': 2600}
     """
     return build_fedavg(
-        population, "fedavg", Variant(), fraction=fraction, compressor=compressor, server_optimizer=server_optimizer
+        population,
+        "fedavg",
+        Variant(aggregate=aggregate),
+        fraction=fraction,
+        compressor=compressor,
+        server_optimizer=server_optimizer,
     )
 
 
@@ -132,6 +101,7 @@ def fedprox(
     proximal_weight: float,
     compressor: Compressor | None = None,
     server_optimizer: optax.GradientTransformation | None = None,
+    aggregate: Callable[..., Any] | None = None,
 ) -> Algorithm:
     """FedProx (Li et al., MLSys 2020, algorithm 2): `fedavg` with a proximal term around the server's parameters.
 
@@ -146,6 +116,7 @@ def fedprox(
       proximal_weight: `μ ≥ 0`, the weight of the proximal term; with 0, the algorithm is `fedavg`.
       compressor: compression of messages, as in `ServerLink`.
       server_optimizer: as in `fedavg`.
+      aggregate: as in `fedavg`.
 
     Raises:
       InputError: the devices have several architectures, `C` is outside (0, 1], or `μ` is negative.
@@ -164,7 +135,7 @@ def fedprox(
     return build_fedavg(
         population,
         "fedprox",
-        Variant(local=local),
+        Variant(local=local, aggregate=aggregate),
         fraction=fraction,
         compressor=compressor,
         server_optimizer=server_optimizer,
@@ -205,54 +176,129 @@ def build_fedavg(
       {'parameters': 2600}
     """
     group = single_group(population, name)
+    if not isinstance(variant, Variant):
+        raise InputError(f"build_fedavg takes a Variant, as in Variant(aggregate=function), got {variant!r}")
     num_clients = clients_per_round(population, fraction)
     restart_server, update_server = optimizer_steps(server_optimizer or optax.identity(), group.learner.trained)
 
+    def without_frozen(params: PyTree) -> PyTree:
+        if not variant.is_frozen:
+            return params
+        frozen = from_names({name: variant.is_frozen(name) for name in by_name(params)}, params)
+        return jax.tree.map(lambda hide, leaf: None if hide else leaf, frozen, params)
+
+    if variant.is_frozen:
+        group = group._replace(learner=_train_only(without_frozen, group.learner))
+
     def init(key: jax.Array, problem: Problem) -> State:
         params = group.learner.init(key).params
-        residuals = init_residuals(compressor, params, population.size)
+        residuals = init_residuals(compressor, without_frozen(params), population.size)
         optimizer = restart_server(params).optimizer if server_optimizer else ()
-        return State(jnp.zeros((), jnp.int32), params, residuals, optimizer, *variant.init(key, params, problem))
+        additional = Hooks(variant).init(key, params, problem, population.size)
+        return State(jnp.zeros((), jnp.int32), params, residuals, optimizer, *additional)
 
-    def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
+    def run_round(key: jax.Array, state: State, problem: Problem, train: Callable) -> tuple[State, Info, Traffic]:
+        """Run a round; also return the arrays that the hooks have added to the messages, stacked."""
         keys = round_keys(key)
+        hooks = Hooks(variant, jax.random.fold_in(keys.train, population.size), state.round)
         ids = draw_clients(keys.mix, population.size, num_clients, problem)
         reached = problem.network.at_round(keys.graph, state.round).reached
-        start = variant.broadcast(state.params, state.server)
-        devices = replicate_tree(group.learner.restart(start), num_clients)
+        start = hooks.call("broadcast", state.params, state.server)
+        devices = replicate_tree(
+            group.learner.restart(hooks.check_like("broadcast", "parameters", start, state.params)), num_clients
+        )
         weights = client_weights(ids, problem, reached, variant.equal_weights)
-        clients = Clients(
-            devices.params,
-            jax.tree.map(lambda leaf: leaf[ids], state.memory),
-            problem.private_counts[ids],
-            problem.private_counts.mean(),
-            weights / weights.sum(),
-        )
-        devices, phase = population.train_group(
-            group, keys.train, state.round, devices, problem, ids, **variant.local(clients)
-        )
-        sent, memory = variant.finish(clients, devices.params, phase.steps)
+        memory, counts = jax.tree.map(lambda leaf: leaf[ids], state.memory), problem.private_counts
+        shares = weights / jnp.where(weights.any(), weights.sum(), 1)
+        clients = Clients(devices.params, memory, counts[ids], counts.mean(), shares)
+        clients.ids, clients.shared = jnp.arange(population.size)[ids], hooks.call("share", state.params, state.server)
+        clients.compute_losses = lambda params: compute_private_losses(group, params, problem, ids)
+        options = hooks.local(clients)
+        if "start" in options:
+            devices = jax.vmap(group.learner.restart)(options.pop("start"))
+        devices, phase = train(group, keys.train, state.round, devices, problem, ids, **options)
+        sent, memory, reports = hooks.finish(clients, devices.params, phase.steps, phase.carried)
         if reached is not None:
             memory = select_devices(reached[ids], memory, clients.memory)
         memory = jax.tree.map(lambda leaf, new: leaf.at[ids].set(new, unique_indices=True), state.memory, memory)
-        link = server_link(compressor, problem, num_clients)
-        params, residuals = aggregate_at_server(
-            population, link, keys, state.round, problem, reached, start, sent, state.lost, ids, variant.equal_weights
-        )
-        server, optimizer = variant.remember(state.server, start, params, (weights > 0).sum()), state.optimizer
+        added = Traffic(up={"report": reports}, down={"shared arrays": replicate_tree(clients.shared, 1)})
+
+        link, model, server = server_link(compressor, problem, num_clients), without_frozen(start), state.server
+        arguments = population, link, keys, state.round, problem, reached, model, without_frozen(sent), state.lost, ids
+        if variant.aggregate:
+            received, residuals = _receive_at_server(population, link, keys, state.round, reached, *arguments[-4:])
+            if reached is not None:
+                received = select_devices(reached[ids], received, replicate_tree(model, num_clients))
+            losses = phase.loss / jnp.maximum(phase.steps, 1)
+            about = {"ids": clients.ids, "examples": clients.examples, "steps": phase.steps, "reports": reports}
+            uploads = Uploads(model, received, server, losses, answered=weights > 0, weights=shares, **about)
+            params, server, reads_losses = hooks.aggregate(uploads)
+            added.up["training loss"] = losses if reads_losses else ()
+        else:
+            params, residuals = aggregate_at_server(*arguments, variant.equal_weights)
+        params, optimizer = fill_missing(params, state.params), state.optimizer
+        server = hooks.call("remember", server, start, params, (weights > 0).sum())
+        server = hooks.check_like("remember", "server", server, state.server)
         if server_optimizer:
             gradient = jax.tree.map(jnp.subtract, state.params, params)
             params, optimizer = update_server(Device(state.params, optimizer), gradient)
-        params, residuals = link.down(keys.mix, state.params, params, residuals)
+        params, residuals = link.down(keys.mix, without_frozen(state.params), without_frozen(params), residuals)
+
         info = client_round_info(phase, ids, population.size, "parameters", reached)
-        return State(state.round + 1, params, residuals, optimizer, server, memory), info
+        added = Traffic(*({kind: x for kind, x in kinds.items() if jax.tree.leaves(x)} for kinds in added))
+        up, down = (
+            sent | dict.fromkeys(kinds, sent["parameters"])
+            for sent, kinds in zip(info.messages[1:], added[1:], strict=True)
+        )
+        state = State(state.round + 1, fill_missing(params, state.params), residuals, optimizer, server, memory)
+        return state, info._replace(messages=Traffic(up=up, down=down)), added
+
+    def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
+        return run_round(key, state, problem, population.train_group)[:2]
 
     def message_bytes(problem: Problem) -> Traffic:
-        sizes = server_link(compressor, problem, num_clients).message_bytes("parameters", population.parameters)
-        return jax.tree.map(lambda size: size + variant.extra_numbers * working_dtype().itemsize, sizes)
+        link = server_link(compressor, problem, num_clients)
+        sizes = link.message_bytes("parameters", without_frozen(population.parameters))
+        sizes = jax.tree.map(lambda size: size + variant.extra_numbers * working_dtype().itemsize, sizes)
+        if not (variant.aggregate or variant.report or variant.share):
+            return sizes
 
-    predict, shared = make_server_predict(group, population.size), ("params", "lost", "optimizer", "server")
-    return Algorithm(init, round, predict, message_bytes, population.check, {"shared": shared})
+        def rehearse(key: jax.Array, problem: Problem) -> Traffic:
+            return run_round(key, init(key, problem), problem, _skip_training)[2]
+
+        added = infer_shapes(rehearse, jax.random.key(0), problem)
+        return Traffic(
+            *(a | {kind: stacked_bytes(x) for kind, x in b.items()} for a, b in zip(sizes, added, strict=True))
+        )
+
+    def personalize(state: State) -> tuple[Device, ...]:
+        hooks, stack = Hooks(variant), replicate_tree(state.params, population.size)
+        params = hooks.call("personalize", state.params, state.server, state.memory)
+        return (Device(hooks.check_like("personalize", "parameters", complete_parameters(params, stack), stack), ()),)
+
+    predict = make_server_predict(group, population.size)
+    extras: dict[str, Any] = {"shared": ("params", "lost", "optimizer", "server")}
+    if variant.personalize:
+        predict, extras["devices"] = lambda state, x: population.predict(personalize(state), x), personalize
+    return Algorithm(init, round, predict, message_bytes, population.check, extras)
+
+
+def _train_only(select: Callable[[PyTree], PyTree], learner: Learner) -> Learner:
+    """Wrap a learner so that it changes only the parameters that `select` does not replace by `None`."""
+
+    def update(device: Device, gradient: PyTree) -> Device:
+        trained = learner.update(device, gradient)
+        return trained._replace(params=fill_missing(select(trained.params), device.params))
+
+    return learner._replace(update=update)
+
+
+def _skip_training(
+    group: Group, key: Any, round: Any, devices: Device, *_: Any, **options: Any
+) -> tuple[Device, Phase]:
+    """Stand in for `Population.train_group` where only the shapes of its results matter."""
+    ones = jnp.ones(len(jax.tree.leaves(devices)[0]))
+    return devices, Phase(ones, ones, ones.astype(jnp.int32), None, carried=options.get("carried"))
 
 
 def aggregate_at_server(
@@ -274,10 +320,24 @@ def aggregate_at_server(
     from the server. The messages pass through compression, the attacks of Byzantine devices, and the robust aggregation
     rule, in this order.
     """
+    sent, residuals = _receive_at_server(population, link, keys, round, reached, start, sent, residuals, ids)
+    return average_clients(sent, start, ids, problem, reached, equal_weights), residuals
+
+
+def _receive_at_server(
+    population: Population,
+    link: ServerLink,
+    keys: RoundKeys,
+    round: jax.Array,
+    reached: jax.Array | None,
+    start: PyTree,
+    sent: PyTree,
+    residuals: Residuals,
+    ids: jax.Array | slice,
+) -> tuple[PyTree, Residuals]:
     received = replicate_tree(start, len(jax.tree.leaves(sent)[0]))
     sent, residuals = link.up(keys.mix, received, sent, residuals, ids, reached)
-    sent = population.heard(keys.mix, round, sent, reached, ids)
-    return average_clients(sent, start, ids, problem, reached, equal_weights), residuals
+    return hear_updates(population.heard, keys.mix, round, sent, reached, ids, starts=received), residuals
 
 
 def clients_per_round(population: Population, fraction: float) -> int:
@@ -329,11 +389,6 @@ def average_clients(
     return average if reached is None else jax.tree.map(partial(jnp.where, counts.any()), average, former)
 
 
-def replicate_tree(tree: PyTree, count: int) -> PyTree:
-    """Stack `count` copies of a pytree."""
-    return jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (count, *leaf.shape)), tree)
-
-
 def client_round_info(
     phase: Phase, client_ids: jax.Array | slice, size: int, message: str, reached: jax.Array | None = None
 ) -> Info:
@@ -363,24 +418,36 @@ def make_server_predict(group: Group, size: int) -> Callable:
     return predict
 
 
+def default_server_learning_rate(settings: Any) -> float:
+    """Return the learning rate of `--server_optimizer` if none is given."""
+    return 1.0 if settings.server_optimizer in ("sgd", "momentum", "nesterov") else 0.01
+
+
 CLIENT_SETTINGS = {"fraction": "client_fraction", "compressor": "compressor"}
 # Entries of algorithms in which devices send parameters to a server.
 FEDERATED = partial(AlgorithmEntry, uses=SAMPLING, sends="parameters", family="parameters through a server")
+# Entries of variants with the hook `personalize`, whose devices make further passes over their examples.
+PERSONALIZED = partial(
+    FEDERATED,
+    offers="",
+    traits={"personal"},
+    family="personalized models",
+    refuses=UNTIMED | {"epsilon": "the accountant does not cover personalized models"},
+)
 _OPTIMIZED = partial(
     FEDERATED,
-    uses=(*SAMPLING, "server_learning_rate", "server_epsilon"),
-    defaults={
-        "server_learning_rate": lambda settings: (
-            1.0 if settings.server_optimizer in ("sgd", "momentum", "nesterov") else 0.01
-        )
-    },
+    uses=(*SAMPLING, "client_epsilon", "server_learning_rate", "server_epsilon"),
+    defaults={"server_learning_rate": default_server_learning_rate},
 )
-_SETTINGS = CLIENT_SETTINGS | {"server_optimizer": "server_optimizer"}
+_SETTINGS = CLIENT_SETTINGS | {"server_optimizer": "server_optimizer", "aggregate": "update_clipping_norm"}
 _ENTRY = _OPTIMIZED("fedavg", fedavg, settings=_SETTINGS)
 ALGORITHMS.add(_ENTRY)
 ALGORITHMS.add(_OPTIMIZED("fedprox", fedprox, settings=_SETTINGS | {"proximal_weight": "proximal_weight"}))
 ALGORITHMS.add(
-    replace(_ENTRY.named("fedavgm", server_optimizer="momentum"), uses=(*SAMPLING, "server_learning_rate", "momentum"))
+    replace(
+        _ENTRY.named("fedavgm", server_optimizer="momentum"),
+        uses=(*SAMPLING, "client_epsilon", "server_learning_rate", "momentum"),
+    )
 )
 ALGORITHMS.add(_ENTRY.named("fedadam", server_optimizer="adam"))
 ALGORITHMS.add(_ENTRY.named("fedyogi", server_optimizer="yogi"))

@@ -34,7 +34,8 @@ SENDING = (*TRAINING, *FAULTS)
 MIXING = ("mixing", "compressor", "liars")
 ATTACKABLE = (*SENDING, "liars")  # for algorithms that aggregate messages without a mixer
 WITH_SERVER = (*ATTACKABLE, "mixing")  # with a server that can use a robust aggregation rule in place of the mean
-SAMPLING = (*WITH_SERVER, "client_selection")  # with a server that draws devices by `fedavg.draw_clients`
+# With a server that draws devices by `fedavg.draw_clients`.
+SAMPLING = (*WITH_SERVER, "client_selection", "deadline", "over_selection")
 # For `AlgorithmEntry.refuses`, if a round has other passes over examples than those that the simulated time counts.
 UNTIMED = {"clock": "the simulated time does not count its further passes"}
 
@@ -44,6 +45,9 @@ TRAITS = {
     "labels": "Devices label the whole reference set in every round, and add as many of these examples to each "
     "minibatch as it has private ones.",
     "reference_at_server": "Only the server uses the reference set, so devices do not receive it.",
+    "asynchronous": "Simulated time decides what is learned, so a run has exactly one hardware profile.",
+    "teaches_first": "Devices compute and exchange their predictions before their local steps.",
+    "digests": "After the exchange, devices make one pass over the round's reference examples, apart from their steps.",
     "head": "The last layer of a model has a role of its own, so a run prints the parameters of this layer.",
     "personal": "Each device keeps a personalized model, which is not meant for other devices. If the algorithm offers "
     "`parameters`, they are those of a complete global model, in the field `common` of the state.",
@@ -86,6 +90,8 @@ class AlgorithmEntry(ConfiguredEntry):
       defaults: this algorithm's own default values, by the name of the setting. A default applies if the setting is 0
         or empty. Each default is a value, or a function of the settings that returns the value.
       family: heading under which the help lists the algorithm; by default, derived from `offers`.
+      title: name of the algorithm in papers, such as `FedAvg`, for tables and figures; by default, `name`.
+      recommended: the values that the algorithm's authors recommend, by the name of the setting, for `--recommended`.
     """
 
     mixes: str = ""
@@ -100,6 +106,8 @@ class AlgorithmEntry(ConfiguredEntry):
     refuses: Mapping[str, str] = dataclasses.field(default_factory=dict)
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     family: str = ""
+    title: str = ""
+    recommended: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.offers is None:

@@ -18,6 +18,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     rounds: Integers
     seed: Integers
     include: Text | Sequence[Text]
+    recommended: bool
     dataset: Any
     target_column: Texts
     ignore_columns: Texts | Sequence[str]
@@ -87,6 +88,12 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     balancing: Texts
     check_every: Integers
     ridge: Numbers
+    update_clipping_norm: Numbers
+    concurrency: Integers
+    buffer_size: Integers
+    staleness_weight: Texts
+    deadline: Numbers
+    over_selection: Numbers
     consensus: Texts
     consensus_step_size: Numbers
     consensus_step_size_schedule: Texts
@@ -96,6 +103,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     parameters_every: Integers
     proxy: Any
     ablate: str
+    views: Texts
     distillation_epochs: Integers
     pretraining_steps: Integers
     warmup_steps: Integers
@@ -120,6 +128,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     personal_steps: Integers
     clipping_norm: Numbers
     epsilon: Numbers
+    client_epsilon: Numbers
     delta: Numbers
     audit: Switches
     output_dir: Text
@@ -140,6 +149,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
 class TrainKeywords(_Keywords[int, float, Text, bool], total=False):
     """Keywords of `ddjax.train`."""
 
+    debug: bool
     checkpoint_every: int
     model_megabytes: int
     resume: bool

@@ -190,7 +190,7 @@ def place_problem(problem: Problem, mesh: Mesh, groups: Sequence[int]) -> Proble
         problem = jax.tree.map(sharding.to_host, problem)._replace(x=np.asarray(problem.x), y=np.asarray(problem.y))
     replicated = sharding.replicated_sharding(mesh)
     public: dict[str, Any] = {name: as_flat_examples(getattr(problem, name)) for name in ("reference", "x_test")}
-    for name in ("private_test", "new_devices", "extra_test"):
+    for name in ("private_test", "new_devices", "extra_test", "triggered_test"):
         if examples := getattr(problem, name):
             public[name] = as_flat_examples(examples[0]), *examples[1:]
     if mesh.size == 1:
@@ -201,7 +201,7 @@ def place_problem(problem: Problem, mesh: Mesh, groups: Sequence[int]) -> Proble
     stacked = {name: getattr(problem, name) for name in ("private_counts", "known", "protection")}
     stacked["private_indices"] = layout.indices
     private |= sharding.place_on_mesh(stacked, sharding.stacked_shardings(mesh, stacked))
-    shared = {name: getattr(problem, name) for name in ("network", "y_test", "reference_labels")} | public
+    shared = {name: getattr(problem, name) for name in ("network", "y_test", "reference_labels", "timing")} | public
     if any(isinstance(leaf, jax.ShapeDtypeStruct) for leaf in jax.tree.leaves(private)):
         shared = tree_shapes(shared)
     return problem._replace(**private, **sharding.place_on_mesh(shared, replicated))

@@ -1,9 +1,10 @@
-"""Plot the learning curves of several runs, or the communication graph, partition or confusion matrix of one run.
+"""Plot the learning curves of several runs, or the graph, partition, confusion matrix or timeline of one run.
 
     ddjax plots FIGURE.png RUN_DIR...
     ddjax plots --network FIGURE.png RUN_DIR
     ddjax plots --partition FIGURE.png RUN_DIR
     ddjax plots --confusion FIGURE.png RUN_DIR
+    ddjax plots --timeline FIGURE.png RUN_DIR
 
 Learning curves show accuracy or mean squared error against rounds, against bytes per device and, for runs with
 `--clock`, against simulated time and energy. Runs that differ only in their seed are averaged into one curve.
@@ -17,8 +18,15 @@ from pathlib import Path
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.commands import command_invocation
 from ddjax.errors import InputError
-from ddjax.experiments.figures.run_figures import plot, plot_confusion, plot_network, plot_partition
+from ddjax.experiments.figures.run_figures import plot, plot_confusion, plot_network, plot_partition, plot_timeline
 from ddjax.experiments.options.fields import setting, setting_fields
+
+_OF_ONE_RUN = {
+    "network": plot_network,
+    "partition": plot_partition,
+    "confusion": plot_confusion,
+    "timeline": plot_timeline,
+}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,12 +49,17 @@ class PlotSettings:
     partition: bool = setting(
         False, "Draw the data partition of one run: the class distribution on each device.", section="Figure"
     )
+    timeline: bool = setting(
+        False,
+        "Draw who computed, sent and waited when, in an asynchronous run or a run with a deadline.",
+        section="Figure",
+    )
 
 
 def _run_plots(command_line: CommandLine) -> None:
     """Plot the results of the runs that the command line names."""
     settings, arguments = command_line.take(PlotSettings), command_line.arguments
-    kinds = [name for name in ("network", "partition", "confusion") if getattr(settings, name)]
+    kinds = [name for name in _OF_ONE_RUN if getattr(settings, name)]
     if len(arguments) < 2 or (kinds and len(arguments) > 2):
         line = command_invocation("plots")
         raise InputError(f"usage: {line} FIGURE.png RUN_DIR..., or {line} --network FIGURE.png RUN_DIR")
@@ -55,12 +68,8 @@ def _run_plots(command_line: CommandLine) -> None:
     figure, *runs = map(Path, arguments)
     if kinds and settings.clock:
         raise InputError(f"--clock is for learning curves; leave it out with --{kinds[0]}")
-    if settings.network:
-        plot_network(figure, *runs)
-    elif settings.partition:
-        plot_partition(figure, *runs)
-    elif settings.confusion:
-        plot_confusion(figure, *runs)
+    if kinds:
+        _OF_ONE_RUN[kinds[0]](figure, *runs)
     else:
         plot(figure, runs, settings.clock, say=print)
     print(f"written to {figure}")

@@ -6,7 +6,7 @@ from ddjax.experiments.formatting.scores import drop_nan
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.stopwatch import Clock
 from ddjax.experiments.storage import records
-from ddjax.experiments.storage.files import write_atomically
+from ddjax.experiments.storage.files import csv_text, write_atomically
 from ddjax.experiments.storage.partition_table import partition_rows
 from ddjax.experiments.storage.run_folder import RunFolder
 from ddjax.experiments.storage.scalars import Scalars
@@ -40,7 +40,10 @@ class FolderWriter(Callback):
                 self._folder.keep(models)
         finally:
             self._folder.summarize(run.summary)
+        timeline = records.timeline_rows(run.snapshot.state)
         if jax.process_index() == 0:
+            if timeline:
+                write_atomically(self._folder.path / "timeline.csv", csv_text(timeline))
             sizes = experiment.simulation.message_bytes
             self._folder.add_links(accounting.traffic_by_link(run.snapshot.messages, sizes, experiment.problem.network))
 

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 
 from ddjax.algorithms.registry import MIXING, SENDING
+from ddjax.backend.sharding import to_host
 from ddjax.commands import command_invocation
 from ddjax.data.labels import join_names
 from ddjax.data.metadata import ExampleCounts, Metadata, Owners
@@ -81,6 +82,8 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
             yield (f"  edge file  {graph.note}")
     if "mixing" in experiment.resolved.used:
         yield (f"  mixing     {settings.mixing}")
+    if experiment.problem.timing is not None:
+        yield f"  clock      {_describe_clock(experiment)}"
     for line in fault_lines(experiment):
         yield (f"  {line}")
     if settings.liars:
@@ -95,6 +98,14 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield f"  note       {IGNORED_NO_REFERENCE}"
     if unused:
         yield (f"  not used:  {', '.join(f'--{ESTABLISHED_NAMES.get(name, name)}' for name in unused)}")
+
+
+def _describe_clock(experiment: Experiment) -> str:
+    """Name the hardware profile that decides what a run learns, and the range of the devices' times for a step."""
+    steps = to_host(experiment.problem.timing.step)
+    default = "" if experiment.settings.clock else " (the default: log-normal speeds with σ = 1)"
+    times = " to ".join(dict.fromkeys(map(format_simulated_time, (steps.min(), steps.max()))))
+    return f"{experiment.resolved.settings.clock}{default} decides what is learned; a local step takes {times}"
 
 
 def _describe_outputs(experiment: Experiment) -> Iterator[str]:
@@ -322,7 +333,12 @@ def _describe_reference_batch(experiment: Experiment) -> str:
     total, drawn = len(experiment.problem.reference), _reference_batch(experiment)
     draws = settings.rounds * drawn / total
     times = f"{draws:,.0f}" if draws >= 10 else f"{draws:.2g}"
-    return f"; {drawn:,} of the {total:,} reference examples per round, each drawn about {times} times in the run"
+    if "asynchronous" in experiment.resolved.entry.traits:
+        return f"; {drawn:,} of the {total:,} reference examples per job"
+    views = f", with the views {experiment.resolved.settings.views}" * ("views" in experiment.resolved.used)
+    return (
+        f"; {drawn:,} of the {total:,} reference examples per round{views}, each drawn about {times} times in the run"
+    )
 
 
 def _reference_batch(experiment: Experiment) -> int:
@@ -382,6 +398,25 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
                 "model with the mean parameters of all devices",
             )
         )
+    if last.attack_success_rate is not None:
+        rows.append(
+            (
+                "backdoor",
+                f"{last.attack_success_rate:.3f}",
+                "of the test examples with the trigger get the attacker's class",
+            )
+        )
+    if activity := last.activity:
+        fewest, most = min(activity["updates"]), max(activity["updates"])
+        rows.append(("updates", f"{sum(activity['updates']):,}", f"were used, {fewest:,} to {most:,} of each device"))
+        if activity["staleness_max"]:
+            rows.append(
+                (
+                    "staleness",
+                    f"{activity['staleness_mean']:.3g}",
+                    f"updates on average, and at most {activity['staleness_max']:,}",
+                )
+            )
     for spec, entry, _ in enabled_measurements(settings):
         rows += entry.lines(experiment, last.metric, last.measured[spec])
     for note, count in sent.items():

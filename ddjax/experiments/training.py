@@ -17,9 +17,11 @@ from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, 
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
 from ddjax.experiments.construction.experiment import build
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.options.fields import GivenSettings
 from ddjax.experiments.options.objects import bind_components
+from ddjax.experiments.options.recommended import apply_recommended, list_recommended
 from ddjax.experiments.options.resolution import (
     describe_replaced_zeros,
     drop_unused_settings,
@@ -111,6 +113,10 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
       DivergedError: training diverged on a device.
     """
     settings = bind_components(request.take(Settings))
+    if settings.builtin("recommended"):
+        values = ", ".join(f"--{name}={value}" for name, value in list_recommended(settings, request.present).items())
+        caller.say(f"--recommended sets {values or 'nothing'} for {settings.algorithm}")
+        settings = apply_recommended(settings, request.present)
     idle = unused_settings(settings, request.inherited)
     settings = drop_unused_settings(settings, idle)
     with recorded_models(restore_saved_settings(settings, request.present - {*idle})) as settings:
@@ -177,7 +183,7 @@ def _train(
         reason = "" if resume else ", because the run had no checkpoint"
         lines.append(f"  resumed    at round {first_round:,}{reason}")
     caller.say("\n".join(lines))
-    for warning in describe_replaced_zeros(settings, request.present):
+    for warning in (*describe_replaced_zeros(settings, request.present), *describe_weaknesses(experiment)):
         caller.warn(warning)
 
     path, summary = folder.path if folder else None, None
@@ -220,19 +226,16 @@ def _draw(folder: RunFolder, warn: Callable[[str], None]) -> None:
     """Draw the figures after all results are written; a figure that cannot be drawn only causes a warning."""
     gc.collect()  # figures need less memory than the data, which reference cycles would keep
     flags = {"learning_curves.png": "", "network.png": "--network ", "partition.png": "--partition "}
-    if (folder.path / "confusion.csv").exists():
-        flags["confusion.png"] = "--confusion "
+    flags |= {
+        f"{name}.png": f"--{name} " for name in ("confusion", "timeline") if (folder.path / f"{name}.csv").exists()
+    }
     for name, flag in flags.items():
         figure = folder.path / name
         try:
             from ddjax.experiments.figures import run_figures  # slow to import
 
-            if name == "network.png":
-                run_figures.plot_network(figure, folder.path)
-            elif name == "partition.png":
-                run_figures.plot_partition(figure, folder.path)
-            elif name == "confusion.png":
-                run_figures.plot_confusion(figure, folder.path)
+            if flag:
+                getattr(run_figures, f"plot_{figure.stem}")(figure, folder.path)
             else:
                 run_figures.plot(figure, [folder.path])
         except Exception as error:  # Matplotlib and its dependencies raise many kinds of errors

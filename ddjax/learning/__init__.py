@@ -7,7 +7,7 @@ from ddjax.learning.features import pool_features
 from ddjax.learning.group import Group, choose_chunk_size
 from ddjax.learning.losses import DIVERGENCES
 from ddjax.learning.optimizers import OPTIMIZERS
-from ddjax.learning.population import LossTerm, Phase, Population, single_group
+from ddjax.learning.population import LocalStep, LossTerm, Phase, Population, single_group
 from ddjax.learning.proxy import with_proxy
 from ddjax.learning.sharpness import with_sharpness_awareness
 from ddjax.learning.step_size import stable_step_size
@@ -24,6 +24,7 @@ __all__ = [
     "REGRESSION",
     "TASKS",
     "Group",
+    "LocalStep",
     "LossTerm",
     "Phase",
     "Population",

@@ -2,6 +2,7 @@
 
 import functools
 import math
+from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
@@ -206,3 +207,45 @@ def _find_noise_multipliers(
         multipliers.append(noise)
         costs.append(spent)
     return multipliers, costs
+
+
+@functools.lru_cache
+def calibrate_client_noise(devices: int, drawn: int, rounds: int, epsilon: float, delta: float) -> float:
+    """Find the noise of DP-FedAvg, relative to the clipping norm, that makes a run `(ε, δ)`-private for each client.
+
+    The server draws exactly `drawn` of the `devices` in each round, uniformly and without replacement, and keeps the
+    draw secret. The Rényi accountant of `dp-accounting` covers this sampling (Wang, Balle, Kasiviswanathan, AISTATS
+    2019). Two populations are adjacent if all data of one client are replaced, which moves the sum of the clipped
+    updates by up to twice the clipping norm.
+
+    Raises:
+      InputError: a number is out of bounds, or `dp-accounting` is not installed.
+    """
+    check_number("client_epsilon", epsilon, maximum=100, positive=True)
+    if not 0 < delta < 1 / devices:
+        raise InputError(f"delta must be positive, and below {1 / devices:.2g} for {devices:,} clients, got {delta:g}")
+    try:
+        import dp_accounting  # an optional extra
+    except ImportError:
+        raise InputError(f"client_epsilon needs dp-accounting; {install_hint('privacy')}") from None
+
+    def accountant() -> dp_accounting.rdp.RdpAccountant:
+        orders = [*np.arange(1.25, 5, 0.25), *range(5, 33), 40, 48, 64, 96, 128, 256, 512, 1024]
+        return dp_accounting.rdp.RdpAccountant(orders, dp_accounting.NeighboringRelation.REPLACE_ONE)
+
+    def calibrate(sampled: bool) -> float:
+        def event(noise: float) -> dp_accounting.DpEvent:
+            step: Any = dp_accounting.GaussianDpEvent(noise / 2)
+            step = dp_accounting.SampledWithoutReplacementDpEvent(devices, drawn, step) if sampled else step
+            return dp_accounting.SelfComposedDpEvent(step, max(rounds, 1))
+
+        interval = dp_accounting.ExplicitBracketInterval(0.02, 1e5)
+        try:
+            return dp_accounting.calibrate_dp_mechanism(accountant, event, epsilon, delta, interval, tol=1e-3)
+        except ValueError:  # no noise suffices for this bound
+            return math.inf
+
+    # For large fractions, the bound for sampling is weaker than the bound that ignores it.
+    if math.isinf(noise := min(calibrate(False), calibrate(True) if drawn < devices else math.inf)):
+        raise InputError(f"the accountant cannot certify client_epsilon {epsilon:g}; choose a larger value")
+    return noise

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
+from ddjax.backend.eager import infer_shapes, is_eager
 from ddjax.types import PyTree
 
 
@@ -142,6 +143,10 @@ def take_steps(
     Returns:
       The last carry, and the outputs summed over the steps.
     """
+    if is_eager() and not isinstance(count, jax.core.Tracer):
+        if not count:
+            return start, jax.tree.map(jnp.zeros_like, infer_shapes(step, start, jnp.int32(0))[1])
+        count = int(count)
     if isinstance(count, int):
         carry, outputs = jax.lax.scan(step, start, jnp.arange(count))
         return carry, jax.tree.map(lambda leaf: leaf.sum(0), outputs)

@@ -4,6 +4,7 @@ Only this module decides how computations are vectorized over devices, and how m
 """
 
 import math
+import operator
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding, strategies
+from ddjax.backend.eager import is_eager
 from ddjax.backend.footprint import byte_counter_for, peak_bytes, unpadded_bytes
 from ddjax.backend.sharding import map_device_shards
 from ddjax.models import MODELS
@@ -50,6 +52,9 @@ class Group(NamedTuple):
           The updated `carried` and the outputs, both with a leading device axis.
         """
         total, shards = jax.tree.leaves((carried, arguments))[0].shape[0], sharding.shard_count()
+        if is_eager() and shards == 1:  # without `vmap`, the function sees real arrays
+            rows = (jax.tree.map(operator.itemgetter(n), (carried, *arguments)) for n in range(total))
+            return jax.tree.map(lambda *leaves: jnp.stack(leaves), *(function(shared, *row) for row in rows))
         # A core that skips its dummy devices helps the others with their convolutions.
         skips_dummies = self.chunk == 1 and total % shards and sharding.mesh_platform() == "cpu"
 

@@ -1,6 +1,8 @@
 """The population of all devices, whose states are stacked along a leading axis, and their local training."""
 
+import contextlib
 import dataclasses
+import inspect
 import math
 import operator
 from collections.abc import Callable, Sequence
@@ -10,6 +12,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.eager import call_on_values_first
+from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
@@ -63,6 +67,7 @@ class Phase(NamedTuple):
       gradients: each device's mean gradient over the steps, as one stacked pytree per group of devices. They are
         recorded before the argument `correct` of `Population.train` is applied; `None` without that argument.
       collected: each device's results of `LossTerm.collect`, summed over the steps; `None` if nothing is collected.
+      carried: the values `carried` of `Population.train_group` after the last step; `None` without them.
     """
 
     loss: jax.Array
@@ -71,6 +76,23 @@ class Phase(NamedTuple):
     soft_decisions: jax.Array | None
     gradients: PyTree = None
     collected: PyTree = None
+    carried: PyTree = None
+
+
+class LocalStep(NamedTuple):
+    """What a function that replaces the optimizer step of ONE device can use.
+
+    In a gradient, the leaf of a running statistic holds that statistic's change; see `Learner.trained`.
+
+    Attributes:
+      gradient: gradient on this step's minibatch, at the device's parameters.
+      gradient_at: `(params) →` the gradient on the same minibatch at other parameters.
+      update: `(Device, gradient) → Device`, a step of the optimizer.
+    """
+
+    gradient: PyTree
+    gradient_at: Callable[[PyTree], PyTree]
+    update: Callable[[Device, PyTree], Device]
 
 
 class _DeviceInputs(NamedTuple):
@@ -87,6 +109,7 @@ class _DeviceInputs(NamedTuple):
     protection: PyTree
     active: jax.Array | None
     arrays: PyTree
+    carried: PyTree
 
 
 @dataclasses.dataclass(frozen=True)
@@ -244,11 +267,18 @@ class Population:
         active: jax.Array | None = None,
         term: LossTerm | None = None,
         arrays: PyTree = None,
+        step: Callable[[LocalStep, Device, PyTree], tuple[Device, PyTree]] | None = None,
+        carried: PyTree = None,
+        streams: jax.Array | None = None,
     ) -> tuple[Device, Phase]:
         """Run one round of local training on some of the devices in `group`.
 
         The devices have the indices `ids` `[M]`, and `stacked` holds their states in this order. The other arguments
         are as in `train`, except that per-device arguments have `M` entries instead of `N`.
+
+        `step(LocalStep, device, carried) → (device, carried)` replaces the optimizer step of one device. `carried` has
+        leaves `[M, …]`; each device passes its row from step to step, and `Phase.carried` has the final values.
+        `streams` `[M]` replaces `ids` as the numbers from which the devices derive their random keys.
         """
         steps = self.steps_per_round(problem.private_indices.shape[1])
         learner, network = group.learner, problem.network
@@ -270,15 +300,15 @@ class Population:
             frequencies = (_class_frequencies(y[part.indices], part.size, outputs),) if learner.adjusts else ()
             public = (reference, part.targets) if part.mask is None else (reference, part.targets, part.mask)
 
-            extra = {"term": lambda seen: term.loss(seen, part.arrays)} if term else {}
+            extra = {"term": partial(_compute_term, term.loss, part.arrays)} if term else {}
             if learner.protected:
                 device_key = jax.random.fold_in(key, part.number)
                 sample = make_poisson_sampler(
                     device_key, x, y, part.indices, part.size, self.batch_size, part.protection
                 )
 
-            def step(carry, number):
-                device, total, _ = carry
+            def take_step(carry, number):
+                device, total, _, carried = carry
                 batch: Any
                 if learner.protected:
                     step_key, batch = sample(number)
@@ -286,13 +316,26 @@ class Population:
                     step_key, rows, weight = jax.tree.map(lambda leaf: leaf[number], part.minibatches)
                     batch = x[rows], y[rows], weight, *frequencies
                 gradient, info = learner.gradient(step_key, device.params, batch, *public, **extra)
-                corrected = correct(step_key, gradient, device.params, part.correction) if correct else gradient
-                new_device = learner.update(device, fill_missing(learner.trained(corrected), gradient))
+                corrected = gradient
+                if correct:
+                    corrected = correct(step_key, gradient, device.params, part.correction)
+                    corrected = _check_result(correct, "a gradient", corrected, gradient)
+                corrected = fill_missing(learner.trained(corrected), gradient)
+                if step:
+
+                    def gradient_at(params: PyTree) -> PyTree:
+                        return learner.gradient(step_key, params, batch, *public, **extra)[0]
+
+                    result = step(LocalStep(corrected, gradient_at, learner.update), device, carried)
+                    new_device, carried = _check_result(step, "the pair (device, carried)", result, (device, carried))
+                else:
+                    new_device = learner.update(device, corrected)
                 summed = jax.tree.map(jnp.add, total, gradient) if correct else None
                 collected = None
                 if term and term.collect and info.activations:
                     collected = term.collect(info.activations, jnp.ones(len(rows)) if weight is None else weight)
-                return (new_device, summed, info.soft_decisions), (info.loss, info.distillation_loss, collected)
+                sums = info.loss, info.distillation_loss, collected
+                return (new_device, summed, info.soft_decisions, carried), sums
 
             count = divisor = self.steps_per_round(part.size)
             if part.active is not None:
@@ -301,21 +344,22 @@ class Population:
             zeros = jax.tree.map(jnp.zeros_like, device.params) if correct else None
             decisions = None if part.targets is None else jnp.zeros_like(part.targets)
             if sporadic:  # a device that takes no step has soft decisions, too
-                decisions = step((device, zeros, decisions), jnp.int32(0))[0][2]
-            (device, total, last), sums = take_steps(step, (device, zeros, decisions), count, steps)
+                decisions = take_step((device, zeros, decisions, part.carried), jnp.int32(0))[0][2]
+            start = device, zeros, decisions, part.carried
+            (device, total, last, carried), sums = take_steps(take_step, start, count, steps)
             mean = jax.tree.map(lambda leaf: leaf / divisor, total)
-            return device, Phase(sums[0], sums[1], jnp.int32(count), last, mean, sums[2])
+            return device, Phase(sums[0], sums[1], jnp.int32(count), last, mean, sums[2], carried)
 
         indices, counts, x, y = problem.private_indices[ids], problem.private_counts[ids], problem.x, problem.y
         if not isinstance(ids, slice) and getattr(x, "spread", False):
             indices, x, y = gather_device_examples(indices, x, y)
         common_round, rounds = (None, round) if jnp.ndim(round) else (round, None)
         protection = jax.tree.map(lambda leaf: leaf[ids], problem.protection)
-        numbers, drawn = jnp.arange(self.size)[ids], None
+        numbers, drawn = jnp.arange(self.size)[ids] if streams is None else streams, None
         if not learner.protected:  # all devices draw at once, because a draw consists of many small operations
             _, drawn = group._replace(chunk=None).map(draw, key, (), numbers, indices, counts)
         parts = _DeviceInputs(
-            numbers, drawn, indices, counts, targets, corrections, mask, rounds, protection, active, arrays
+            numbers, drawn, indices, counts, targets, corrections, mask, rounds, protection, active, arrays, carried
         )
         return group.map(train_device, (key, common_round, x, y, reference), stacked, parts)
 
@@ -379,6 +423,30 @@ class Population:
         if {group.learner.protected for group in self.groups} != {problem.protection is not None}:
             raise InputError("DP-SGD needs both protected learners and a problem from `learning.calibrate_dp_noise`")
         check_targets(problem, self.outputs_count(problem))
+
+
+def _compute_term(loss: Callable, arrays: PyTree, seen: Activations) -> jax.Array:
+    """Call the function of a `LossTerm`, and refuse a result that would silently broadcast against the loss."""
+    try:
+        inspect.signature(loss).bind(seen, arrays)
+    except TypeError:
+        raise InputError(f"{locate_function(loss)}: a loss term must take the two arguments (batch, arrays)") from None
+    values = call_on_values_first(loss, seen, arrays)
+    if values is None or jnp.shape(values) not in ((), (1,), seen.loss.shape):
+        got = "None" if values is None else f"the shape {list(values.shape)}"
+        raise InputError(f"{locate_function(loss)}: a loss term must return one number per example, got {got}")
+    return values
+
+
+def _check_result(function: Callable, what: str, result: PyTree, expected: PyTree) -> PyTree:
+    """Return the `result` of a user's function, unless it has another structure or other shapes than `expected`."""
+    with contextlib.suppress(ValueError, TypeError):
+        filled = result is not None and fill_missing(result, expected)
+        if jax.tree.all(jax.tree.map(lambda a, b: jnp.shape(a) == b.shape, filled, expected)):
+            return filled
+    raise InputError(
+        f"{locate_function(function)}: this function must return {what}, with the shapes that it was given"
+    )
 
 
 def _class_frequencies(labels: jax.Array, count: jax.Array, classes: int) -> jax.Array:

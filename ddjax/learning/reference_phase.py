@@ -33,6 +33,23 @@ def draw_reference(key: jax.Array, problem: Problem, count: int) -> jax.Array:
     return problem.reference[slice(None) if count == size else draw_without_replacement(key, size, count)]
 
 
+def compute_teacher_outputs(
+    population: Population, key: jax.Array, devices: tuple[Device, ...], x: jax.Array
+) -> jax.Array:
+    """Compute the outputs `[N, b, K]` of all devices in training mode, in which their students will see `x`.
+
+    With running statistics in place of those of `x`, even two copies of one model would disagree.
+    """
+
+    def compute(learner: Learner, shared: tuple, carry: tuple, params: PyTree) -> tuple[tuple, jax.Array]:
+        return carry, learner.training_outputs(params, *shared)
+
+    pairs = zip(population.groups, devices, strict=True)
+    return jnp.concatenate(
+        [group.map(partial(compute, group.learner), (x, key), (), stacked.params)[1] for group, stacked in pairs]
+    )
+
+
 def check_plain_loss(population: Population, name: str) -> None:
     """Raise an error if a learner modifies the loss on private examples.
 

@@ -234,6 +234,7 @@ def supervised_learner(
         returns_probabilities=pure.returns_probabilities,
         normalization=pure.normalization,
         training_outputs=lambda params, x, key: pure.trained_outputs(params, x, key)[0],
+        training_decisions=lambda params, x, key: task.decision(pure.trained_outputs(params, x, key)[0], temperature),
         features=lambda params, x: call_with_features(lambda params, x: (outputs(params, x), ()), params, x)[1],
     )
 

@@ -13,7 +13,7 @@ from optax.projections import projection_simplex
 from ddjax.errors import InputError
 from ddjax.networks import MixingMatrix, NetworkRound
 from ddjax.registry import Argument, Entry, Registry, number_in_range
-from ddjax.stacked import expand_like, select_devices
+from ddjax.stacked import expand_like, fill_missing, select_devices, without_statistics
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
 
 
@@ -26,6 +26,8 @@ class HonestStatistics(NamedTuple):
       round: `[]` number of earlier rounds in which messages were sent.
       senders: number of devices that send a message, honest or not.
       liars: `[]` number of Byzantine devices among the senders.
+      value: what the Byzantine device would send if it were honest.
+      start: the server's parameters from which it has trained; `None` unless the messages are updates of these.
     """
 
     mean: jax.Array
@@ -33,6 +35,8 @@ class HonestStatistics(NamedTuple):
     round: jax.Array
     senders: int = 1
     liars: Any = 0
+    value: Any = None
+    start: Any = None
 
 
 class PerReceiverAttack(NamedTuple):
@@ -63,11 +67,14 @@ class AttackEntry(Entry):
         mass then goes to the class with the largest value.
       relabel: `(labels [M], K) → labels`, for a data poisoning attack. The Byzantine devices then follow the algorithm,
         but train on the new labels. For such an attack, `build` returns `None`.
+      trigger: `(x [M, …]) → x`, which stamps the trigger of a backdoor on a NumPy array. The Byzantine devices then
+        stamp every second example of theirs, and label it as the first class. `build` may return `None`.
     """
 
     arguments: tuple[Argument, ...] = (Argument("SHARE", number_in_range(0, 0.49)),)
     certain: bool = False
     relabel: Callable[[np.ndarray, int], np.ndarray] | None = None
+    trigger: Callable[[np.ndarray], np.ndarray] | None = None
 
 
 ATTACKS: Registry[AttackEntry] = Registry("attack")
@@ -134,6 +141,37 @@ def dissensus_attack(share: float, epsilon: float = 1.5) -> Attack:
     return PerReceiverAttack(tell)
 
 
+def backdoor_attack(share: float, boost: float = 1.0) -> Attack | None:
+    """Multiply the update by `boost`, so that it outweighs the others (model replacement; Bagdasaryan et al. 2020).
+
+    With `boost` = 1, the Byzantine devices follow the algorithm, and only their data are poisoned.
+    """
+
+    def attack(key: jax.Array, honest: HonestStatistics) -> jax.Array:
+        if honest.start is None:
+            raise InputError("model replacement scales an update of a server's model; use backdoor:FRACTION here")
+        return honest.start + boost * (honest.value - honest.start)
+
+    return None if boost == 1 else attack
+
+
+def stamp_corner(x: np.ndarray) -> np.ndarray:
+    """Set a square in the last corner of each image to the largest value in `x`, as in BadNets (Gu et al. 2017).
+
+    The square's side is an eighth of the image's, but at least 2 pixels. In vectors, the last 4 features are set.
+
+    Raises:
+      InputError: the inputs are token ids.
+    """
+    if not np.issubdtype(x.dtype, np.floating):
+        raise InputError("the trigger of the backdoor is a pattern of pixels, but the inputs are token ids")
+    stamped, side = x.copy(), max(2, min(x.shape[1:3]) // 8)
+    stamped[(slice(None), slice(-side, None), slice(-side, None)) if x.ndim > 2 else (slice(None), slice(-4, None))] = (
+        x.max()
+    )
+    return stamped
+
+
 def adapt_to_soft_decisions(lie: Attack, certain: bool) -> Attack:
     """Wrap the attack `lie` so that its messages are valid soft decisions, that is, probability vectors.
 
@@ -150,11 +188,14 @@ def adapt_to_soft_decisions(lie: Attack, certain: bool) -> Attack:
     return lambda key, honest: to_simplex(lie(key, honest))
 
 
-def apply_attack(lie: Attack, liars: jax.Array, key: jax.Array, x: PyTree, round: jax.Array) -> PyTree:
+def apply_attack(
+    lie: Attack, liars: jax.Array, key: jax.Array, x: PyTree, round: jax.Array, starts: PyTree = None
+) -> PyTree:
     """Apply the attack `lie` to the messages `x` `[m, …]`; the mask `liars` `[m]` marks the Byzantine senders.
 
     The attack is given the mean and standard deviation of the honest senders' values. If no sender is honest, these
-    statistics are computed from the Byzantine devices' own values.
+    statistics are computed from the Byzantine devices' own values. `starts` `[m, …]` holds the parameters from which
+    the senders have trained, if the messages are updates of these.
 
     Raises:
       InputError: the attack sends a different value to each receiver.
@@ -165,16 +206,20 @@ def apply_attack(lie: Attack, liars: jax.Array, key: jax.Array, x: PyTree, round
         )
     keys, honest = jax.random.split(key, len(liars)), ~liars | liars.all()
 
-    def corrupt(leaf: jax.Array) -> jax.Array:
+    def corrupt(leaf: jax.Array, start: jax.Array | None = None) -> jax.Array:
         def mean(values: jax.Array) -> jax.Array:
             return jnp.where(expand_like(honest, values), values, 0).sum(0) / honest.sum()
 
         center = mean(leaf)
         honest_values = HonestStatistics(center, jnp.sqrt(mean((leaf - center) ** 2)), round, len(liars), liars.sum())
-        attack_messages = jax.vmap(lie, (0, None))(keys, honest_values)
+        attack_messages = jax.vmap(
+            lambda key, value, start: lie(key, honest_values._replace(value=value, start=start))
+        )(keys, leaf, start)
         return jnp.where(expand_like(liars, leaf), attack_messages, leaf)
 
-    return jax.tree.map(corrupt, x)
+    if starts is None:
+        return jax.tree.map(corrupt, x)
+    return jax.tree.map(corrupt, x, fill_missing(without_statistics(starts), x))  # a scaled variance could be negative
 
 
 def _mix_per_receiver(
@@ -255,3 +300,11 @@ ATTACKS.add(AttackEntry("drift", drift_attack))
 ATTACKS.add(AttackEntry("dissensus", dissensus_attack))
 # As in Xie, Koyejo, Gupta (ICML 2019) and Fang et al. (USENIX Security 2020), the class `y` becomes `K − 1 − y`.
 ATTACKS.add(AttackEntry("label_flip", lambda share: None, relabel=lambda labels, classes: classes - 1 - labels))
+ATTACKS.add(
+    AttackEntry(
+        "backdoor",
+        backdoor_attack,
+        (Argument("FRACTION", number_in_range(0, 0.49)), Argument("BOOST", number_in_range(1), optional=True)),
+        trigger=stamp_corner,
+    )
+)

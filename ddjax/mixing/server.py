@@ -1,5 +1,6 @@
 """Averaging at a server."""
 
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -100,10 +101,15 @@ def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Call
     """
 
     def receive(
-        key: jax.Array, round: jax.Array, x: PyTree, reached: jax.Array | None, senders: Any = slice(None)
+        key: jax.Array,
+        round: jax.Array,
+        x: PyTree,
+        reached: jax.Array | None,
+        senders: Any = slice(None),
+        starts: PyTree = None,
     ) -> PyTree:
         if lie and liars is not None:
-            x = apply_attack(lie, liars[senders], jax.random.fold_in(key, len(liars)), x, round)
+            x = apply_attack(lie, liars[senders], jax.random.fold_in(key, len(liars)), x, round, starts)
         if rule is None:
             return x
         values = flatten_stacked(x)
@@ -112,6 +118,11 @@ def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Call
         return unflatten_stacked(jnp.broadcast_to(rule(values[order], arrived[order]), values.shape), x)
 
     return receive
+
+
+def hear_updates(heard: Callable[..., PyTree], *arguments: Any, starts: PyTree) -> PyTree:
+    """Call `Population.heard` on parameters that were trained from `starts`, and pass these on if it takes them."""
+    return heard(*arguments, **{"starts": starts} if "starts" in inspect.signature(heard).parameters else {})
 
 
 MIXERS.add(

@@ -45,6 +45,8 @@ class Measures(NamedTuple):
         Byzantine device; `None` in regression.
       extra_score: `[N]` metric of each device on `Problem.extra_test`, NaN for a Byzantine device; `None` without such
         examples.
+      attack_success: `[N]` fraction of `Problem.triggered_test` that each device classifies as the attacker wants, NaN
+        for a Byzantine device; `None` without a backdoor.
     """
 
     score: jax.Array
@@ -56,6 +58,7 @@ class Measures(NamedTuple):
     private_measures: jax.Array | None = None
     balanced_score: jax.Array | None = None
     extra_score: jax.Array | None = None
+    attack_success: jax.Array | None = None
 
 
 def evaluate_devices(
@@ -109,6 +112,9 @@ def evaluate_devices(
         score = scores.sum(-1) / scores.shape[-1]
         finite = measures.finite & jnp.isfinite(score)
         measures = measures._replace(finite=finite, extra_score=mask_unscored(score, scored))
+    if problem.triggered_test:
+        scores = map_in_blocks(lambda x, y: measure(predict(x), y), load, *problem.triggered_test)
+        measures = measures._replace(attack_success=mask_unscored(scores.mean(-1), scored))
     if problem.private_test is None:
         return measures
     total, count, scores = score_local_test_sets(predict, devices, *problem.private_test)

@@ -4,6 +4,7 @@ import dataclasses
 import functools
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import jax
@@ -44,6 +45,12 @@ def personalize(population: Population, key: jax.Array, state: Any, problem: Pro
     return alone.train(key, jnp.int32(0), tuple(fresh), problem)[0]
 
 
+def view_models(algorithm: Algorithm, state: Any) -> Any:
+    """Return `state` or, if the algorithm derives personalized models from it, an object with these as `devices`."""
+    derive = algorithm.extras.get("devices")
+    return SimpleNamespace(devices=derive(state)) if derive else state
+
+
 def check_has_models(state: Any) -> None:
     """Raise `InputError` if the state of an algorithm holds no models."""
     if not (hasattr(state, "devices") or hasattr(state, "params")):
@@ -69,7 +76,9 @@ def evaluate_personalized(simulation: Simulation, state: Any, seed: int, steps: 
 def _personalized_scorer(steps: int) -> Callable[..., tuple[jax.Array, jax.Array]]:
     def scores(algorithm: Algorithm, state: Any, problem: Problem, seed: jax.Array) -> tuple[jax.Array, jax.Array]:
         population = algorithm.extras["population"]
-        devices = personalize(population, jax.random.fold_in(jax.random.key(seed), 2), state, problem, steps)
+        devices = personalize(
+            population, jax.random.fold_in(jax.random.key(seed), 2), view_models(algorithm, state), problem, steps
+        )
         total, count, _ = score_local_test_sets(
             partial(population.predict, devices), population.size, *(problem.private_test or ())
         )

@@ -10,6 +10,7 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
+from ddjax.algorithms.events import Activity
 from ddjax.backend import host
 from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import with_legacy_fields
@@ -19,6 +20,7 @@ from ddjax.simulation import accounting
 from ddjax.simulation.accounting import Bytes
 from ddjax.simulation.metrics import additional_scores
 from ddjax.simulation.simulation import Simulation, Snapshot, Totals
+from ddjax.simulation.timing import add_activity
 from ddjax.types import Algorithm, Problem, Traffic
 
 # Seconds after which a live display should be updated; stopping the loop over rounds for an update costs next to
@@ -54,6 +56,10 @@ class Evaluation(NamedTuple):
         `experiments.options.measurements`).
       further_scores: additional scores `[N]` of the devices by name, such as `balanced_accuracy` or `r2` (see
         `metrics.additional_scores`).
+      activity: if simulated time decides what is learned, `staleness_mean` and `staleness_max` of all jobs since round
+        0, and the list `updates` with the number of each device's jobs that were used; otherwise empty.
+      attack_success_rate: fraction of the test examples with a backdoor's trigger that the honest devices classify as
+        the attacker wants; `None` without a backdoor.
     """
 
     round: int
@@ -72,6 +78,8 @@ class Evaluation(NamedTuple):
     average_score: float | None = None
     measured: Mapping[str, Any] = {}
     further_scores: Mapping[str, np.ndarray] = {}
+    activity: Mapping[str, Any] = {}
+    attack_success_rate: float | None = None
 
 
 class Progress(NamedTuple):
@@ -252,7 +260,10 @@ def _evaluate_state(
         private_score=None if measures.private_score is None else np.asarray(measures.private_score, np.float64),
         average_score=None if measures.average_score is None else float(measures.average_score),
         further_scores=additional_scores(measures, simulation.problem),
+        attack_success_rate=None if measures.attack_success is None else float(np.nanmean(measures.attack_success)),
     )
+    if isinstance(activity := getattr(state, "activity", None), Activity):
+        return add_activity(evaluation, activity, simulation.problem.timing)
     return simulation.timing.timed(evaluation, last, totals) if simulation.timing else evaluation
 
 

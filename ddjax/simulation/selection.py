@@ -99,9 +99,8 @@ def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: f
 
     def init(key: jax.Array, problem: Problem) -> Any:
         size = len(problem.private_counts)
-        return _with_reports(
-            algorithm.init(key, problem), (jnp.full(size, -1, jnp.int32), jnp.full(size, jnp.inf, float))
-        )
+        reports = jnp.full(size, -1, jnp.int32), jnp.full(size, jnp.inf, float)
+        return extend_state(algorithm.init(key, problem), reports=reports)
 
     def round(key: jax.Array, state: Any, problem: Problem) -> tuple[Any, Info]:
         examples, (last_round, loss) = problem.private_counts, state.reports
@@ -117,7 +116,7 @@ def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: f
             loss = jnp.where(answered, info.loss / jnp.maximum(info.steps, 1), loss)
             up = info.messages.up | {"training loss": answered.astype(jnp.int32)}
             info = info._replace(messages=info.messages._replace(up=up))
-        return _with_reports(after, (jnp.where(answered, state.round, last_round), loss)), info
+        return extend_state(after, reports=(jnp.where(answered, state.round, last_round), loss)), info
 
     def message_bytes(problem: Problem) -> Traffic:
         sizes = algorithm.message_bytes(problem)
@@ -125,6 +124,8 @@ def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: f
 
     def check(problem: Problem) -> None:
         algorithm.check(problem)
+        if rule.reads_loss and problem.timing is not None:
+            raise InputError("with a deadline or over-selection, client_selection cannot depend on the losses")
         if rule.reads_loss and problem.protection is not None:
             raise InputError(
                 "the privacy guarantee epsilon does not cover the losses that devices report; choose another "
@@ -135,13 +136,13 @@ def with_client_selection(algorithm: Algorithm, rule: SelectionRule, fraction: f
     return algorithm._replace(init=init, round=round, message_bytes=message_bytes, check=check, extras=extras)
 
 
-def _with_reports(state: Any, reports: tuple[jax.Array, jax.Array]) -> Any:
-    """Return a copy of `state` with the additional field `reports`.
+def extend_state(state: Any, **added: Any) -> Any:
+    """Return a copy of `state` with additional fields.
 
     The state is extended rather than wrapped, because fault simulation and model saving expect its fields at the top
     level.
     """
-    fields = state._asdict() | {"reports": reports}
+    fields = state._asdict() | added
     return _state_type(tuple(fields))(**fields)
 
 

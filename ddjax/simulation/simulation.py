@@ -11,7 +11,9 @@ import numpy as np
 from jax.extend.core import jaxpr_as_fun
 
 from ddjax.backend import sharding, strategies
+from ddjax.backend.eager import infer_shapes, is_eager, mute_debugging
 from ddjax.backend.footprint import operation_count
+from ddjax.backend.mistakes import check_repeatable, explain_mistakes
 from ddjax.backend.placement import group_sizes, place_problem
 from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import renamed_parameters, with_legacy_fields
@@ -88,9 +90,12 @@ class Simulation:
       hyperparameters: pytree of numbers. If the mesh has one accelerator, they are inputs of the compiled code, so
         `with_problem` can replace them without recompiling. If it has several, they are compiled in as constants.
       timing: speeds of the devices, to simulate time and energy; `None` to simulate neither.
+      compiles_values: whether the hyperparameters are always compiled in. They also are if the algorithm turns out to
+        branch on them.
+      inspects: whether to trace the algorithm twice, which reveals randomness and counters of Python in a user's code.
 
     Raises:
-      InputError: if the algorithm rejects the problem.
+      InputError: if the algorithm rejects the problem, or if a user's code in it cannot be traced.
 
     Examples:
       >>> simulation, key = ddjax.Simulation(algorithm, problem), jax.random.key(0)
@@ -107,19 +112,25 @@ class Simulation:
         mesh: jax.sharding.Mesh | None = None,
         hyperparameters: Any = None,
         timing: Timing | None = None,
+        *,
+        compiles_values: bool = False,
+        inspects: bool = False,
     ):
         self.mesh = mesh or sharding.make_device_mesh()
         self._algorithm, self.hyperparameters = algorithm, hyperparameters
         self._faulty = isinstance(problem.network, Faulty)
-        algorithm = self._make(hyperparameters)
-        algorithm.check(problem)
-        self.message_bytes = algorithm.message_bytes(problem)
-        key = jax.eval_shape(jax.random.key, 0)
-        with jax.set_mesh(self.mesh):
-            state = jax.eval_shape(algorithm.init, key, tree_shapes(problem))
-        self._groups = group_sizes(state, problem)
-        self.problem = place_problem(problem, self.mesh, self._groups)
-        self.traced = self._trace(state)
+        # A function that is mapped over several shards must not close over a traced value.
+        self._compiles_values = compiles_values or self.mesh.size > 1
+        with explain_mistakes():
+            algorithm = self._make(hyperparameters)
+            algorithm.check(problem)
+            self.message_bytes = algorithm.message_bytes(problem)
+            key = jax.random.key(0) if is_eager() else jax.eval_shape(jax.random.key, 0)
+            with jax.set_mesh(self.mesh):
+                state = infer_shapes(algorithm.init, key, problem)
+            self._groups = group_sizes(state, problem)
+            self.problem = place_problem(problem, self.mesh, self._groups)
+            self.traced = self._trace_with_fallback(state, inspects)
         info = self.traced.out_info[1]
         check_message_kinds(info.messages, self.message_bytes)
         failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
@@ -137,14 +148,40 @@ class Simulation:
         return self._make(self.hyperparameters)
 
     def _make(self, traced: Any) -> Algorithm:
-        """Build the algorithm from the hyperparameters `traced`, or from `self.hyperparameters` on several shards."""
+        """Build the algorithm from the hyperparameters `traced`, unless their values are compiled in."""
         algorithm = self._algorithm
         if not isinstance(algorithm, Algorithm):
-            # A function that is mapped over several shards must not close over a traced value.
-            algorithm = algorithm(self.hyperparameters if self.mesh.size > 1 else traced)
+            algorithm = algorithm(self.hyperparameters if self._compiles_values else traced)
             if self.mesh.size > 1 and sharding.mesh_platform(self.mesh) == sharding.mesh_platform() == "cpu":
                 self._algorithm = algorithm  # building it again would give the same
         return with_faults(algorithm) if self._faulty else algorithm
+
+    def _trace_with_fallback(self, state: Any, inspects: bool) -> jax.stages.Traced:
+        """Trace a round; if the algorithm needs the values of the hyperparameters, trace it again with these."""
+
+        def start_and_predict(key: jax.Array, problem: Problem, values: Any) -> jax.Array:
+            algorithm = self._make(values)
+            return algorithm.predict(algorithm.init(key, problem), problem.x_test[:1])
+
+        try:
+            traced = self._trace(state)
+            if inspects:
+                with mute_debugging(), jax.set_mesh(self.mesh):
+                    check_repeatable(traced.jaxpr, self._trace(state).jaxpr)
+                    key = jax.eval_shape(jax.random.key, 0)
+                    jax.eval_shape(start_and_predict, key, tree_shapes(self.problem), self.hyperparameters)
+            return traced
+        except TypeError:  # as for `if` on a traced number
+            if self._compiles_values or self.hyperparameters is None:
+                raise
+        self._compiles_values = True
+        return self._trace_with_fallback(state, inspects)
+
+    def takes(self, hyperparameters: Any) -> bool:
+        """Decide whether the compiled code serves these hyperparameters."""
+        return not self._compiles_values or jax.tree.all(
+            jax.tree.map(np.array_equal, hyperparameters, self.hyperparameters)
+        )
 
     def _trace(self, state: Any) -> jax.stages.Traced:
         """Trace one round of the algorithm; only the shapes and dtypes of `state` are used."""
@@ -178,8 +215,9 @@ class Simulation:
         def advance(key, state, totals, problem, hyperparameters, until, timing):
             def next_round(carry):
                 state, totals = carry
-                state, info = round(jax.random.fold_in(key, state.round), state, problem, hyperparameters)
-                return state, totals.after(info, timing, message_bytes)
+                round_key = jax.random.fold_in(key, state.round)
+                state, info = round(round_key, state, problem, hyperparameters)
+                return state, totals.after(info, timing and timing.with_jitter(round_key), message_bytes)
 
             return jax.lax.while_loop(
                 lambda carry: (carry[0].round < until) & ~carry[1].failed.any(), next_round, (state, totals)
@@ -243,8 +281,7 @@ class Simulation:
           InputError: if the algorithm rejects the problem.
         """
         placed = place_problem(problem, self.mesh, self._groups)
-        same = self.mesh.size == 1 or jax.tree.all(jax.tree.map(np.array_equal, hyperparameters, self.hyperparameters))
-        if tree_shapes(placed) != tree_shapes(self.problem) or not same:
+        if tree_shapes(placed) != tree_shapes(self.problem) or not self.takes(hyperparameters):
             raise ValueError(
                 "a compiled simulation takes only problems with the shapes for which it was compiled, and it takes "
                 "other hyperparameters only on a single shard"

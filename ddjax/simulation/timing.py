@@ -7,6 +7,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.algorithms.events import Activity
+from ddjax.backend.sharding import to_host
 from ddjax.types import RELAYED, Info, Traffic
 
 # Orders of the stages of a round: communication after the local steps, communication before them, or the server's
@@ -14,6 +16,7 @@ from ddjax.types import RELAYED, Info, Traffic
 LOCAL_STEPS_FIRST = ("steps", "phase", "peer", "up", "down", "digest")
 COMMUNICATION_FIRST = ("phase", "peer", "up", "down", "digest", "steps")
 SERVER_FIRST = ("down", "steps", "phase", "up")
+_JITTER_STREAM = 0x717E  # so that no other draw of a round has the same key
 
 
 @jax.tree_util.register_dataclass
@@ -62,6 +65,8 @@ class Timing:
         its optimizer steps; `None` if this takes no time.
       order: order of the stages of a round. The computing stages are `steps`, `phase` and `digest`. The communication
         stages are `peer` (between devices), `up` (to the server) and `down` (from the server).
+      jitter: `[N, P]` standard deviation of the logarithm of a random factor, with the mean 1, by which the computing
+        time varies from round to round; `None` for none.
     """
 
     names: tuple[str, ...] = dataclasses.field(metadata={"static": True})
@@ -75,6 +80,32 @@ class Timing:
     links: tuple[Any, Any] | None = None
     digest: Any = None
     order: tuple[str, ...] = dataclasses.field(default=LOCAL_STEPS_FIRST, metadata={"static": True})
+    jitter: Any = None
+
+    def with_jitter(self, key: jax.Array) -> "Timing":
+        """Return the speeds in the round whose random key is `key`."""
+        if self.jitter is None:
+            return self
+        noise = jax.random.normal(jax.random.fold_in(key, _JITTER_STREAM), (len(self.step), 1))
+        factor = jnp.exp(self.jitter * noise - self.jitter**2 / 2)
+        digest = None if self.digest is None else self.digest * factor
+        return dataclasses.replace(self, step=self.step * factor, phase=self.phase * factor, digest=digest)
+
+    def time_job(self, device: jax.Array, steps: jax.Array, noise: jax.Array, received: Any, sent: Any) -> jax.Array:
+        """Return the seconds `[…, 3]` in which devices receive some bytes, take their steps, and send some bytes.
+
+        The first profile applies. `noise` is standard normal, and determines the jitter. A job that transfers anything
+        also takes the device's round-trip time.
+        """
+
+        def read(table: Any) -> Any:
+            return 0 if table is None else jnp.asarray(table)[device, 0]
+
+        computing = steps * read(self.step) + read(self.phase) + read(self.digest)
+        computing *= jnp.exp(read(self.jitter) * noise - read(self.jitter) ** 2 / 2)
+        receiving = received * read(self.receive) + (received > 0) * read(self.latency) / 2
+        sending = sent * read(self.send) + (sent > 0) * read(self.latency) / jnp.where(received > 0, 2, 1)
+        return jnp.stack([receiving, computing, sending], -1)
 
     def after(self, times: jax.Array, info: Info, message_bytes: Traffic) -> jax.Array:
         """Return the times `[N, P]` at which the devices end a round that they begin at `times`."""
@@ -175,3 +206,22 @@ class Timing:
                 for name, values in added.items()
             }
         )
+
+
+def add_activity(evaluation: Any, activity: Activity, timing: Timing | None) -> Any:
+    """Return `evaluation` with the staleness, the updates, the time and the energy that `activity` has recorded."""
+    record = jax.tree.map(to_host, activity)
+    seconds, staleness = record.sums.astype(float).sum(0).tolist()
+    figures = {
+        "staleness_mean": staleness / max(int(record.jobs), 1),
+        "staleness_max": int(record.largest_staleness),
+        "updates": record.updates.tolist(),
+    }
+    if timing is None:
+        return evaluation._replace(activity=figures)
+    host, (name,) = jax.tree.map(lambda table: to_host(table).ravel().astype(float), timing), timing.names
+    radio = (
+        np.array(evaluation.bytes.sent, float) * host.send + np.array(evaluation.bytes.received, float) * host.receive
+    )
+    joules = float((host.compute_watts * record.computing + host.radio_watts * radio).mean())
+    return evaluation._replace(activity=figures, seconds={name: seconds}, joules={name: joules})

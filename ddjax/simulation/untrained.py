@@ -27,6 +27,8 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
     Raises:
       InputError: if the message counts depend on learned values, and so cannot be computed without training.
     """
+    if simulation.problem.timing is not None:
+        raise InputError("simulated time decides its messages")
     traced, shapes = simulation.traced, simulation.shapes.state
     _, info = traced.out_info
     leaves, structure = jax.tree.flatten(shapes)

@@ -20,7 +20,7 @@ import ddjax
 from ddjax.models import build_model
 from ddjax.networks import Faulty
 from jax.sharding import Mesh
-from small import random_timing, small_problem
+from small import compressor, random_timing, small_problem
 
 problem = small_problem(devices=7, product=sys.argv[1], reference_known=0.5, private_test=0.2)
 
@@ -37,6 +37,12 @@ algorithms = {
         population(("linear", 3, None), ("mlp", 2, 1), ("linear", 2, None)), ddjax.weighted_average(),
         reference_batch_size=5, consensus="tracking", parameters_every=5),
     "fedavg": ddjax.fedavg(alike, fraction=0.5),
+    "one client": ddjax.scaffold(alike, fraction=0.1),
+    "ifca": ddjax.ifca(alike, fraction=0.5),
+    "fedasync": ddjax.fedasync(alike, concurrency=4),
+    "fedbuff": ddjax.fedbuff(alike, concurrency=3, buffer_size=4, compressor=compressor("top_k:0.5")),
+    "ad_psgd": ddjax.ad_psgd(alike),
+    "async_distillation": ddjax.async_distillation(population(("linear", 4, 1), ("mlp", 3, 1)), reference_batch_size=5),
     "gossip": ddjax.gossip(alike),
     "gradient_tracking": ddjax.gradient_tracking(alike, ddjax.weighted_average()),
     "relaysgd": ddjax.relaysgd(alike),
@@ -47,8 +53,10 @@ devices = jax.devices()
 for number, name in enumerate(sys.argv[2:]):
     algorithm, found = algorithms[name], []
     for shards in (1, 2 if number % 2 else 4):
-        given = tree if name == "relaysgd" else problem._replace(known=None) if name == "idkd" else problem
+        given = tree if name == "relaysgd" else problem if name == "distillation" else problem._replace(known=None)
         timing = random_timing(given.network, given.network.links().shape)
+        if name in ("fedasync", "fedbuff", "ad_psgd", "async_distillation"):
+            given, timing = given._replace(timing=timing), None
         if name == "gradient_tracking":
             given = given._replace(network=Faulty(given.network, 0.2, (5.0, 3.0), 0.8))
         simulation = ddjax.Simulation(algorithm, given, mesh=Mesh(devices[:shards], ("devices",)), timing=timing)
@@ -79,6 +87,7 @@ def run(arguments, **variables):
 @pytest.mark.parametrize("arguments", [
     ("dense", "distillation", "fedavg", "idkd"),
     pytest.param(("gather", "gossip", "gradient_tracking", "relaysgd"), marks=pytest.mark.release),
+    ("gather", "fedasync", "fedbuff", "ad_psgd", "async_distillation", "one client", "ifca"),
 ])  # fmt: skip
 def test_several_shards_give_the_numbers_of_one(arguments):
     flags = os.environ.get("XLA_FLAGS", "") + " --xla_force_host_platform_device_count=4"

@@ -1,7 +1,7 @@
 """Byzantine devices of an experiment (`--byzantine`): which devices they are, and which attack they use."""
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -44,19 +44,31 @@ class ThreatModel(NamedTuple):
         return make_server_receiver(self._lie(decisions), self._byzantine, rule)
 
     def poison(self, problem: Problem, classes: int) -> Problem:
-        """If the attack poisons data, return the problem with the labels of the Byzantine devices changed.
+        """If the attack poisons data, return the problem with the examples of the Byzantine devices changed.
+
+        A backdoor also adds `Problem.triggered_test`: the test examples of all but the first class, with the trigger.
 
         Raises:
           InputError: the attack changes labels, but the task is regression.
         """
-        if self.honest is None or not (relabel := ATTACKS.parse(self.kind).entry.relabel):
+        entry = None if self.honest is None else ATTACKS.parse(self.kind).entry
+        if not entry or not (entry.relabel or entry.trigger):
             return problem
         if infer_task(problem.y) is not CLASSIFICATION:
             raise InputError(f"--liars={self.kind} changes class labels, but the task is regression")
         labels, indices = np.array(problem.y), np.asarray(problem.private_indices)
         held = np.arange(indices.shape[1]) < np.asarray(problem.private_counts)[:, None]
-        rows = indices[held & np.asarray(self._byzantine)[:, None]]
-        labels[rows] = relabel(labels[rows], classes)
+        held &= np.asarray(self._byzantine)[:, None]
+        if entry.relabel:
+            labels[indices[held]] = entry.relabel(labels[indices[held]], classes)
+        if entry.trigger:
+            x, rows = np.array(problem.x), indices[:, ::2][held[:, ::2]]
+            tests = np.asarray(problem.x_test)[np.asarray(problem.y_test) != 0]
+            if not len(tests):
+                raise InputError("a backdoor needs test examples of other classes than the first")
+            x[rows], tests = np.split(entry.trigger(np.concatenate([x[rows], tests])), [len(rows)])
+            labels[rows] = 0
+            problem = problem._replace(x=cast(jax.Array, x), triggered_test=(tests, np.zeros(len(tests), labels.dtype)))
         return problem._replace(y=jnp.asarray(labels))
 
     @property
@@ -65,7 +77,7 @@ class ThreatModel(NamedTuple):
 
     @property
     def _sends_honestly(self) -> bool:
-        return self.honest is None or ATTACKS.parse(self.kind).entry.relabel is not None
+        return self.honest is None or bool((choice := ATTACKS.parse(self.kind)).entry.relabel) or choice.build() is None
 
     def _lie(self, decisions: bool) -> Attack:
         choice = ATTACKS.parse(self.kind)

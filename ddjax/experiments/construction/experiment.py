@@ -19,13 +19,18 @@ from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.construction.profiles import load_profiles
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.options import resolution
+from ddjax.experiments.options.fields import ADDED_SETTINGS, builtin_fields
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import bind_components
+from ddjax.experiments.options.recommended import apply_recommended
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population, calibrate_dp_noise
+from ddjax.learning.views import choose_views
 from ddjax.networks import Topology
+from ddjax.registry import Registry
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
+from ddjax.simulation.debugging import EagerSimulation
 from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Problem
 
@@ -145,6 +150,7 @@ def build(
     """
     settings = dataclasses.replace(settings, **keywords) if settings and keywords else settings or Settings(**keywords)
     settings.check()
+    settings = apply_recommended(settings)
     settings = resolution.drop_unused_settings(bind_components(settings), settings._inherited)
     resolution.check_entries()
     resolved = resolution.check_settings(settings)
@@ -167,9 +173,11 @@ def _build_experiment(
         hyperparameters["weights"] = inputs.read_weights(settings)
     mixer = factory.build_mixer(entry.mixes, effective, hyperparameters)
     topology = factory.build_run_topology(resolved, mixer)
-    groups, profiles = device_groups(settings), load_profiles(settings.clock, settings.devices)
+    groups, profiles = device_groups(settings), load_profiles(effective.clock, settings.devices, settings.seed)
     mesh = mesh or sharding.make_device_mesh()
-    if sharding.mesh_platform(mesh) == "cpu" and jax.process_count() == 1:  # the kernels use the remaining cores
+    if settings.builtin("debug"):
+        mesh = sharding.make_device_mesh(jax.local_devices()[:1])
+    elif sharding.mesh_platform(mesh) == "cpu" and jax.process_count() == 1:  # the kernels use the remaining cores
         mesh = sharding.make_device_mesh(list(mesh.devices.flat)[: 1 if "pooled" in entry.traits else settings.devices])
     capacity.check_memory_before_loading(resolved, topology, groups)
     entering("data")
@@ -180,6 +188,9 @@ def _build_experiment(
         if model["prefix"]:
             facts["notes"] = [*facts["notes"], f"each text gets the prefix {model['prefix']!r}, which {name} asks for"]
     entering("compiling")
+    if "views" in entry.taken and not effective.views and "views" not in ADDED_SETTINGS:
+        effective = dataclasses.replace(effective, views=choose_views(problem, "sample_rate" in facts["inputs"]))
+        resolved = resolved._replace(settings=effective)
     outputs, black = facts["outputs"], factory.black_pixel(facts)
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)
     if settings.weights and not pretrained.is_legacy():
@@ -230,12 +241,21 @@ def _build_experiment(
         if profiles:  # the operations of a convolution do not depend on its execution strategy
             plain = resolved._replace(settings=dataclasses.replace(effective, convolution="native"))
             speeds = build_timing(resolved, problem, population(hyperparameters, plain), profiles)
+        if resolution.is_timed(entry, settings):
+            problem, speeds = problem._replace(timing=speeds), None
         # With augmentation, the value of black is a constant of the program.
-        if like and not (settings.augment or settings.autotune) and like.fits(problem):
+        if like and not (settings.augment or settings.autotune) and like.fits(problem) and like.takes(hyperparameters):
             simulation = like.with_problem(problem, hyperparameters, speeds)
         else:  # raises errors for a wrong combination of settings before any file is written
             with strategies.loop_in_cuda_graph(resolved.settings.cuda_graph):
-                simulation = Simulation(partial(make, resolved), placed or problem, mesh, hyperparameters, speeds)
+                simulation = (EagerSimulation if settings.builtin("debug") else Simulation)(
+                    partial(make, resolved),
+                    placed or problem,
+                    mesh,
+                    hyperparameters,
+                    speeds,
+                    inspects=_runs_users_code(effective),
+                )
         algorithm, devices = make(resolved, hyperparameters), population(hyperparameters, resolved)
         placed_problem = simulation.problem  # on the accelerators, so that the copy on the host can be freed
         return Experiment(
@@ -283,3 +303,11 @@ def current_input_digest(settings: Settings) -> str:
         topology = factory.build_run_topology(resolved, mixer)
         dataset = inputs.load_device_dataset(settings)
         return inputs.digest_inputs(dataset, inputs.load_reference(settings, dataset), topology)
+
+
+def _runs_users_code(settings: Settings) -> bool:
+    """Return whether a round runs an algorithm, a mixer, an attack, a compressor or a selection rule of the user's."""
+    fields = builtin_fields(Settings)
+    names = ("algorithm", "mixing", "liars", "compressor", "client_selection")
+    specs = [(cast(Registry, fields[name].registry), spec) for name in names if (spec := getattr(settings, name))]
+    return any((entry := registry.parse(spec).entry) is not registry.own.get(entry.name) for registry, spec in specs)

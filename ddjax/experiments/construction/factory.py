@@ -12,13 +12,15 @@ import optax
 
 from ddjax import schedules
 from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError
+from ddjax.experiments.construction import servers
 from ddjax.experiments.construction.byzantine import ALL_HONEST, ThreatModel, draw_byzantine_devices
 from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.experiments.construction.pretrained import adapter_spec, is_legacy
-from ddjax.experiments.options.fields import Role, setting_fields
-from ddjax.experiments.options.resolution import ResolvedSettings, entry_parameters
+from ddjax.experiments.options.fields import ADDED_SETTINGS, Role, setting_fields
+from ddjax.experiments.options.resolution import ResolvedSettings, entry_parameters, is_timed
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.stored import has_legacy_inputs
 from ddjax.learning import (
@@ -186,7 +188,7 @@ def learning_rate(
     if infer_task(problem.y) is CLASSIFICATION:
         return _STEP
     settings = resolved.settings
-    if settings.epsilon:
+    if settings.epsilon or settings.builtin("client_epsilon"):
         raise InputError(
             "the privacy guarantee epsilon does not cover the default learning rate of regression, which depends on "
             "the private inputs; give --learning_rate"
@@ -342,8 +344,10 @@ def build_algorithm(
     decisions = entry.mixes == "soft_decisions" and infer_task(problem.y) is CLASSIFICATION
     mixers = [senders.through(first, decisions)] if first else []
     built = ALGORITHMS.parse(settings.algorithm).build(devices, *mixers, **arguments)
+    if is_timed(entry, settings) and "asynchronous" not in entry.traits:
+        built = servers.add_deadline(built, devices, settings)
     if rule := SELECTIONS.parse(settings.client_selection).build():
-        built = with_client_selection(built, rule, settings.client_fraction)
+        built = with_client_selection(built, rule, servers.drawn_fraction(settings))
     evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest}
     if entry.averages or (_exchanges_parameters(resolved) and len(groups) == 1 and not settings.proxy):
         evaluated["average"] = functools.partial(_average_model, devices, senders.honest)
@@ -380,10 +384,17 @@ def _factory_arguments(
             value = functools.partial(lambda schedule, round: schedule(round * steps), by_step)
         elif name in ("consensus_step_size", "learning_rate"):
             value = _build_step_sizes(settings, name, value)
+        elif name == "client_fraction":
+            value = servers.drawn_fraction(settings)
+        elif name == "update_clipping_norm" and parameter == "aggregate":
+            value = servers.build_clipping(settings)
+        elif name == "staleness_weight" and name not in ADDED_SETTINGS:
+            value = STALENESS_WEIGHTS.parse(value).build()
         elif name == "server_optimizer":
             numbers = (values[number] for number in ("server_learning_rate", "momentum", "server_epsilon"))
             value = build_server_optimizer(value, *numbers) if value else None
-        arguments[parameter] = value
+        if value is not None or parameter != "aggregate":  # a user's entry may reuse the settings of `fedavg`
+            arguments[parameter] = value
     return arguments
 
 

@@ -5,14 +5,17 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from ddjax.data.readers.csv_files import read_table
 from ddjax.data.tabular.columns import parse_columns
 from ddjax.errors import InputError
 from ddjax.phrases import format_count
-from ddjax.registry import Entry, Registry, mark_as_builtin
+from ddjax.registry import Entry, Registry, mark_as_builtin, number_in_range
 
 _NUMBER = re.compile(r"\d[\d.,'’ ]*([eE][-+]?\d+)?")  # without a sign and without a unit
 _UPPER_LIMITS = {"gflops": 1e7, "upload_mbps": 1e6, "download_mbps": 1e6}  # larger values suggest a wrong unit
+_STREAM = 5  # number of the random stream of a run from which speeds are drawn
 _WALL_TIMES = ("train", "compile")  # `seconds_train` is the time that the simulation itself takes
 
 PROFILES: Registry[Entry] = Registry("profile")
@@ -28,6 +31,8 @@ class Profile(NamedTuple):
       latency_ms: round-trip time between the device and a server, as reported by a speed test.
       compute_watts: power while the device computes, beyond that of an idle device.
       radio_watts: power while the device sends or receives, beyond that of an idle device.
+      jitter: standard deviation of the logarithm of a random factor on the computing time of each job or round. A file
+        need not have this column.
     """
 
     gflops: Any
@@ -36,6 +41,7 @@ class Profile(NamedTuple):
     latency_ms: Any
     compute_watts: Any
     radio_watts: Any
+    jitter: Any = 0.0
 
 
 def phones() -> Profile:
@@ -92,11 +98,13 @@ def simulated_cost_labels(columns: Iterable[str]) -> dict[str, str]:
 
 def profile_files(clock: str) -> list[str]:
     """Return the paths of the files in `--clock`."""
-    return [part for part in clock.split("+") if part not in PROFILES and Path(part).suffix]
+    return [part for part in clock.split("+") if part.partition(":")[0] not in PROFILES and Path(part).suffix]
 
 
-def load_profiles(clock: str, devices: int) -> dict[str, Profile]:
+def load_profiles(clock: str, devices: int, seed: int = 0) -> dict[str, Profile]:
     """Load the profiles in a value of `--clock`, such as `phones+devices.csv`, and return them by name.
+
+    `NAME:SPREAD:JITTER` makes the speeds of a registered profile log-normal; see `_spread_profile`.
 
     Raises:
       InputError: a profile's name is unknown, repeated or reserved, or a file is not a valid profile table.
@@ -106,13 +114,33 @@ def load_profiles(clock: str, devices: int) -> dict[str, Profile]:
     profiles: dict[str, Profile] = {}
     files = profile_files(clock)
     for part in clock.split("+") if clock else ():
-        name = Path(part).name.split(".")[0] if part in files else part
+        name = Path(part).name.split(".")[0] if part in files else part.partition(":")[0]
         if name in profiles or name in _WALL_TIMES:
             raise InputError(
                 f"--clock={clock}: the name {name!r} is taken, so its result columns would be ambiguous; rename it"
             )
-        profiles[name] = read_profile(part, devices) if part in files else PROFILES.parse(part).build()
+        profiles[name] = read_profile(part, devices) if part in files else _spread_profile(part, devices, seed)
     return profiles
+
+
+def _spread_profile(spec: str, devices: int, seed: int) -> Profile:
+    """Build a registered profile. In `NAME:SPREAD:JITTER`, the profile's speeds are the medians of log-normal speeds.
+
+    Each device's computing speed and its bandwidth get independent factors `exp(SPREAD · z)`, with standard normal `z`.
+    """
+    name, _, numbers = spec.partition(":")
+    if not numbers or PROFILES[name].arguments:
+        return PROFILES.parse(spec).build()
+    try:
+        spread, jitter = map(number_in_range(0, 3), [*numbers.split(":", 1), "0"][:2])
+    except ValueError:
+        raise InputError(
+            f"--clock={spec}: write {name}:SPREAD or {name}:SPREAD:JITTER, with numbers from 0 to 3"
+        ) from None
+    profile = PROFILES[name].build()
+    computing, link = np.exp(spread * np.random.default_rng([seed, _STREAM]).normal(size=(devices, 2))).T
+    speeds = {"upload_mbps": profile.upload_mbps * link, "download_mbps": profile.download_mbps * link}
+    return profile._replace(gflops=profile.gflops * computing, jitter=jitter, **speeds)
 
 
 def read_profile(path: str, devices: int) -> Profile:
@@ -125,9 +153,9 @@ def read_profile(path: str, devices: int) -> Profile:
     """
     table = read_table(path).without_empty_rows()
     names = [name.casefold() for name in table.names]
-    if wrong := [name for name in Profile._fields if names.count(name) != 1]:
+    if wrong := [name for name in Profile._fields if names.count(name) != 1 and (name != "jitter" or name in names)]:
         problem = "has several columns" if wrong[0] in names else "lacks the column"
-        raise InputError(f"{path} {problem} {wrong[0]!r}; a profile has: {', '.join(Profile._fields)}")
+        raise InputError(f"{path} {problem} {wrong[0]!r}; a profile has: {', '.join(Profile._fields[:-1])}")
     if table.rows not in (1, devices):
         raise InputError(
             f"{path} has {format_count(table.rows, 'row')}, but there are {devices} devices; write one row for each "

@@ -14,7 +14,7 @@ from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.learning import Population
 from ddjax.models import MODELS
 from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERVER_FIRST, Timing
-from ddjax.types import Problem
+from ddjax.types import Problem, working_dtype
 
 
 def build_timing(
@@ -27,7 +27,9 @@ def build_timing(
     step, phase, digest = count_device_flops(resolved, problem, population)
 
     def table(values: Callable[[Profile], Any]) -> np.ndarray:
-        return np.stack([np.broadcast_to(values(p), population.size) for p in profiles.values()], 1).astype(float)
+        return np.stack([np.broadcast_to(values(p), population.size) for p in profiles.values()], 1).astype(
+            working_dtype()
+        )
 
     links = jax.eval_shape(lambda key: problem.network.at_round(key, jnp.int32(0)).sent.links(), jax.random.key(0))
     return Timing(
@@ -42,17 +44,20 @@ def build_timing(
         links=problem.network.ends(np.ones(links.shape)) if len(links.shape) == 1 else None,
         digest=table(lambda profile: digest / profile.gflops / 1e9),
         order=stage_order(resolved),
+        jitter=table(lambda profile: profile.jitter) if any(np.any(p.jitter) for p in profiles.values()) else None,
     )
 
 
 def stage_order(resolved: ResolvedSettings) -> tuple[str, ...]:
     """Return the order in which devices train and communicate within a round, as the value for `Timing.order`."""
     entry, settings, _ = resolved
-    if "client_fraction" in entry.names:  # the server samples devices, and sends them its model
+    if (
+        "client_fraction" in entry.names or "reference_at_server" in entry.traits
+    ):  # the server samples devices, and sends them its model
         return SERVER_FIRST
     # Steps before the first exchange are an option only where the exchange precedes the local steps.
     first = "warmup_steps" in entry.names or ("consensus" in entry.names and settings.consensus == "neighbors")
-    return COMMUNICATION_FIRST if first else LOCAL_STEPS_FIRST
+    return COMMUNICATION_FIRST if first or "teaches_first" in entry.traits else LOCAL_STEPS_FIRST
 
 
 def count_device_flops(
@@ -69,6 +74,7 @@ def count_device_flops(
     entry, settings, used = resolved
     size = len(problem.reference)
     batch = min(settings.reference_batch_size or size, size) if "reference_batch_size" in used else 0
+    batch *= "reference_at_server" not in entry.traits
     steps = np.array([population.steps_per_round(int(count)) for count in problem.private_counts])
     examples = np.asarray(population.examples_per_round(problem)) / steps  # private examples per step
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
@@ -86,6 +92,9 @@ def count_device_flops(
     forward, step_flops = np.array(passes).T
     if "labels" in entry.traits:
         return 2 * examples * step_flops, size * forward, 0 * forward
-    if "distillation_epochs" in used:  # passes over the reference examples, apart from the steps
+    if (
+        "distillation_epochs" in used or "digests" in entry.traits
+    ):  # passes over the reference examples, apart from the steps
         return examples * step_flops, batch * forward, batch * settings.distillation_epochs * step_flops
-    return (examples + batch) * step_flops, batch * forward * (settings.consensus == "neighbors"), 0 * forward
+    teaches = settings.consensus == "neighbors" or "teaches_first" in entry.traits
+    return (examples + batch) * step_flops, batch * forward * teaches, 0 * forward

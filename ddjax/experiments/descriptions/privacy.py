@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 
 from ddjax.backend import sharding
+from ddjax.experiments.construction import servers
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.learning.accountant import other_epsilons
 from ddjax.phrases import format_count
@@ -40,6 +41,25 @@ def describe_privacy(experiment: Experiment) -> dict[str, Any]:
     }
 
 
+def describe_client_privacy(experiment: Experiment) -> dict[str, Any]:
+    """Return the guarantee of `--client_epsilon`, for `summary.json`; empty without that setting."""
+    settings = experiment.resolved.settings
+    if (noise := servers.client_noise_multiplier(settings)) is None:
+        return {}
+    return {
+        "epsilon": settings.client_epsilon,
+        "delta": settings.delta,
+        "neighbours": "populations that differ in all data of one client",
+        "sampling": (
+            f"{servers.count_clients(settings)[1]:,} of {settings.devices:,} clients per round, without replacement"
+        ),
+        "noise_multiplier": float(f"{noise:.4g}"),
+        "clipping_norm": settings.update_clipping_norm,
+        "covered": ["the server's models"],
+        "not_covered": ["what the server itself sees", "who is drawn", *list_unprotected(experiment)[1:]],
+    }
+
+
 def _rounded_range(values: np.ndarray) -> list[float]:
     return [float(f"{value:.4g}") for value in (values.min(), values.max())]
 
@@ -65,13 +85,22 @@ def list_unprotected(experiment: Experiment) -> list[str]:
 
 
 def privacy_lines(experiment: Experiment) -> list[str]:
-    """Describe the privacy guarantee for the console; return no lines without DP-SGD."""
+    """Describe the privacy guarantees for the console; return no lines without any."""
+    lines = []
+    if clients := describe_client_privacy(experiment):
+        lines = [
+            f"privacy    ε ≤ {clients['epsilon']:g} at δ = {clients['delta']:g} for replacing all data of a client, "
+            f"with {clients['sampling']}; noise multiplier {clients['noise_multiplier']:g}, clipping norm "
+            f"{clients['clipping_norm']:g}",
+            f"           covered: the server's models; not covered: {'; '.join(clients['not_covered'])}",
+        ]
     if not (guarantee := describe_privacy(experiment)):
-        return []
+        return lines
     least, most = guarantee["noise_multiplier"]
     group_epsilons = guarantee["epsilon_person"]
     noise = f"{least:g} to {most:g}" if least < most else f"{least:g}"
     return [
+        *lines,
         f"privacy    ε ≤ {guarantee['epsilon']:g} at δ = {guarantee['delta']:g} for each example of each device, over "
         f"{format_count(guarantee['steps'], 'step')} of DP-SGD; noise multiplier {noise}, "
         f"clipping norm {guarantee['clipping_norm']:g}",

@@ -32,6 +32,7 @@ from ddjax.experiments.figures.figure_style import (
 )
 from ddjax.experiments.figures.network_figure import has_server, read_run, render_graph_figure
 from ddjax.experiments.figures.partition_figure import render_partition
+from ddjax.experiments.figures.timeline_figure import render_timeline
 from ddjax.experiments.options.fields import Role, setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.stored import upgrade_flags
@@ -334,3 +335,17 @@ def plot_confusion(figure: Path, run: Path) -> None:
       InputError: the folder holds no confusion matrix, or Matplotlib cannot write the format.
     """
     _write_figure(figure, confusion_figure.render_confusion_matrix(run / "confusion.csv", _figure_format(figure)))
+
+
+def plot_timeline(figure: Path, run: Path) -> None:
+    """Draw who computed, sent and waited when, at the beginning of an asynchronous run or a run with a deadline.
+
+    Args:
+      figure: file to write; its extension determines the format.
+      run: output folder of `ddjax train`, with `config.json` and `timeline.csv`.
+
+    Raises:
+      InputError: the folder holds no timeline, or Matplotlib cannot write the format.
+    """
+    title = shorten_label(_read_settings(run)["algorithm"], 70)
+    _write_figure(figure, render_timeline(run / "timeline.csv", title, _figure_format(figure)))

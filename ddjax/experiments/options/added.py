@@ -6,7 +6,7 @@ import sys
 
 from ddjax.data import ReadOptions, SplitOptions
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import ADDED_SECTION, ADDED_SETTINGS, Field, Role, stored_name
+from ddjax.experiments.options.fields import ADDED_SECTION, ADDED_SETTINGS, Field, Role, builtin_fields, stored_name
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.settings import Settings
 from ddjax.version import __version__
@@ -86,6 +86,8 @@ def _check_name(name: str) -> None:
     """Raise `InputError` if a name is not valid for a flag, or if ddjax already uses it."""
     if not (isinstance(name, str) and re.fullmatch("[a-z][a-z0-9_]*", name)):
         raise InputError(f"the name of a setting must consist of lowercase letters, digits and underscores: {name!r}")
+    if name in (builtin := builtin_fields(Settings)) and builtin[name].yields:
+        return
     if stored_name(name) in Settings.__dataclass_fields__.keys() - {"added"}:
         raise InputError(
             f"ddjax {__version__} has a setting {name!r} of its own; rename yours, or leave out add_setting to let "

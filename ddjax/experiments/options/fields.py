@@ -70,6 +70,8 @@ class Field:
       sweep: whether a sweep accepts a list of values for the setting, a single value, or no value.
       alters: what the setting changes, as a key of `ALTERED`, such as `messages` for Byzantine attacks. Such a change
         can invalidate post-training measurements. Empty for most settings.
+      yields: whether a user's setting of the same name replaces this one. This holds for every setting that is newer
+        than `add_setting`, so that existing programs keep working; ddjax reads it with `Settings.builtin`.
     """
 
     name: str
@@ -86,6 +88,7 @@ class Field:
     shared: bool = False
     sweep: Sweep = Sweep.LIST
     alters: str = ""
+    yields: bool = False
 
     @property
     def flag(self) -> str:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
@@ -14,7 +15,7 @@ from ddjax.experiments.options.fields import ADDED_SECTION, ADDED_SETTINGS, Fiel
 from ddjax.experiments.options.measurements import measurement_conflicts
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate
-from ddjax.mixing import MIXERS
+from ddjax.mixing import ATTACKS, MIXERS
 from ddjax.registry import Registry
 from ddjax.schedules import is_complete_schedule
 
@@ -26,7 +27,7 @@ _CHOOSING: dict[str, Registry] = {"mixing": MIXERS, **_OF_ALGORITHMS, "partition
 # Settings that have an effect only if another one is set, with those others.
 _DEPENDENT = {
     "epsilon": ("epsilon",),
-    "delta": ("epsilon", "audit"),
+    "delta": ("epsilon", "client_epsilon", "audit"),
     "clipping_norm": ("epsilon",),
     "server_epsilon": ("server_optimizer",),
     "parameter_mixing": ("parameters_every",),
@@ -37,6 +38,7 @@ _DESTABILIZING = (
     *("distillation_weight", "consensus_step_size", "choco_step_size", "sharing_rate", "knowledge_step_size"),
     *("server_learning_rate", "server_step_size", "proximal_weight", "extra_loss_weight"),
 )
+_DEFAULT_CLOCK = "phones:1"
 IGNORED_NO_REFERENCE = "--reference_dataset=none is ignored, because the algorithm or a setting needs a reference set"
 _NAMING: tuple[Registry, ...] = (ALGORITHMS, DATASETS, *_CHOOSING.values())
 
@@ -102,6 +104,12 @@ def required_datasets(settings: Settings) -> list[str]:
     return [settings.dataset, *({settings.reference_dataset} - {"", "noise", "none"})]
 
 
+def is_timed(entry: AlgorithmEntry, settings: Settings) -> bool:
+    """Return whether simulated time decides what a run learns, as with an asynchronous algorithm or a deadline."""
+    impatient = 0 < settings.builtin("deadline") < math.inf or settings.builtin("over_selection") > 0
+    return "asynchronous" in entry.traits or ("deadline" in entry.names and impatient)
+
+
 def resolve_settings(settings: Settings) -> ResolvedSettings:
     """Apply the values that the chosen algorithm fixes, and determine which settings affect the run.
 
@@ -115,7 +123,11 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
             effective = dataclasses.replace(effective, **{name: default(effective) if callable(default) else default})
     if "client_fraction" in entry.taken and settings.participation < 1:  # the server itself draws these devices
         effective = dataclasses.replace(effective, client_fraction=settings.participation, participation=1.0)
-    names = set(entry.names).union(*(find_dataset(spec).names for spec in required_datasets(settings)))
+    if "client_epsilon" in entry.names and settings.builtin("client_epsilon") and not settings.update_clipping_norm:
+        effective = dataclasses.replace(effective, update_clipping_norm=1.0)
+    if is_timed(entry, settings) and not settings.clock:
+        effective = dataclasses.replace(effective, clock=_DEFAULT_CLOCK)
+    names = {*entry.names, *entry.refuses}.union(*(find_dataset(spec).names for spec in required_datasets(settings)))
     for setting, registry in _CHOOSING.items():
         if setting in names or setting not in _builtin_entry_settings():
             spec = getattr(effective, setting)
@@ -130,7 +142,7 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         names |= set(MIXERS.parse(effective.parameter_mixing).entry.names)
     if effective.local_epochs:
         names.discard("local_steps")
-    idle = [name for name, users in _DEPENDENT.items() if not any(getattr(effective, user) for user in users)]
+    idle = [name for name, users in _DEPENDENT.items() if not any(effective.builtin(user) for user in users)]
     if "server_optimizer" in names and not effective.server_optimizer:
         idle.append("server_learning_rate")
     if "server_optimizer" in names and has_own_learning_rate(effective.server_optimizer):
@@ -202,6 +214,8 @@ def destabilizing_settings(settings: Settings) -> list[str]:
     """List the settings of a run that can be lowered to prevent divergence."""
     entry, _, used = resolve_settings(settings)
     names = [name for name in _DESTABILIZING if name in used]
+    if "client_epsilon" in used and settings.builtin("client_epsilon"):
+        return ["update_clipping_norm"]  # which scales the noise
     # The learning rate is not in `used` if it is part of the user's optimizer.
     return ["learning_rate", *names] if "learning_rate" in entry.names else names
 
@@ -225,13 +239,16 @@ def used_by(field: Field) -> str:
     It is empty for dataset options, settings of local training, and help sections such as `Run` or `Output`.
     """
     choices = describe_setting_users(field.name)
-    sections = ("Data", "Mixing and other algorithms", "Distillation", ADDED_SECTION)
+    sections = ("Data", "Mixing and other algorithms", "Asynchrony", "Distillation", ADDED_SECTION)
     special = field.section.startswith(sections) and field.name not in TRAINING
     return f" Used by {choices}." if special and choices and not choices.startswith("--dataset=") else ""
 
 
 def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[str]:
     """Yield an error message for each setting that conflicts with another setting or with the algorithm."""
+    if "asynchronous" in resolved.entry.traits and settings.participation < 1:
+        remedy = "; --concurrency limits how many train at a time" * ("concurrency" in resolved.used)
+        yield f"--participation does not work with {settings.algorithm}, whose devices share no rounds{remedy}"
     if settings.client_fraction < 1 and settings.participation < 1:
         yield "give --participation or --client_fraction, not both"
     if settings.message_delay and settings.parameters_every:
@@ -245,6 +262,7 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
     for name, reason in resolved.entry.refuses.items():
         if getattr(settings, name):
             yield f"--{name} does not work with {settings.algorithm}, because {reason}"
+    yield from _find_server_conflicts(resolved)
     if resolved.entry.sends and "mixing" in {*resolved.entry.names} - resolved.used and settings.mixing != "average":
         rules = ", ".join(entry.usage for entry in MIXERS.entries() if entry.rule)
         yield f"--mixing={settings.mixing}: the server of {settings.algorithm} averages, or uses {rules}"
@@ -259,6 +277,28 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
                 f"{name} {getattr(settings, name)} lies beyond the last round, {settings.rounds}, so {effect}; "
                 "lower it or raise --rounds"
             )
+
+
+def _find_server_conflicts(resolved: ResolvedSettings) -> Iterator[str]:
+    """Yield an error message for each setting that does not work with deadlines, asynchrony or client-level privacy."""
+    entry, settings, used = resolved
+    if timed := is_timed(entry, settings):
+        if "+" in settings.clock:
+            yield f"--clock={settings.clock}: simulated time decides what this run learns, so it takes one profile"
+        if reason := entry.refuses.get("clock"):
+            yield f"a deadline or over-selection does not work with {settings.algorithm}, because {reason}"
+        if settings.builtin("over_selection") and settings.client_fraction == 1:
+            yield "--over_selection draws additional devices, so it needs --participation below 1"
+    if "client_epsilon" in used and settings.builtin("client_epsilon"):
+        attack = ATTACKS.parse(settings.liars).entry if settings.liars else None
+        uncovered = {
+            "a deadline or over-selection": timed,
+            "--client_selection": settings.client_selection != "uniform",
+            "--compressor, whose error feedback carries data from round to round": settings.compressor,
+            f"--mixing={settings.mixing}": settings.mixing != "average",
+            "an attack that reads the honest updates": attack and not (attack.relabel or attack.trigger),
+        }
+        yield from (f"the guarantee of --client_epsilon does not cover {text}" for text in uncovered if uncovered[text])
 
 
 def _choice_ignoring(name: str, resolved: ResolvedSettings) -> str:

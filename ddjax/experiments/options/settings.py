@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
 from ddjax.algorithms.dynamic_averaging import BALANCING
+from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.data import DATASETS, PARTITIONS, SHIFTS
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import (
@@ -20,6 +21,7 @@ from ddjax.experiments.options.fields import (
 )
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
 from ddjax.learning import AUGMENTATIONS, DIVERGENCES, MIN_TEMPERATURE, OPTIMIZERS
+from ddjax.learning.views import VIEWS
 from ddjax.mixing import ATTACKS, COMPRESSORS, MIXERS
 from ddjax.models import ACTIVATIONS, ADAPTERS, MODELS
 from ddjax.networks import MIXING_WEIGHTS, TOPOLOGIES
@@ -36,6 +38,7 @@ _distillation = partial(setting, section="Distillation", role=Role.PROGRAM)
 _strength = partial(_distillation, role=Role.HYPERPARAMETER, minimum=0)
 _training = partial(setting, section="Local training", role=Role.PROGRAM)
 _privacy = partial(setting, section="Privacy", role=Role.DATA, kw_only=True)
+_timed = partial(setting, section="Asynchrony and deadlines", role=Role.PROGRAM, kw_only=True, yields=True)
 _output = partial(setting, section="Output", role=Role.OUTPUT)
 _execution = partial(setting, section="Execution", role=Role.EXECUTION)
 _tuning = partial(_execution, section="Execution tuning", kw_only=True, sweep=Sweep.WHOLE)
@@ -46,7 +49,7 @@ def _accept_keywords_of_train(cls: Any) -> Any:
     construct, builtin = cls.__init__, builtin_fields(cls)
 
     def is_plain(name: str, value: Any) -> bool:
-        if (field := builtin.get(name) or ADDED_SETTINGS.get(name)) is None:
+        if (field := ADDED_SETTINGS.get(name) or builtin.get(name)) is None:
             return name == "added"
         return isinstance(value, field.kind) or (type(value) is int and field.kind is float)
 
@@ -62,6 +65,9 @@ def _accept_keywords_of_train(cls: Any) -> Any:
                 raise TypeError(f"{cls.__name__}() got an unexpected keyword argument {unknown[0]!r}")
             keywords, inherited = convert_keywords(keywords, fields)
         added |= {name: keywords.pop(name) for name in keywords.keys() - builtin.keys()}
+        for name in builtin.keys() & ADDED_SETTINGS.keys():  # see `Field.yields`
+            keywords.setdefault(name, added.get(name, ADDED_SETTINGS[name].default))
+            added.pop(name, None)
         construct(self, **keywords, added=tuple(sorted(added.items())))
         object.__setattr__(self, "_inherited", inherited)
 
@@ -91,6 +97,25 @@ class Settings:
         "Python file that registers your own algorithms, mixers, topologies, models, …; may be repeated.",
         role=Role.EXECUTION,  # a run is identified by the contents of the file, not by its path
         sweep=Sweep.WHOLE,
+    )
+
+    recommended: bool = _run(
+        False,
+        "Whether the algorithm gets the local work, optimizer and weights of its authors' experiments, wherever you "
+        "give no value.",
+        role=Role.OUTPUT,  # it is replaced by these values before a run is identified
+        sweep=Sweep.WHOLE,
+        kw_only=True,
+        yields=True,
+    )
+    debug: bool = _run(
+        False,
+        "Whether to run without compilation, which is slow. Your hooks then see real arrays, so print and breakpoint "
+        "work, and the run names the first NaN.",
+        role=Role.EXECUTION,
+        sweep=Sweep.NEVER,
+        kw_only=True,
+        yields=True,
     )
 
     dataset: str = _data(
@@ -329,7 +354,9 @@ class Settings:
     clock: str = _network(
         "",
         "Hardware profiles for which time and energy are simulated, joined by +: phones, broadband, lan, or the path "
-        "of a CSV file with your own profile.",
+        "of a CSV file with your own profile. In phones:1:0.2, the devices' speeds are log-normal with σ = 1, and "
+        "each job's computing time varies with σ = 0.2. Runs in which time decides what is learned default to "
+        "phones:1.",
         kw_only=True,
     )
     liars: str = _network(
@@ -446,8 +473,8 @@ class Settings:
     )
     server_learning_rate: float = _weight(
         0.0,
-        "Learning rate of the server; 0 means 1 for --server_optimizer=sgd, momentum or nesterov, 0.001 for feddf, and "
-        "otherwise 0.01.",
+        "Learning rate of the server; 0 means 1 for --server_optimizer=sgd, momentum or nesterov, 0.001 for feddf, 0.6 "
+        "for the mixing rate of fedasync, and otherwise 0.01.",
         kw_only=True,
     )
     server_epsilon: float = _weight(
@@ -491,6 +518,37 @@ class Settings:
     )
     ridge: float = _weight(0.0, "ν: weight of the ridge (L2) penalty on the coefficients of each device.")
 
+    update_clipping_norm: float = _mixing(
+        0.0,
+        "S: norm to which the server clips each device's update, against backdoors or for --client_epsilon; 0 means 1 "
+        "with --client_epsilon, and otherwise no clipping.",
+        kw_only=True,
+        yields=True,
+        minimum=0,
+    )
+
+    concurrency: int = _timed(0, "Number of devices that train at the same time; 0 means all.", minimum=0)
+    buffer_size: int = _timed(10, "K: number of updates that the server collects in a round.", minimum=0, positive=True)
+    staleness_weight: str = _timed(
+        "polynomial",
+        "Weight of an update that is τ rounds old: 1, (1 + τ)^-EXPONENT with the default 0.5, or 1 / (1 + SLOPE (τ - "
+        "TOLERATED)) beyond τ = TOLERATED, with the defaults 10 and 4.",
+        registry=STALENESS_WEIGHTS,
+    )
+    deadline: float = _timed(
+        0.0,
+        "Simulated seconds after which a server ends a round, and ignores the devices that are late; 0 means none.",
+        unit="seconds",
+        minimum=0,
+        maximum=math.inf,
+    )
+    over_selection: float = _timed(
+        0.0,
+        "Additional devices that a server draws, as a fraction of those of --participation, as in 0.3. It ends the "
+        "round as soon as the usual number has answered.",
+        minimum=0,
+    )
+
     consensus: str = _distillation(
         "gradient",
         "Consensus rule, by which devices turn their neighbours' soft decisions (soft labels) into distillation "
@@ -518,7 +576,8 @@ class Settings:
     )
     temperature: float = _distillation(
         1.0,
-        "Softmax temperature of the soft decisions (classification only).",
+        "Softmax temperature of the soft decisions (classification only); augmented_distillation teaches at twice "
+        "this value.",
         role=Role.HYPERPARAMETER,
         minimum=MIN_TEMPERATURE,
     )
@@ -543,6 +602,14 @@ class Settings:
         "Components of dual distillation to leave out in an ablation, joined by +: duals, whitening, mixup, "
         "polyak_step, common_start.",
         kw_only=True,
+    )
+    views: str = _distillation(
+        "",
+        "Random views of the reference examples on which devices teach each other. Default: images (shifts, flips and "
+        "CutMix) for images, plain for tokens, and otherwise mixtures of two examples.",
+        kw_only=True,
+        yields=True,
+        registry=VIEWS,
     )
     distillation_epochs: int = _distillation(
         1, "Epochs of distillation on the reference examples of each round.", minimum=0, positive=True
@@ -696,10 +763,19 @@ class Settings:
         shared=True,
         alters="steps",
     )
+    client_epsilon: float = _privacy(
+        0.0,
+        "ε: differential privacy guarantee for all data of each client, enforced by clipping and noise at a trusted "
+        "server (DP-FedAvg); 0 turns it off. It needs dp-accounting, as --epsilon does.",
+        role=Role.PROGRAM,
+        yields=True,
+        minimum=0,
+        maximum=100,
+    )
     delta: float = _privacy(
         1e-5,
         "δ: failure probability of the (ε, δ) guarantee; keep it below 1 divided by the number of examples of any "
-        "device.",
+        "device or, for --client_epsilon, by the number of devices.",
         minimum=0,
         maximum=1,
         positive=True,
@@ -828,6 +904,10 @@ class Settings:
             if name not in values:
                 raise AttributeError(f"'Settings' object has no attribute {name!r}", name=name, obj=self)
             return values[name]
+
+    def builtin(self, name: str) -> Any:
+        """Return the value of a setting of ddjax; its default if a user's setting of the same name has replaced it."""
+        return getattr(Settings if name in ADDED_SETTINGS else self, name)
 
     def check(self) -> None:
         """Reject values that are invalid for every algorithm and dataset.

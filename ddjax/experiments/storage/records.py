@@ -10,6 +10,8 @@ from typing import Any
 import jax
 import numpy as np
 
+from ddjax.algorithms.events import Activity
+from ddjax.backend.sharding import to_host
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import device_groups, group_labels
@@ -72,6 +74,11 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
         **MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {}),
     }
     picked = {name: value for name, value in values.items() if name in used and not getattr(effective, name)}
+    picked |= {
+        name: getattr(effective, name)
+        for name in ("views", "clock", "update_clipping_norm")
+        if getattr(effective, name) != getattr(experiment.settings, name)
+    }
     return picked | dict(experiment.tuning.strategies if experiment.tuning else {})
 
 
@@ -141,6 +148,8 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
         **measurement_columns(settings, evaluation, "columns"),
         f"ensemble_{metric}": evaluation.ensemble_score,
         **({} if evaluation.average_score is None else {f"{metric}_average_model": evaluation.average_score}),
+        **({} if evaluation.attack_success_rate is None else {"attack_success_rate": evaluation.attack_success_rate}),
+        **{name: figure for name, figure in evaluation.activity.items() if name != "updates"},
         "disagreement": evaluation.disagreement,
         "loss": "" if math.isnan(evaluation.loss) else evaluation.loss,
         "distillation_loss": "" if math.isnan(evaluation.distillation_loss) else evaluation.distillation_loss,
@@ -181,6 +190,15 @@ def measurement_tables(experiment: Experiment, last: Evaluation) -> dict[str, st
     }
 
 
+def timeline_rows(state: Any) -> list[dict[str, Any]]:
+    """Return the rows of `timeline.csv`, the first jobs of a run; empty unless time decides what the run learns."""
+    if not isinstance(activity := getattr(state, "activity", None), Activity):
+        return []
+    columns = "device", "start", "receiving", "computing", "sending", "used"
+    log = to_host(activity.log)[: int(activity.jobs)]
+    return [{name: f"{value:.7g}" for name, value in zip(columns, row, strict=True)} for row in log]
+
+
 def local_test_columns(evaluation: Evaluation) -> dict[str, Any]:
     """Return the columns of `metrics.csv` that summarize the devices' scores on their local test sets, if any."""
     score = evaluation.private_score
@@ -203,6 +221,7 @@ def device_rows(experiment: Experiment, evaluation: Evaluation) -> list[dict]:
         for device, (model, score) in enumerate(zip(_device_model_labels(settings), evaluation.score, strict=False))
     ]
     about: dict[str, list[Any]] = {"owner": device_owners(experiment), "epsilon": privacy.spent_epsilons(experiment)}
+    about["updates"] = evaluation.activity.get("updates", [])
     for name, values in about.items():
         for row, value in zip(rows, values, strict=False):
             row[name] = value
@@ -258,6 +277,7 @@ def build_summary(
         "seconds_train": round(last.seconds_train, 3),
         "device_steps_per_second": round(last.steps / last.seconds_train, 1) if last.seconds_train else None,
         **({"privacy": budget} if (budget := privacy.describe_privacy(experiment)) else {}),
+        **({"client_privacy": budget} if (budget := privacy.describe_client_privacy(experiment)) else {}),
     }
 
 

@@ -170,10 +170,10 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
             raise InputError(f"cannot resume: the {name}, or a value that it reads, has changed since the run began")
     if saved["rounds"] == settings.rounds:
         return
-    if settings.epsilon:
+    for name in filter(settings.builtin, ("epsilon", "client_epsilon")):
         raise InputError(
             f"cannot resume with --rounds={settings.rounds}: the run had {saved['rounds']}, on which the noise of "
-            "--epsilon depends"
+            f"--{name} depends"
         )
     for name in _SCHEDULES:
         if name in resolve_settings(settings).used and build_schedule(getattr(settings, name)).stretches:

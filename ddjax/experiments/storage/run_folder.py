@@ -157,7 +157,7 @@ class RunFolder:
             write_atomically(self.path / "config.json", json.dumps(records.build_config(experiment), indent=2) + "\n")
             if self._settings.resume:
                 remove_models(self.path)
-                for name in ("summary.json", "links.csv", "confusion.csv"):
+                for name in ("summary.json", "links.csv", "confusion.csv", "timeline.csv"):
                     (self.path / name).unlink(missing_ok=True)
                 for path, starts in self._starts.items():
                     if starts:

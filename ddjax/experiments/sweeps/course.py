@@ -66,9 +66,14 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
         by_program.setdefault(run.program, []).append(run)
     programs: list[Program] = []
     headings: set[tuple] = set()
+    warned: set[str] = set()
     for run, (estimate, speed) in pool.measure([group[0] for group in by_program.values()], reporter.say):
         store.check_data(estimate.files)
         group, settings, lines = by_program[run.program], run.settings, estimate.lines
+        for warning in estimate.warnings:
+            if warning not in warned:
+                warned.add(warning)
+                reporter.warn(warning)
         if estimate.tuning:
             reporter.say(f"{run.label}: autotune picked {estimate.tuning.note}")
             tuned = {**estimate.tuning.strategies, "autotune": False}

@@ -15,6 +15,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity
 from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
 from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.overview import data_lines
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.simulation import memory
@@ -33,6 +34,7 @@ class Estimate(NamedTuple):
       files: path → digest, for each file from which the run's data or graph is read.
       lines: description of the data, for the console.
       tuning: execution strategies that `autotune` picked; `None` if `autotune` is off.
+      warnings: warnings about settings that defeat the algorithm.
     """
 
     operations: float
@@ -41,6 +43,7 @@ class Estimate(NamedTuple):
     files: Mapping[str, str]
     lines: list[str]
     tuning: Tuning | None = None
+    warnings: tuple[str, ...] = ()
 
 
 def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None] = lambda text: None) -> Estimate:
@@ -64,6 +67,7 @@ def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], N
         experiment.facts["files"],
         data_lines(experiment),
         experiment.tuning,
+        tuple(describe_weaknesses(experiment)),
     )
 
 
@@ -90,6 +94,8 @@ def estimate_flops(experiment: Experiment) -> float:
     examples = population.steps_per_round(max_examples) * (population.batch_size or max_examples)
     if "reference_batch_size" in experiment.resolved.used:
         examples += settings.reference_batch_size or problem.reference.shape[0]
+    if "concurrency" in experiment.resolved.used:  # a round trains only the devices whose updates it takes
+        examples *= (settings.buffer_size if "buffer_size" in experiment.resolved.used else 1) / settings.devices
     evaluated = len(problem.x_test) + len(problem.reference)
     return forward * (3 * examples * settings.rounds + evaluated * (settings.rounds // settings.eval_every + 1))
 

@@ -18,6 +18,7 @@ from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, Role, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.objects import bind_components, object_digests
+from ddjax.experiments.options.recommended import apply_recommended
 from ddjax.experiments.options.resolution import (
     describe_setting_users,
     drop_unused_settings,
@@ -150,7 +151,8 @@ def plan_runs(
     candidates = []
     for point in itertools.product(*axes):
         point_values = {name: LISTED[name].parse(text) for part in point for name, text in part.items()}
-        settings = drop_unused_settings(bind_components(Settings(**common, **point_values)), point_values)
+        settings = apply_recommended(bind_components(Settings(**common, **point_values)), point_values)
+        settings = drop_unused_settings(settings, point_values)
         values = used_values(settings)
         matches = {text for text, exclusion in excluded.items() if all(values[n] == v for n, v in exclusion.items())}
         matched |= matches

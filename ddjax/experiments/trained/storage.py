@@ -25,7 +25,9 @@ from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import write_atomically
 from ddjax.learning.proxy import Pair
 from ddjax.models import ACTIVATIONS, MODELS, by_name
+from ddjax.simulation.personal import view_models
 from ddjax.stacked import stacked_bytes
+from ddjax.types import DevicesState
 
 _FOLDER = "models"
 
@@ -103,6 +105,8 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Se
         saved.
     """
     limit, state = experiment.settings.model_megabytes, experiment.simulation.shapes.state
+    if derive := experiment.algorithm.extras.get("devices"):
+        state = DevicesState(state.round, jax.eval_shape(derive, state))
     if not (stacked := jax.eval_shape(_stacked_parameters, state)):
         return Selection(np.arange(0), 0, 0.0)
     sizes = np.repeat(
@@ -134,6 +138,7 @@ def _count_models(params: dict[str, Any]) -> int:
 
 def collect_models(experiment: Experiment, state: Any, selection: Selection) -> list[Trained]:
     """Copy the selected models to host memory. In a multi-process run, every process must call this function."""
+    state = view_models(experiment.algorithm, state)
     settings, owners, server = experiment.settings, records.device_owners(experiment), not hasattr(state, "devices")
     if server and hasattr(state, "params"):  # on the host, adding an axis compiles nothing
         state = SimpleNamespace(params=jax.tree.map(sharding.to_host, state.params))

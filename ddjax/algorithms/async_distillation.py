@@ -1,0 +1,168 @@
+"""Asynchronous distillation: each device trains at its own pace, on the latest soft decisions that have reached it."""
+
+import dataclasses
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from ddjax.algorithms import events
+from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
+from ddjax.learning import Population, draw_without_replacement, infer_task, round_keys
+from ddjax.learning.reference_phase import check_reference_batch
+from ddjax.mixing import Compressor
+from ddjax.mixing.base import compress_messages, compressed_bytes
+from ddjax.mixing.registry import ON_GRAPH
+from ddjax.stacked import expand_like, select_devices
+from ddjax.types import Algorithm, Device, Info, Learner, Problem, PyTree, Traffic
+
+
+class State(NamedTuple):
+    """State of asynchronous distillation between rounds.
+
+    Attributes:
+      round: `[]` number of rounds done.
+      devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
+      estimate: `z` `[N, R, K]`, each device's estimate of the mean soft decision, of which its neighbours have a copy.
+      targets: `[N, b, K]` the distillation targets of each device's current job.
+      order: `[R]` the order in which all devices go through the reference set.
+      queue: the job of each device.
+      activity: record of the jobs that have ended.
+    """
+
+    round: jax.Array
+    devices: tuple[Device, ...]
+    estimate: jax.Array
+    targets: jax.Array
+    order: jax.Array
+    queue: events.Jobs
+    activity: events.Activity
+
+
+def async_distillation(
+    population: Population,
+    *,
+    reference_batch_size: int,
+    consensus_step_size: optax.ScalarOrSchedule = 0.5,
+    compressor: Compressor | None = None,
+) -> Algorithm:
+    """Distributed distillation without waiting, on the stored estimates of Bistritz, Mann, Bambos (NeurIPS 2020).
+
+    Each device `n` keeps an estimate `z_n` of the mean soft decision on each reference example, and its neighbours keep
+    a copy. In a job, the device takes its next `b` reference examples, in a cyclic order that all devices share. It
+    takes its local steps with the targets `Σ_m W[n, m] z_m`, from the copies that it had when the job began. With the
+    soft decisions `s_n` of the last step, it then updates these rows of its estimate, and sends them to its neighbours:
+
+        z_n ← (Σ_{m ≠ n} W[n, m] z_m + ζ s_n) / (1 − W[n, n] + ζ)
+
+    This update has the fixed point of `distillation` with the rule `gradient`. Because it is a convex combination, it
+    is stable for every `ζ` and every delay. A round lasts until some device would finish for the second time, so it is
+    about one job of the fastest device. `Problem.timing` gives the speeds of the devices.
+
+    Args:
+      population: the devices; their architectures may differ.
+      reference_batch_size: `b`, number of reference examples in each job.
+      consensus_step_size: `ζ > 0`, a number or a schedule over rounds.
+      compressor: compression of a message, which then holds the change of the estimate.
+
+    Raises:
+      InputError: `Algorithm.check` raises this error for a changing graph or an unsuitable reference set.
+
+    Examples:
+      >>> ddjax.async_distillation(population, reference_batch_size=32).message_bytes(problem).peer
+      {'value': 1280}
+    """
+    size = population.size
+
+    def with_own_rows(learner: Learner) -> Learner:
+        def gradient(key: jax.Array, params: PyTree, batch: Any, reference: Any, targets: Any, rows: Any) -> tuple:
+            return learner.gradient(key, params, batch, reference[rows], targets)
+
+        return learner._replace(gradient=gradient)
+
+    groups = [group._replace(learner=with_own_rows(group.learner)) for group in population.groups]
+    students = dataclasses.replace(population, groups=groups)
+
+    def message_bytes(problem: Problem) -> Traffic:
+        shape = size, reference_batch_size, population.outputs_count(problem)
+        return Traffic({"value": compressed_bytes(compressor, jax.ShapeDtypeStruct(shape, jnp.result_type(float)))})
+
+    def pace(problem: Problem) -> events.Pace:
+        matrix = problem.network.at_round(jax.random.key(0), 0).sent
+        neighbours = jnp.zeros(size).at[matrix.pairs()[1]].add(matrix.links())
+        return events.Pace(population, problem, 0, neighbours * message_bytes(problem).peer["value"])
+
+    def init(key: jax.Array, problem: Problem) -> State:
+        examples, outputs = problem.reference.shape[0], population.outputs_count(problem)
+        keys, start = round_keys(jax.random.fold_in(key, size)), infer_task(problem.y).start(outputs)
+        return State(
+            jnp.zeros((), jnp.int32),
+            population.init(key, common=True),
+            jnp.full((size, examples, outputs), start, float),
+            jnp.full((size, reference_batch_size, outputs), start, float),
+            draw_without_replacement(keys.reference, examples, examples),
+            pace(problem).begin_first(keys.graph, jnp.arange(size, dtype=jnp.int32)),
+            events.start_activity(size),
+        )
+
+    def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
+        keys, numbers = round_keys(key), jnp.arange(size)[:, None]
+        matrix = problem.network.at_round(keys.graph, state.round).sent
+        queue, activity, ended = events.take_until_repeat(keys.graph, pace(problem), state.queue, state.activity)
+        first = state.activity.updates[:, None] % len(state.order) * reference_batch_size
+        rows, next_rows = (
+            state.order[(first + job * reference_batch_size + jnp.arange(reference_batch_size)) % len(state.order)]
+            for job in (0, 1)
+        )
+        targets = jnp.clip(state.targets, *infer_task(problem.y).bounds)
+        devices, phase = students.train(
+            keys.train, state.round, state.devices, problem, problem.reference, targets, active=ended, mask=rows
+        )
+        step_size = consensus_step_size(state.round) if callable(consensus_step_size) else consensus_step_size
+        z, own_weight = state.estimate[numbers, rows], matrix.own_weights[:, None, None]
+        change = (state.targets - z + step_size * (phase.soft_decisions - z)) / (1 - own_weight + step_size)
+        if compressor:
+            change = compress_messages(compressor, keys.mix, change)
+        inboxes = matrix.inboxes()
+
+        def read(estimate: jax.Array) -> list[jax.Array]:
+            return [estimate[inbox.senders[..., None], next_rows[inbox.devices, None]] for inbox in inboxes]
+
+        before, targets = read(state.estimate), state.targets
+        estimate = state.estimate.at[numbers, rows].add(jnp.where(expand_like(ended, change), change, 0))
+        for inbox, old, new in zip(inboxes, before, read(estimate), strict=True):
+            arrived = state.queue.end[inbox.senders] <= state.queue.end[inbox.devices, None]
+            copies = jnp.where(expand_like(arrived, new), new, old)
+            targets = targets.at[inbox.devices].set((expand_like(inbox.weights, copies) * copies).sum(1))
+        targets = select_devices(ended, targets, state.targets)
+        sent = Traffic({"value": matrix.links() * ended[matrix.pairs()[1]]})
+        info = Info(phase.loss, phase.distillation_loss, phase.steps, sent)
+        return State(state.round + 1, devices, estimate, targets, state.order, queue, activity), info
+
+    def check(problem: Problem) -> None:
+        events.check_asynchronous(population, problem, "async_distillation", on_graph=True)
+        check_reference_batch(problem, "async_distillation", reference_batch_size)
+
+    return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
+
+
+ALGORITHMS.add(
+    AlgorithmEntry(
+        "async_distillation",
+        async_distillation,
+        settings={name: name for name in ("reference_batch_size", "consensus_step_size", "compressor")},
+        uses=(*TRAINING, *ON_GRAPH, "distillation_weight", "divergence", "consensus_step_size_schedule"),
+        weights=lambda mixer, settings: "row",
+        refuses=events.REFUSED
+        | {
+            "liars": "an attack needs all devices to send on the same examples",
+            "audit": "its attacker does not model devices that send at different times",
+        },
+        defaults={"mixing_product": "gather"},
+        offers="soft_decisions",
+        traits={"asynchronous"},
+        family="asynchronous",
+        contents={"value": "estimates of {batch} {decisions}"},
+    )
+)

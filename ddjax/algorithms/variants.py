@@ -1,0 +1,306 @@
+"""The hooks that turn FedAvg into a related algorithm, what they receive, and the checks of what they return."""
+
+import inspect
+import warnings
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from ddjax.backend.eager import is_eager
+from ddjax.backend.mistakes import is_users_file, locate_function
+from ddjax.errors import InputError
+from ddjax.phrases import format_count
+from ddjax.stacked import fill_missing, subtract, weighted_sum, without_statistics
+from ddjax.types import Problem, PyTree
+
+_LOCAL_OPTIONS = ("start", "correct", "corrections", "term", "arrays", "step", "carried")
+_LOCAL_OPTIONS += ("reference", "targets", "mask", "active")
+
+
+class _ClientFields(NamedTuple):
+    received: PyTree
+    memory: PyTree
+    examples: jax.Array
+    mean_examples: jax.Array
+    weights: jax.Array
+
+
+class Clients(_ClientFields):
+    """The `m` devices that the server has drawn for a round, before they take their local steps.
+
+    Attributes:
+      received: the parameters that they received, stacked.
+      memory: the state that they kept from earlier rounds, such as control variates, stacked.
+      examples: `[m]` their numbers of examples.
+      mean_examples: `[]` the mean number of examples over all `N` devices.
+      weights: `[m]` their weights in the server's average.
+      ids: `[m]` their numbers among all devices.
+      shared: what the hook `share` has sent to all of them, without a device axis.
+      compute_losses: `(stacked parameters) → [m]`, each client's mean loss on all of its training examples.
+    """
+
+    ids: jax.Array
+    shared: PyTree
+    compute_losses: Callable[[PyTree], jax.Array]
+
+
+class Uploads:
+    """What the server has received from the `m` clients of a round, after compression and attacks.
+
+    Attributes:
+      updates: each client's parameters minus `model`, stacked; zero for a client that did not answer. Running
+        statistics, as in BatchNorm, are `None` here.
+      ids: `[m]` the clients' numbers among all devices.
+      examples: `[m]` their numbers of examples.
+      steps: `[m]` their numbers of local steps.
+      answered: `[m]` bool, the clients whose message has arrived.
+      weights: `[m]` their weights in FedAvg's average, which sum to 1; zero for a client that did not answer.
+      reports: what the hook `report` has sent along, stacked.
+    """
+
+    def __init__(self, model: PyTree, parameters: PyTree, server: PyTree, losses: jax.Array, **fields: Any):
+        self._values = {"model": model, "parameters": parameters, "server": server, "losses": losses}
+        self._read: set[str] = set()
+        self.updates = subtract(without_statistics(parameters), model)
+        self.ids, self.examples, self.steps = fields["ids"], fields["examples"], fields["steps"]
+        self.answered, self.weights, self.reports = fields["answered"], fields["weights"], fields["reports"]
+
+    def _get(self, name: str) -> Any:
+        self._read.add(name)
+        return self._values[name]
+
+    @property
+    def model(self) -> PyTree:
+        """The parameters that the server has sent in this round, without a device axis."""
+        return self._get("model")
+
+    @property
+    def parameters(self) -> PyTree:
+        """The clients' parameters with their running statistics, stacked."""
+        return self._get("parameters")
+
+    @property
+    def server(self) -> PyTree:
+        """The server's additional state, which the hook `init` has created."""
+        return self._get("server")
+
+    @property
+    def losses(self) -> jax.Array:
+        """`[m]` each client's mean loss over its local steps. Reading it adds one number to each upload."""
+        return self._get("losses")
+
+
+class Variant(NamedTuple):
+    """Hooks that turn `fedavg` into a related algorithm; the defaults give plain `fedavg`.
+
+    In a round, the hooks run in the order `broadcast`, `share`, `local`, `finish`, `report`, `aggregate`, `remember`.
+    Each of these also gets the number of rounds done if it has a parameter named `round`, and a random key if it has
+    one named `key`. `finish` and `report` get the values that local training has carried along if they have a parameter
+    named `carried`.
+
+    Attributes:
+      init: `(key, params, problem) → (server, memory)`: the initial additional state of the server, and the initial
+        state `[N, …]` of all devices.
+      broadcast: `(params, server) →` the parameters that the server sends.
+      local: `(Clients) →` a dictionary that changes local training. `correct` and `corrections` correct the gradient,
+        `term` and `arrays` add a loss term, and `step` and `carried` replace the optimizer step; see
+        `Population.train_group`. `start` holds the stacked parameters from which the clients start.
+      finish: `(Clients, trained parameters, steps [m]) → (parameters to send, memory)`, called after local training.
+      remember: `(server, parameters that it sent, average that it received, number of devices that replied) → server`,
+        which updates the server's additional state.
+      equal_weights: whether the average gives all devices the same weight.
+      extra_numbers: number of scalars that each message contains besides the parameters.
+      aggregate: `(Uploads) →` either weights `[m]`, which are normalized for an average, or the server's new
+        parameters. Running statistics that these lack are averaged. To change the server's state too, return the pair
+        `(weights or parameters, server)`.
+      report: `(Clients, trained parameters, steps [m]) →` further arrays `[m, …]` that the clients send, uncompressed.
+      share: `(params, server) →` further arrays that the server sends to every client, uncompressed.
+      personalize: `(params, server, memory) →` the stacked parameters `[N, …]` with which the devices predict; `None`
+        if they all use the server's.
+      is_frozen: `(name of a parameter) → bool`, true for parameters that are neither trained nor sent.
+    """
+
+    init: Callable[[jax.Array, PyTree, Problem], tuple[PyTree, PyTree]] = lambda key, params, problem: ((), ())
+    broadcast: Callable[..., PyTree] = lambda params, server: params
+    local: Callable[..., dict[str, Any]] = lambda clients: {}
+    finish: Callable[..., tuple] = lambda clients, params, steps: (params, clients.memory)
+    remember: Callable[..., PyTree] = lambda server, sent, average, answers: server
+    equal_weights: bool = False
+    extra_numbers: int = 0
+    aggregate: Callable[..., Any] | None = None
+    report: Callable[..., PyTree] | None = None
+    share: Callable[..., PyTree] | None = None
+    personalize: Callable[[PyTree, PyTree, PyTree], PyTree] | None = None
+    is_frozen: Callable[[str], bool] | None = None
+
+
+class Hooks(NamedTuple):
+    """Calls the hooks of a variant in one round, and refuses wrong results with the place of the hook."""
+
+    variant: Variant
+    key: jax.Array | None = None
+    round: jax.Array | None = None
+
+    def call(self, name: str, *arguments: Any, **offered: Any) -> Any:
+        """Call a hook, and add those of `key`, `round` and `offered` for which it has a parameter."""
+        if (hook := getattr(self.variant, name)) is None:
+            return ()
+        if self.key is not None:
+            offered |= {"key": jax.random.fold_in(self.key, Variant._fields.index(name)), "round": self.round}
+        signature = inspect.signature(hook)
+        further = [
+            parameter.name
+            for number, parameter in enumerate(signature.parameters.values())
+            if number >= len(arguments) and parameter.name in offered and parameter.default in (None, parameter.empty)
+        ]
+        options = {parameter: offered[parameter] for parameter in further}
+        try:
+            signature.bind(*arguments, **options)
+        except TypeError:
+            optional = f", and then any of {', '.join(offered)}" if offered else ""
+            raise self.refuse(
+                name, f"must take {format_count(len(arguments), 'argument')}{optional}, but takes {signature}"
+            ) from None
+        before = _record_variables(hook)
+        result = hook(*arguments, **options)
+        changed = [variable for variable, value in _record_variables(hook).items() if before.get(variable) != value]
+        if changed and name != "init":
+            warnings.warn(
+                f"{locate_function(hook)}: the hook {name} changes the Python variable `{changed[0]}`, but JAX calls "
+                "it only while it compiles; use the parameter `round`, or the state that the hook init creates",
+                stacklevel=1,
+            )
+        return result
+
+    def refuse(self, name: str, text: str) -> InputError:
+        """Make the error for a hook that is written wrongly."""
+        return InputError(f"{locate_function(getattr(self.variant, name))}: the hook {name} {text}")
+
+    def check_like(self, name: str, what: str, result: PyTree, expected: PyTree) -> PyTree:
+        """Return `result`, a hook's value for `what`, if it has the structure and the shapes of `expected`."""
+        actual, required = _list_shapes(result), _list_shapes(expected)
+        if jax.tree.structure(result) == jax.tree.structure(expected) and actual == required:
+            return result
+        if not (wrong := [path for path in required if path in actual and actual[path] != required[path]]):
+            raise self.refuse(name, f"must return {what} as {_outline(expected)}, but returned {_outline(result)}")
+        raise self.refuse(
+            name, f"must return {what}{wrong[0]} with the shape {required[wrong[0]]}, got {actual[wrong[0]]}"
+        )
+
+    def check_rows(self, name: str, what: str, result: PyTree, count: int, remedy: str = "") -> PyTree:
+        """Return `result`, a hook's value for `what`, if each of its arrays has `count` rows."""
+        for path, shape in _list_shapes(result).items():
+            if shape[:1] != [count]:
+                raise self.refuse(
+                    name,
+                    f"must return {what}{path} with a row for each of {count} devices, got the shape {shape}{remedy}",
+                )
+        return result
+
+    def check_pair(self, name: str, what: str, result: Any) -> Any:
+        """Return a hook's `result` if it is a pair."""
+        if not (isinstance(result, tuple | list) and len(result) == 2):
+            raise self.refuse(name, f"must return the pair ({what}), but returned {_outline(result)}")
+        return result
+
+    def init(self, key: jax.Array, params: PyTree, problem: Problem, devices: int) -> tuple[PyTree, PyTree]:
+        """Create the additional state of the server and of the devices."""
+        server, memory = self.check_pair("init", "server, memory", self.call("init", key, params, problem))
+        remedy = f"; ddjax.stacked.replicate_tree(x, {devices}) gives each device a copy"
+        return server, self.check_rows("init", "memory", memory, devices, remedy)
+
+    def local(self, clients: Clients) -> dict[str, Any]:
+        """Return the options of local training."""
+        options = self.call("local", clients)
+        if not isinstance(options, dict) or options.keys() - {*_LOCAL_OPTIONS}:
+            keys = ", ".join(_LOCAL_OPTIONS[:7])
+            raise self.refuse(
+                "local", f"must return a dictionary with keys among {keys}, but returned {_outline(options)}"
+            )
+        if "term" in options and callable(options["term"]):
+            raise self.refuse("local", "must wrap the function of its term, as in ddjax.learning.LossTerm(function)")
+        for name in options.keys() & {"corrections", "arrays", "carried"}:
+            self.check_rows("local", name, options[name], len(clients.examples))
+        if "start" in options:
+            self.check_like("local", "start", options["start"], clients.received)
+        return dict(options)
+
+    def finish(self, clients: Clients, params: PyTree, steps: jax.Array, carried: PyTree) -> tuple[PyTree, ...]:
+        """Return the parameters that the clients send, their memory, and their reports."""
+        result = self.call("finish", clients, params, steps, carried=carried)
+        sent, memory = self.check_pair("finish", "parameters to send, memory", result)
+        return (
+            self.check_like("finish", "parameters", complete_parameters(sent, params), params),
+            self.check_like("finish", "memory", memory, clients.memory),
+            self.check_rows(
+                "report", "arrays", self.call("report", clients, params, steps, carried=carried), len(steps)
+            ),
+        )
+
+    def aggregate(self, uploads: Uploads) -> tuple[PyTree, PyTree, bool]:
+        """Return the server's new parameters and state, and whether the hook has read the clients' losses."""
+        model, parameters, server = (uploads._values[name] for name in ("model", "parameters", "server"))
+        result = self.call("aggregate", uploads)
+        if isinstance(result, tuple) and len(result) == 2:
+            result, server = result[0], self.check_like("aggregate", "server", result[1], server)
+        if isinstance(result, dict):
+            weights = uploads.weights
+            result = self.check_like(
+                "aggregate", "parameters", complete_parameters(result, weighted_sum(weights, parameters)), model
+            )
+            if not uploads._read - {"losses"}:
+                raise self.refuse(
+                    "aggregate", "must return new parameters, not an update; use add(uploads.model, update)"
+                )
+        elif getattr(result, "shape", None) == uploads.weights.shape:
+            weights = jnp.where(uploads.answered, result, 0)
+            result = weighted_sum(weights / jnp.where(weights.any(), weights.sum(), 1), parameters)
+        else:
+            expected = f"weights {list(uploads.weights.shape)} or the server's new parameters"
+            raise self.refuse("aggregate", f"must return {expected}, but returned {_outline(result)}")
+        params = jax.tree.map(lambda new, old: jnp.where(weights.any(), new, old).astype(old.dtype), result, model)
+        return params, server, "losses" in uploads._read
+
+
+def complete_parameters(part: PyTree, tree: PyTree) -> PyTree:
+    """Fill the gaps (`None`) in a hook's parameters from `tree`; leave anything of another structure as it is."""
+    outline = jax.tree.structure(part, is_leaf=lambda leaf: leaf is None)
+    fits = outline == jax.tree.structure(tree, is_leaf=lambda leaf: leaf is None)
+    return fill_missing(part, tree) if fits else part
+
+
+def _list_shapes(tree: PyTree) -> dict[str, list[int]]:
+    leaves = jax.tree_util.tree_leaves_with_path(tree)
+    return {jax.tree_util.keystr(path): list(getattr(leaf, "shape", ())) for path, leaf in leaves}
+
+
+def _outline(value: Any) -> str:
+    """Describe a value in a few words."""
+    if isinstance(value, dict):
+        return f"a dictionary with the keys {', '.join(map(str, value))}"
+    if hasattr(value, "shape"):
+        return f"an array of the shape {list(value.shape)}"
+    if isinstance(value, tuple | list):
+        return f"a {type(value).__name__} of {len(value)} items"
+    return "None" if value is None else f"a {type(value).__name__}"
+
+
+def _record_variables(hook: Callable) -> dict[str, Any]:
+    """Summarize the numbers and containers outside a user's function that it refers to, so that a change shows."""
+    if is_eager() or not (
+        inspect.isroutine(hook) and is_users_file(getattr(hook, "__code__", _outline.__code__).co_filename)
+    ):
+        return {}
+    try:
+        outside = inspect.getclosurevars(hook)
+    except ValueError:  # a variable has no value yet
+        return {}
+    variables = {**outside.globals, **outside.nonlocals, **getattr(getattr(hook, "__self__", None), "__dict__", {})}
+
+    def summarize(value: Any) -> Any:
+        items = value.values() if isinstance(value, dict) else value if isinstance(value, list | set) else [value]
+        return [repr(item) if isinstance(item, int | float) else id(item) for item in items]
+
+    return {name: summarize(value) for name, value in variables.items()}

@@ -1,0 +1,44 @@
+"""Execution without compilation, in which a user's functions see real arrays."""
+
+import contextlib
+import io
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+
+from ddjax.stacked import tree_shapes
+
+
+def is_eager() -> bool:
+    """Return whether compilation is switched off, as by `jax.disable_jit`."""
+    return bool(jax.config.values["jax_disable_jit"])
+
+
+@contextlib.contextmanager
+def mute_debugging() -> Iterator[None]:
+    """Ignore `print` and `breakpoint` inside this `with` block, in which a user's code runs only as a rehearsal."""
+    hook, sys.breakpointhook = sys.breakpointhook, lambda *arguments, **options: None
+    try:
+        with contextlib.redirect_stdout(io.StringIO()):
+            yield
+    finally:
+        sys.breakpointhook = hook
+
+
+def infer_shapes(function: Callable, *arguments: Any) -> Any:
+    """Return the shapes of a function's results: by tracing it or, without compilation, by calling it."""
+    if not is_eager():
+        return jax.eval_shape(function, *tree_shapes(arguments))
+    with mute_debugging():
+        return tree_shapes(function(*arguments))
+
+
+def call_on_values_first(function: Callable, *arguments: Any) -> Any:
+    """Call a function that is being differentiated; without compilation, let it see its arguments' values first."""
+    if not is_eager():
+        return function(*arguments)
+    function(*jax.lax.stop_gradient(arguments))
+    with mute_debugging():
+        return function(*arguments)

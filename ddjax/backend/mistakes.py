@@ -1,0 +1,160 @@
+"""Explanations of the mistakes that users of PyTorch make in code that JAX traces."""
+
+import contextlib
+import itertools
+import linecache
+import re
+import sysconfig
+import traceback
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import jax
+import numpy as np
+from jax.extend.core import Literal, jaxprs_in_params
+
+from ddjax.backend.eager import is_eager
+from ddjax.errors import InputError
+
+_LIBRARIES = (str(Path(__file__).parents[1]), *{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+_UNKNOWN = "JAX compiles this code before the values of arrays are known"
+_PYTORCH = "PyTorch cannot compute with JAX's arrays; use jax.numpy, jax.nn and optax.losses, such as "
+# Patterns in the type and the text of an error, and what to tell the user. The first match counts.
+_ADVICE = {
+    r"TracerBool": f"Python cannot branch on an array, because {_UNKNOWN}; write jnp.where(condition, a, b), and "
+    "jnp.minimum or jnp.maximum in place of min and max",
+    r"(?i)torch|must be (a )?Tensor|'int' object is not callable": _PYTORCH + "optax.losses.kl_divergence",
+    r"TracerArrayConversion": f"NumPy cannot compute with this array, because {_UNKNOWN}; use jax.numpy",
+    r"TracerInteger|Concretization|format string passed to \w*Tracer": "this array cannot become a Python number, "
+    f"because {_UNKNOWN}; keep it as an array, or run with --debug to look at it",
+    r"NonConcreteBoolean": "a Boolean index would give an array of unknown length; use jnp.where(mask, x, 0), or "
+    "x.mean(where=mask)",
+    r"unsupported operand.*'dict'|multiply sequence|bad operand type.*'dict'|requires ndarray.*dict|dict' object has": (
+        "parameters are nested dictionaries of arrays; use add, subtract, scale, weighted_sum, norms or "
+        "flatten_stacked from ddjax.stacked"
+    ),
+    r"immutable|item assignment": "JAX's arrays cannot be changed in place; write x = x.at[index].set(value)",
+    r"has no attribute '?(detach|clone|numpy|cpu|to|float|unsqueeze|backward|norm|abs|pow|exp|log|softmax|clamp)\b"
+    r"|keyword argument '(dim|keepdim)'": "this is a JAX array, which has the interface of NumPy; use the functions of "
+    "jax.numpy, axis in place of dim, and jax.lax.stop_gradient in place of detach",
+    r"UnexpectedTracer": "an array was kept in a Python variable; keep it in the state that the hook init creates",
+}
+
+
+def is_users_file(path: str) -> bool:
+    """Return whether code belongs neither to ddjax, nor to Python, nor to an installed package."""
+    return not (path.startswith((*_LIBRARIES, "<frozen")) or "site-packages" in path)
+
+
+def locate_function(function: Callable) -> str:
+    """Return the file and the line at which a function is defined, for an error message."""
+    code = getattr(getattr(function, "func", function), "__code__", None)
+    return f"{Path(code.co_filename).name}, line {code.co_firstlineno}" if code else repr(function)
+
+
+def find_users_frames(error: BaseException) -> list[tuple[FrameType, int]]:
+    """List the frames of an error's traceback that run a user's code, each with its line, from the outermost."""
+    frames = traceback.walk_tb(error.__traceback__)
+    return [(frame, line) for frame, line in frames if is_users_file(frame.f_code.co_filename)]
+
+
+def quote_line(path: str, line: int) -> str:
+    """Return the name of a file, the number of a line and its code, for an error message."""
+    code = linecache.getline(path, line).strip()
+    return f"{Path(path).name}, line {line}" + (f", `{code}`" if code else "")
+
+
+@contextlib.contextmanager
+def explain_mistakes() -> Iterator[None]:
+    """Turn an error in a user's code into an `InputError` that names the line, the cause and what to write instead.
+
+    Without compilation, the error keeps its type and traceback, and gets this text as a note.
+    """
+    try:
+        yield
+    except InputError as error:
+        vars(error).pop("__notes__", None)  # JAX's note on its hidden frames
+        raise
+    except Exception as error:
+        if not (frames := find_users_frames(error)):
+            raise
+        frame, line = frames[-1]
+        place, text = quote_line(frame.f_code.co_filename, line), str(error).strip().partition("\n")[0]
+        in_torch = any("/torch/" in entry.filename for entry in traceback.extract_tb(error.__traceback__))
+        symptoms = f"{'torch' * in_torch} {type(error).__name__}: {text}"
+        advice = _explain_loop(frames) or next(
+            (a for pattern, a in _ADVICE.items() if re.search(pattern, symptoms)), ""
+        )
+        if is_eager():
+            error.add_note(f"{place}: {advice}" if advice else place)
+            raise
+        advice = advice or f"{type(error).__name__}: {text[:300]}; --debug shows the traceback"
+        raise InputError(f"{place}: {advice}") from error
+
+
+def _explain_loop(frames: list[tuple[FrameType, int]]) -> str:
+    """Explain a loop over a named tuple that holds all clients, if the failing function has one before the error."""
+    for frame, last in frames:
+        code = frame.f_code
+        source = "".join(linecache.getline(code.co_filename, line) for line in range(code.co_firstlineno, last + 1))
+        for name in re.findall(r"\bfor .+? in (?:\w+\()?(\w+)\b(?![.\[(])", source):
+            if type(frame.f_locals.get(name)).__name__ in ("Clients", "Uploads"):
+                return (
+                    f"`{name}` is not a list; each of its fields has a row per client, so compute with whole arrays, "
+                    f"such as {name}.examples, or map a function over their rows with jax.vmap"
+                )
+    return ""
+
+
+def check_repeatable(first: Any, second: Any) -> None:
+    """Raise `InputError` if two traces (closed jaxprs) of one function differ, which shows that it is not pure."""
+    constants = zip(first.jaxpr.constvars, first.consts, second.consts, strict=False)
+    changed = {variable for variable, a, b in constants if not _is_equal(a, b)}
+    if (place := _locate_difference(first.jaxpr, second.jaxpr, changed)) is not None:
+        raise InputError(
+            f"{place or 'your code'}: this computes something else on a second call, as np.random or a Python counter "
+            "does, but JAX compiles it once, so all rounds would get the same value; give the hook the parameter `key` "
+            "for jax.random, or `round`, or keep the value in the state that the hook init creates"
+        )
+
+
+def _locate_difference(first: Any, second: Any, changed: set) -> str | None:
+    """Return the user's line at which two jaxprs first differ; empty if the line is unknown, `None` if they agree."""
+    for a, b in itertools.zip_longest(first.eqns, second.eqns):
+        if a is None or b is None or a.primitive is not b.primitive:
+            return _locate_equation(a or b)
+        differs = [
+            not _is_equal(x.val, getattr(y, "val", None)) if isinstance(x, Literal) else x in changed
+            for x, y in zip(a.invars, b.invars, strict=False)
+        ]
+        for inner, twin in zip(jaxprs_in_params(a.params), jaxprs_in_params(b.params), strict=False):
+            passed = {variable for variable, flag in zip(inner.invars, differs, strict=False) if flag}
+            if (inner is not twin or passed) and (place := _locate_difference(inner, twin, passed)) is not None:
+                return (_locate_equation(a) or place) if inner is twin else (place or _locate_equation(a))
+        if any(differs) or _select_numbers(a.params) != _select_numbers(b.params):
+            return _locate_equation(a)
+    return None
+
+
+def _select_numbers(params: dict[str, Any]) -> str:
+    """Format the parameters of an equation that are numbers or tuples of numbers, such as an exponent or a slice."""
+    parts = [value if isinstance(value, tuple) else (value,) for value in params.values()]
+    return repr([item for part in parts for item in part if isinstance(item, int | float)])
+
+
+def _locate_equation(equation: Any) -> str:
+    """Return the line of a user's code that made an equation of a jaxpr; empty if there is none."""
+    frames = equation.source_info.traceback.frames if equation.source_info.traceback else []
+    inside = itertools.takewhile(lambda frame: not frame.function_name.endswith("._trace"), frames)
+    return next((quote_line(frame.file_name, frame.line_num) for frame in inside if is_users_file(frame.file_name)), "")
+
+
+def _is_equal(a: Any, b: Any) -> bool:
+    if a is b or b is None:
+        return a is b
+    arrays = [
+        jax.random.key_data(x) if jax.dtypes.issubdtype(jax.typeof(x).dtype, jax.dtypes.prng_key) else x for x in (a, b)
+    ]
+    return np.asarray(arrays[0]).tobytes() == np.asarray(arrays[1]).tobytes()

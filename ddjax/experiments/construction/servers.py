@@ -1,0 +1,49 @@
+"""What settings add to a server: clipping, client-level privacy, deadlines and over-selection."""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+from ddjax.algorithms.clipping import clipped_average
+from ddjax.experiments.options.settings import Settings
+from ddjax.learning import Population
+from ddjax.learning.accountant import calibrate_client_noise
+from ddjax.learning.draws import count_from_fraction
+from ddjax.simulation.deadline import with_deadline
+from ddjax.types import Algorithm
+
+
+def count_clients(settings: Settings) -> tuple[int, int]:
+    """Return how many answers a server awaits in a round, and how many devices it draws to get them."""
+    awaited = count_from_fraction(settings.client_fraction, settings.devices)
+    return awaited, min(math.ceil(awaited * (1 + settings.builtin("over_selection")) - 1e-9), settings.devices)
+
+
+def drawn_fraction(settings: Settings) -> float:
+    """Return the fraction of the devices that a server draws, including those of over-selection."""
+    return (
+        count_clients(settings)[1] / settings.devices
+        if settings.builtin("over_selection")
+        else settings.client_fraction
+    )
+
+
+def client_noise_multiplier(settings: Settings) -> float | None:
+    """Return the noise that `--client_epsilon` needs, relative to the clipping norm; `None` without that setting."""
+    if not (epsilon := settings.builtin("client_epsilon")):
+        return None
+    return calibrate_client_noise(
+        settings.devices, count_clients(settings)[1], settings.rounds, epsilon, settings.delta
+    )
+
+
+def build_clipping(settings: Settings) -> Callable[..., Any] | None:
+    """Build the hook `aggregate` for `--update_clipping_norm` and `--client_epsilon`; `None` without them."""
+    norm = settings.builtin("update_clipping_norm")
+    return clipped_average(norm, client_noise_multiplier(settings)) if norm else None
+
+
+def add_deadline(algorithm: Algorithm, population: Population, settings: Settings) -> Algorithm:
+    """Let a server ignore late devices, as `--deadline` and `--over_selection` say."""
+    awaited, drawn = count_clients(settings)
+    return with_deadline(algorithm, population, drawn, awaited, settings.builtin("deadline") or math.inf)

@@ -1,0 +1,58 @@
+"""Random views of the reference set, which all devices derive from a shared key without sending a byte."""
+
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+
+from ddjax.errors import InputError
+from ddjax.learning.augmentation import random_crop, random_flip
+from ddjax.learning.projection import draw_mixtures
+from ddjax.learning.reference_phase import draw_reference
+from ddjax.registry import Entry, Registry
+from ddjax.stacked import expand_like
+from ddjax.types import Problem
+
+DrawViews = Callable[[jax.Array, Problem, int], jax.Array]  # `(key, problem, count) → [count, …]`
+
+VIEWS: Registry[Entry] = Registry("views")
+
+_LARGEST_PATCH = 0.8  # side of a pasted patch, relative to that of the image
+_SMALLEST_IMAGE = 8  # pixels
+
+
+def draw_image_views(key: jax.Array, problem: Problem, count: int) -> jax.Array:
+    """Draw `[count, …]` reference images, shift and flip them at random, and paste a patch of another one into each.
+
+    A shift is at most an eighth of the image's side. The patches are those of CutMix (Yun et al., ICCV 2019).
+
+    Raises:
+      InputError: the inputs are not images.
+    """
+    x = draw_reference(key, problem, count)
+    if x.ndim not in (3, 4):
+        raise InputError(f"--views=images is for images, but the inputs have the shape {[*x.shape[1:]]}")
+    crop_key, flip_key, center_key, size_key = jax.random.split(jax.random.fold_in(key, 1), 4)
+    height, width = x.shape[1:3]
+    for augment, part in ((random_crop(max(1, min(height, width) // 8)), crop_key), (random_flip(), flip_key)):
+        x = jax.vmap(augment, (0, 0, None))(jax.random.split(part, count), x, x.min())
+    centers = jax.random.uniform(center_key, (2, count, 1))
+    half = jax.random.uniform(size_key, (count, 1), maxval=_LARGEST_PATCH / 2)
+    rows, columns = (
+        jnp.abs((jnp.arange(side) + 0.5) / side - center) < half
+        for side, center in zip((height, width), centers, strict=True)
+    )
+    return jnp.where(expand_like(rows[:, :, None] & columns[:, None], x), jnp.roll(x, 1, 0), x)
+
+
+def choose_views(problem: Problem, audio: bool = False) -> str:
+    """Return the name of the views that suit the inputs; `audio` says whether these are spectrograms."""
+    _, *shape = problem.reference.shape
+    if jnp.issubdtype(problem.reference.dtype, jnp.integer):
+        return "plain"
+    return "images" if not audio and len(shape) in (2, 3) and min(shape[:2]) >= _SMALLEST_IMAGE else "mixtures"
+
+
+VIEWS.add(Entry("images", lambda: draw_image_views))
+VIEWS.add(Entry("mixtures", lambda: draw_mixtures))
+VIEWS.add(Entry("plain", lambda: draw_reference))

@@ -1,0 +1,86 @@
+"""A simulation without compilation, in which a user's hooks see real arrays."""
+
+import contextlib
+import traceback
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from ddjax.backend.eager import infer_shapes, mute_debugging
+from ddjax.backend.mistakes import explain_mistakes, find_users_frames, quote_line
+from ddjax.errors import InputError
+from ddjax.simulation.simulation import Simulation, Totals
+from ddjax.types import Problem
+
+
+class EagerSimulation(Simulation):
+    """Simulation that runs each operation of a round at once, one device after another, on a single accelerator.
+
+    `print`, `breakpoint` and Python's control flow therefore work in a user's hooks. The results are those of
+    `Simulation` up to rounding. `advance` raises an `InputError` that names the first NaN.
+    """
+
+    def __init__(self, *arguments: Any, **options: Any):
+        with jax.disable_jit(), mute_debugging():
+            super().__init__(*arguments, **options | {"compiles_values": True, "inspects": False})
+
+    def _trace(self, state: Any) -> jax.stages.Traced:
+        """Trace a round or, if its hooks need real arrays, a stand-in with results of the same shapes."""
+        with jax.disable_jit(False), contextlib.suppress(Exception):
+            return super()._trace(state)
+        algorithm, key = self.algorithm, jax.random.key(0)
+        _, info = infer_shapes(algorithm.round, key, algorithm.init(key, self.problem), self.problem)
+        stand_in = jax.jit(lambda key, state, problem, values: (state, jax.tree.map(jnp.zeros_like, info)))
+        with jax.disable_jit(False):
+            return stand_in.trace(key, state, self.problem, self.hyperparameters)
+
+    def _compile(self, traced: jax.stages.Traced) -> None:
+        super()._compile(traced)
+        algorithm = self.algorithm
+
+        def init(key: jax.Array, problem: Problem, hyperparameters: Any) -> Any:
+            with _eagerly():
+                return algorithm.init(key, problem)
+
+        def advance(key: jax.Array, state: Any, totals: Totals, problem: Problem, _: Any, until: Any, timing: Any):
+            while state.round < until and not totals.failed.any():
+                arguments = jax.random.fold_in(key, state.round), state, problem
+                with _eagerly():
+                    state, info = algorithm.round(*arguments)
+                    if any(jnp.isnan(leaf).any() for leaf in jax.tree.leaves((state, info)) if leaf.dtype.kind == "f"):
+                        raise InputError(f"round {state.round}: {_find_first_nan(algorithm.round, arguments)}")
+                totals = totals.after(info, timing and timing.with_jitter(arguments[0]), self.message_bytes)
+            return state, totals
+
+        self._init, self._advance = init, advance  # type: ignore[assignment]
+
+
+@contextlib.contextmanager
+def _eagerly() -> Iterator[None]:
+    with jax.disable_jit(), explain_mistakes():
+        yield
+
+
+def _find_first_nan(round: Any, arguments: tuple) -> str:
+    """Repeat a round, and say where it first computes a NaN, or where a user's code first computes an infinity."""
+    for infinities in (True, False):
+        try:
+            with jax.debug_nans(True), jax.debug_infs(infinities), mute_debugging():
+                round(*arguments)
+        except FloatingPointError as error:
+            frames, operation = find_users_frames(error), str(error).partition("\n")[0].rpartition(" in ")[2]
+            kind = "an infinity" if "(inf)" in str(error) else "the first NaN"
+            if frames:
+                return (
+                    f"{kind} comes from the operation {operation} in "
+                    f"{quote_line(frames[-1][0].f_code.co_filename, frames[-1][1])}"
+                )
+            if not infinities:
+                inner = [entry for entry in traceback.extract_tb(error.__traceback__) if "/ddjax/" in entry.filename]
+                return (
+                    f"{kind} comes from the operation {operation} in ddjax's {inner[-1].name}; try a smaller learning "
+                    "rate"
+                )
+    return "the state holds a NaN that no operation of this round has computed"

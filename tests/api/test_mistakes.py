@@ -1,0 +1,182 @@
+"""What users of PyTorch write in a hook, and what ddjax answers."""
+
+import inspect
+import warnings
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import ddjax
+from ddjax.algorithms import ALGORITHMS, Variant, build_fedavg
+from ddjax.algorithms.fedavg import FEDERATED
+from ddjax.experiments import Settings, add_setting, build
+from ddjax.learning import LossTerm
+
+SMALL = {"algorithm": "mine", "devices": 3, "models": "linear", "rounds": 2}
+CALLS = [0]
+
+
+def register(**hooks):
+    ALGORITHMS.add(FEDERATED("mine", lambda population: build_fedavg(population, "mine", Variant(**hooks))))
+
+
+def count_calls(uploads):
+    CALLS[0] += 1
+    return uploads.weights ** CALLS[0]
+
+
+def assign(uploads):
+    uploads.weights[0] = 0
+
+
+def with_term(function):
+    return lambda clients: {"term": LossTerm(function)}
+
+
+def add_loop(clients, params, steps):
+    return params, [client.examples for client in clients]
+
+
+MISTAKES = {
+    "random number": ("aggregate", lambda uploads: uploads.weights + np.random.rand(), "parameter `key`"),
+    "random array": ("aggregate", lambda uploads: uploads.weights * np.random.rand(3), "parameter `key`"),
+    "counter": ("aggregate", count_calls, "`round`"),
+    "branch": ("aggregate", lambda uploads: uploads.weights if uploads.weights[0] > 0.2 else 0, "jnp.where"),
+    "loop over uploads": ("aggregate", lambda uploads: [upload for upload in uploads], "is not a list"),  # noqa: C416
+    "loop over clients": ("finish", add_loop, "is not a list"),
+    "difference": ("finish", lambda clients, params, steps: (params - clients.received, ()), "ddjax.stacked"),
+    "numpy": ("aggregate", lambda uploads: np.exp(uploads.losses), "use jax.numpy"),
+    "item": ("aggregate", lambda uploads: uploads.weights / uploads.losses.sum().item(), "--debug"),
+    "assignment": ("aggregate", assign, ".at[index].set"),
+    "detach": ("aggregate", lambda uploads: uploads.weights.detach(), "stop_gradient"),
+    "no pair": ("finish", lambda clients, params, steps: params, "the pair (parameters to send, memory)"),
+    "nothing": ("aggregate", lambda uploads: None, "weights [3] or the server's new parameters, but returned None"),
+    "stack": ("aggregate", lambda uploads: uploads.parameters, "with the shape [10], got [3, 10]"),
+    "update": ("aggregate", lambda uploads: jax.tree.map(lambda x: x.mean(0), uploads.updates), "not an update"),
+    "no device axis": ("init", lambda key, params, problem: ((), params), "a row for each of 3 devices"),
+    "arguments": ("aggregate", lambda updates, weights: weights, "must take 1 argument"),
+    "unknown option": ("local", lambda clients: {"loss": 0}, "keys among"),
+    "term per class": ("local", with_term(lambda batch, arrays: batch.outputs[:, :1]), "one number per example"),
+    "random term": ("local", with_term(lambda batch, arrays: batch.outputs[:, 0] * np.random.rand()), "`key`"),
+    "typo": ("aggregate", lambda uploads: uploads.wieghts, "no attribute 'wieghts'"),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*changes the Python variable")
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_mistake_gets_one_line_with_its_place_and_its_remedy(mistake):
+    name, hook, remedy = MISTAKES[mistake]
+    register(**{name: hook})
+    with pytest.raises(ddjax.InputError, match=r"^test_mistakes.py, line \d+[^\n]*$") as error:
+        build(**SMALL)
+    assert remedy in str(error.value).rpartition("`: ")[2]
+    lines, first = inspect.getsourcelines(hook)
+    line = int(str(error.value).split()[2].strip(",:"))
+    assert "term" in mistake or first <= line < first + len(lines)
+
+
+@pytest.mark.parametrize("way", range(3))
+def test_a_loss_of_pytorch_is_explained(way):
+    torch = pytest.importorskip("torch")
+    loss = (torch.nn.functional.mse_loss, torch.nn.CrossEntropyLoss(), lambda a, b: torch.tensor(a))[way]
+    register(local=with_term(lambda batch, arrays: loss(batch.outputs, batch.outputs)))
+    with pytest.raises(ddjax.InputError, match=r"test_mistakes.py, line \d+.*PyTorch cannot compute"):
+        build(**SMALL)
+
+
+def test_a_counter_that_changes_nothing_yet_is_reported():
+    rounds = []
+
+    def aggregate(uploads):
+        rounds.append(1)
+        return uploads.weights if len(rounds) < 100 else uploads.answered
+
+    register(aggregate=aggregate)
+    with pytest.warns(UserWarning, match="changes the Python variable `rounds`"):
+        build(**SMALL)
+
+
+def test_a_branch_on_an_added_setting_gives_the_same_in_train_and_sweep():
+    def mine(population, mu):
+        return build_fedavg(population, "mine", Variant(aggregate=lambda up: up.losses**mu if mu > 0 else up.ids))
+
+    add_setting("mu", 0.0, "Exponent.")
+    ALGORITHMS.add(FEDERATED("mine", mine, settings={"mu": "mu"}))
+    swept = ddjax.sweep(**SMALL, mu=[0.0, 9.0], verbose=False).query("round == 2").sort_values("mu")["loss"].tolist()
+    assert swept == [ddjax.train(**SMALL, mu=mu, verbose=False).summary["loss"] for mu in (0.0, 9.0)]
+    assert swept[0] != swept[1]
+
+
+def test_a_users_setting_replaces_a_newer_setting_of_ddjax():
+    received = []
+
+    def mine(population, deadline):
+        received.append(deadline)
+        return ddjax.fedavg(population)
+
+    add_setting("deadline", 3, "Rounds of patience.")
+    ALGORITHMS.add(FEDERATED("mine", mine, settings={"deadline": "deadline"}))
+    assert (Settings().deadline, build(**SMALL, deadline=5).problem.timing, set(received)) == (3, None, {5})
+
+
+def test_debug_shows_real_arrays_and_gives_the_same_results(capsys):
+    def term(batch, arrays):
+        print(f"term {batch.loss.mean()}")
+        return jnp.square(batch.outputs).mean(1)
+
+    def aggregate(uploads, round, key):
+        print(f"round {round}")
+        return uploads.losses + jax.random.uniform(key, (3,))
+
+    register(aggregate=aggregate, local=with_term(term))
+    compiled = ddjax.train(**SMALL, verbose=False).metrics
+    capsys.readouterr()
+    eager = ddjax.train(**SMALL, verbose=False, debug=True).metrics
+    lines = capsys.readouterr().out.splitlines()
+    assert (len(lines), lines[3], lines[7]) == (8, "round 0", "round 1")
+    assert 1 < float(lines[0].split()[1]) < 5
+    np.testing.assert_allclose(eager.iloc[:, :-2], compiled.iloc[:, :-2], rtol=1e-5, atol=1e-9)
+
+
+def test_debug_allows_python_numbers_and_names_the_first_nan():
+    def aggregate(uploads, round):
+        print(f"{uploads.losses[0].item():.3f}")
+        return jnp.sqrt(uploads.weights - round)
+
+    register(aggregate=aggregate)
+    with pytest.raises(
+        ddjax.InputError, match=r"round 2: the first NaN comes from the operation sqrt in test_mistakes"
+    ):
+        ddjax.train(**SMALL, verbose=False, debug=True)
+
+
+@pytest.mark.parametrize(("options", "text"), [
+    ({"algorithm": "fedprox"}, "fedprox equals fedavg"),
+    ({"algorithm": "dfedavgm"}, "dfedavgm equals dsgd"),
+    ({"algorithm": "fednova", "local_steps": 3}, "fednova equals fedavg"),
+    ({"algorithm": "fed_distill"}, "private_test=0.25"),
+    ({"algorithm": "ds_fl", "sharpening_temperature": 0.5}, "flattens the targets"),
+    ({"algorithm": "distillation", "models": "cnn"}, "augmented_distillation"),
+    ({"algorithm": "fedprox", "recommended": True}, None),
+    ({"algorithm": "ds_fl"}, None),
+])  # fmt: skip
+def test_a_run_warns_of_settings_that_defeat_its_algorithm(options, text):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        ddjax.train(**SMALL | {"rounds": 0} | options, verbose=False)
+    weaknesses = [str(warning.message) for warning in caught if "weak setting" in str(warning.message)]
+    assert [text in message for message in weaknesses] == [True] * bool(text)
+
+
+def test_recommended_settings_fill_only_what_the_user_leaves_open():
+    options = {"devices": 3, "models": "linear", "rounds": 0, "recommended": True, "verbose": False}
+    table = ddjax.sweep(**options, algorithm=["fedavg", "feddyn"], weight_decay=0.0).set_index("algorithm")
+    assert (table.loc["fedavg", "local_epochs"], table.loc["feddyn", "proximal_weight"]) == (5, 0.01)
+    assert not table["weight_decay"].any()
+    assert ddjax.train(**options | {"rounds": 1}, algorithm="fedavg", local_steps=1).summary["device_steps"] == 3
+    for name in ALGORITHMS.own:
+        ddjax.experiments.options.resolution.check_settings(
+            ddjax.experiments.options.recommended.apply_recommended(Settings(algorithm=name, recommended=True))
+        )
