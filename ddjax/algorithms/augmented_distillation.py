@@ -5,12 +5,13 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from ddjax.algorithms.parameter_exchange import merge_traffic, parameter_exchange
 from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, check_number
 from ddjax.learning import CLASSIFICATION, Population, round_keys
-from ddjax.learning.reference_phase import check_reference_batch, compute_teacher_outputs, soft_cross_entropy
+from ddjax.learning.reference_phase import check_reference_batch, compute_teacher_outputs
 from ddjax.learning.views import VIEWS, choose_views
 from ddjax.mixing.checks import check_mixing
 from ddjax.stacked import fill_missing
@@ -41,6 +42,7 @@ def augmented_distillation(
     *,
     reference_batch_size: int,
     distillation_weight: float = 10.0,
+    learning_rate: optax.ScalarOrSchedule = 0.0,
     temperature: float = 1.0,
     views: str = "",
     parameters_every: int = 0,
@@ -55,13 +57,19 @@ def augmented_distillation(
         private loss + ρ · cross-entropy of softmax(f_n(x) / 2T) with the targets Σ_m W[n, m] s_m.
 
     A device computes `s_n` in training mode, so that teachers and students normalize with the statistics of the same
-    minibatch. In regression, `s_n` are the predictions, and a tenth of the squared error replaces the cross-entropy.
+    minibatch; the views do not enter its running statistics. In regression, `s_n` are the predictions, and a tenth of
+    the squared error replaces the cross-entropy.
+
+    The weight `ρ` is lowered in a step that would overshoot the targets: with the KL divergence `D` from the targets
+    and the learning rate `η`, it is at most `2 D / (η ‖∇D‖²)`, the step that minimizes a quadratic `D`. One `ρ` then
+    suits models of very different curvature, such as a linear model beside a CNN.
 
     Args:
       population: the devices; their architectures may differ.
       mixer: aggregation rule that takes the place of the weighted sum over `m`.
       reference_batch_size: `b`, number of views in each round.
       distillation_weight: `ρ ≥ 0`.
+      learning_rate: `η`, the devices' learning rate, as a number or a schedule over rounds; with 0, `ρ` has no limit.
       temperature: `T`; the soft decisions have twice this temperature.
       views: `images` for random shifts, flips and CutMix, `mixtures` for linear combinations of two examples, or
         `plain` for unchanged examples. If empty, the shape and the dtype of the inputs decide.
@@ -91,16 +99,18 @@ def augmented_distillation(
 
     def compare(outputs: jax.Array, targets: jax.Array) -> jax.Array:
         if task is CLASSIFICATION:
-            return soft_cross_entropy(outputs / (_SOFTENING * temperature), targets)
+            return optax.losses.kl_divergence(jax.nn.log_softmax(outputs / (_SOFTENING * temperature)), targets)
         return task.loss(outputs, targets) / 10
 
     def as_student(learner: Learner) -> Learner:
         def gradient(key: jax.Array, params: PyTree, batch: Any, lesson: tuple, targets: jax.Array) -> tuple:
-            x, view_key = lesson
+            x, view_key, rate = lesson
             private, info = learner.gradient(key, params, batch)
             public, loss = learner.follow(compare, params, x, targets, None, view_key)
-            public = fill_missing(jax.tree.map(lambda g: distillation_weight * g, learner.trained(public)), public)
-            return jax.tree.map(jnp.add, private, public), StepInfo(info.loss, loss, targets)
+            slope = rate * optax.tree.norm(learner.trained(public), squared=True) + jnp.finfo(loss.dtype).tiny
+            weight = jnp.where(rate > 0, jnp.clip(2 * loss / slope, 0, distillation_weight), distillation_weight)
+            total = optax.tree.add_scale(learner.trained(private), weight, learner.trained(public))
+            return fill_missing(total, private), StepInfo(info.loss, loss, targets)
 
         return learner._replace(gradient=gradient)
 
@@ -126,7 +136,8 @@ def augmented_distillation(
         if task is CLASSIFICATION:  # compression and robust rules need not leave probability vectors
             targets = jnp.clip(targets, 0, 1)
             targets /= jnp.maximum(targets.sum(-1, keepdims=True), jnp.finfo(targets.dtype).tiny)
-        lesson: Any = x, keys.reference
+        rate = jnp.asarray(learning_rate(state.round) if callable(learning_rate) else learning_rate)
+        lesson: Any = x, keys.reference, rate
         devices, phase = students.train(keys.train, state.round, state.devices, problem, lesson, targets)
         states = state.exchange
         if exchange:
@@ -158,7 +169,14 @@ ALGORITHMS.add(
         augmented_distillation,
         settings={
             name: name
-            for name in ("reference_batch_size", "distillation_weight", "temperature", "views", "parameters_every")
+            for name in (
+                "reference_batch_size",
+                "distillation_weight",
+                "learning_rate",
+                "temperature",
+                "views",
+                "parameters_every",
+            )
         },
         uses=(*TRAINING, *MIXING, "parameter_mixing", "parameter_compressor"),
         refuses={"audit": "its attacker does not model soft decisions on random views"},

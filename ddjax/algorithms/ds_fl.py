@@ -29,7 +29,7 @@ def ds_fl(
     sends back `z = softmax(s̄ / T)`, where `s̄` is the mean of the soft decisions. According to the paper, the mean
     over devices with non-IID data has too much entropy; a small `T` reduces the entropy of the targets. The devices
     then train on these public examples to minimize the cross-entropy `−Σ z log softmax(f_n)`, where `f_n` are a
-    device's logits. Soft decisions are computed at temperature 1.
+    device's logits. Soft decisions are computed at temperature 1, in evaluation mode.
 
     In the paper, the server also trains its own model on `z`. The devices do not depend on that model, so it is left
     out. We know of no code by the authors.

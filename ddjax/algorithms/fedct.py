@@ -53,7 +53,7 @@ def fedct(population: Population) -> Algorithm:
     guesses, and the devices learn them.
 
     The minibatches are composed as in the authors' published `experiment.py`. The paper's pseudocode instead trains on
-    the union of `D_n` and `P_n`.
+    the union of `D_n` and `P_n`. Devices label the public examples in evaluation mode.
 
     Args:
       population: the devices; their architectures may differ.

@@ -35,7 +35,8 @@ def feddf(
     Devices do not need the reference set. Every device predicts with the server's model of its architecture.
 
     The authors take up to 10,000 distillation steps per round, with early stopping based on the accuracy on labelled
-    validation data. Here, the server has no labels, and distills for a fixed number of epochs.
+    validation data. Here, the server has no labels, and distills for a fixed number of epochs. As in their code,
+    teachers are in evaluation mode and the student is in training mode.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.

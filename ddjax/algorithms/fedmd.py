@@ -42,7 +42,8 @@ def fedmd(
     In their experiments, the private and the public data have different classes (CIFAR-10 and CIFAR-100). Here,
     pretraining needs a reference set that is drawn from the training data. In the authors' code, the digest and revisit
     phases have separate optimizer states. Here, the phases share one state, which makes no difference with `sgd`. The
-    authors' models have dropout and batch normalization.
+    authors' models have dropout and batch normalization. As in their code, devices compute the logits that they send in
+    evaluation mode.
 
     Args:
       population: the devices; their architectures may differ.

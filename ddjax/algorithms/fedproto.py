@@ -69,7 +69,8 @@ def fedtgp(
     the server's prototype of the same class be the nearest one by a margin. To set the margin, the server averages the
     received prototypes by class, and measures the distance from each average to the nearest other average. As in the
     authors' code, the margin is the largest of these distances. The authors run 100 epochs at the server, with the
-    devices' learning rate.
+    devices' learning rate. In the benchmark library HtFLlib, a device computes its prototypes with the model that it
+    stored before its local steps, so they are one round old; here, they come from the model after these steps.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.

@@ -23,8 +23,8 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
     with equal weights. A device predicts with its own model.
 
     The targets of the KL term are the other model's predictions in evaluation mode, and no gradient flows through them.
-    The benchmark library HtFLlib divides the divergence by the number of classes, and lets gradients flow through the
-    targets.
+    The benchmark library HtFLlib divides the divergence by the number of classes, lets gradients flow through the
+    targets, and clips the gradients of both models to the norm 10.
 
     Args:
       population: the devices, which must all have the same proxy model (see `learning.with_proxy`).

@@ -100,7 +100,7 @@ def idkd(
     The authors' code uses `msp` with the threshold 0.98. That code has a function to calibrate the threshold, but never
     calls it. If several devices label an example, the authors take the soft decision of the neighbour with the most
     examples of the labelled class. They renew the labels every five epochs during the last 60 of 300 epochs, and they
-    run D-SGD with quasi-global momentum.
+    run D-SGD with quasi-global momentum. Devices label the public examples in evaluation mode.
 
     Args:
       population: devices of one architecture.

@@ -46,7 +46,7 @@ def kt_pfl(
     device `m`. For each device, the objective is `mean_b ‖s_n − Σ_m c[n, m] s_m‖² + ρ Σ_m (c[n, m] − 1 / N)²`. The
     server sets negative coefficients to 0 and divides the coefficients of each device by their sum. It sends device `n`
     the mixture `z_n = Σ_m c[n, m] s_m`. The devices train on these public examples to minimize the cross-entropy
-    `−Σ z_n log s_n`. Soft decisions are computed at temperature 1.
+    `−Σ z_n log s_n`. Soft decisions are computed at temperature 1, in evaluation mode.
 
     In the authors' code, the distances are means over classes, the server's step size adapts from round to round, and
     the new coefficients are `softmax(5 c)`. That code also distills before the local steps, and uses a temperature.

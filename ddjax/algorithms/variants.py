@@ -178,31 +178,32 @@ class Hooks(NamedTuple):
         """Make the error for a hook that is written wrongly."""
         return InputError(f"{locate_function(getattr(self.variant, name))}: the hook {name} {text}")
 
-    def check_like(self, name: str, what: str, result: PyTree, expected: PyTree) -> PyTree:
+    def check_like(self, name: str, content: str, result: PyTree, expected: PyTree) -> PyTree:
         """Return `result`, a hook's value for `what`, if it has the structure and the shapes of `expected`."""
         actual, required = _list_shapes(result), _list_shapes(expected)
         if jax.tree.structure(result) == jax.tree.structure(expected) and actual == required:
             return result
         if not (wrong := [path for path in required if path in actual and actual[path] != required[path]]):
-            raise self.refuse(name, f"must return {what} as {_outline(expected)}, but returned {_outline(result)}")
+            raise self.refuse(name, f"must return {content} as {_outline(expected)}, but returned {_outline(result)}")
         raise self.refuse(
-            name, f"must return {what}{wrong[0]} with the shape {required[wrong[0]]}, got {actual[wrong[0]]}"
+            name, f"must return {content}{wrong[0]} with the shape {required[wrong[0]]}, got {actual[wrong[0]]}"
         )
 
-    def check_rows(self, name: str, what: str, result: PyTree, count: int, remedy: str = "") -> PyTree:
+    def check_rows(self, name: str, content: str, result: PyTree, count: int, remedy: str = "") -> PyTree:
         """Return `result`, a hook's value for `what`, if each of its arrays has `count` rows."""
         for path, shape in _list_shapes(result).items():
             if shape[:1] != [count]:
                 raise self.refuse(
                     name,
-                    f"must return {what}{path} with a row for each of {count} devices, got the shape {shape}{remedy}",
+                    f"must return {content}{path} with a row for each of {count} devices, got the shape "
+                    f"{shape}{remedy}",
                 )
         return result
 
-    def check_pair(self, name: str, what: str, result: Any) -> Any:
+    def check_pair(self, name: str, content: str, result: Any) -> Any:
         """Return a hook's `result` if it is a pair."""
         if not (isinstance(result, tuple | list) and len(result) == 2):
-            raise self.refuse(name, f"must return the pair ({what}), but returned {_outline(result)}")
+            raise self.refuse(name, f"must return the pair ({content}), but returned {_outline(result)}")
         return result
 
     def init(self, key: jax.Array, params: PyTree, problem: Problem, devices: int) -> tuple[PyTree, PyTree]:

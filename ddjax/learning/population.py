@@ -438,14 +438,14 @@ def _compute_term(loss: Callable, arrays: PyTree, seen: Activations) -> jax.Arra
     return values
 
 
-def _check_result(function: Callable, what: str, result: PyTree, expected: PyTree) -> PyTree:
+def _check_result(function: Callable, content: str, result: PyTree, expected: PyTree) -> PyTree:
     """Return the `result` of a user's function, unless it has another structure or other shapes than `expected`."""
     with contextlib.suppress(ValueError, TypeError):
         filled = result is not None and fill_missing(result, expected)
         if jax.tree.all(jax.tree.map(lambda a, b: jnp.shape(a) == b.shape, filled, expected)):
             return filled
     raise InputError(
-        f"{locate_function(function)}: this function must return {what}, with the shapes that it was given"
+        f"{locate_function(function)}: this function must return {content}, with the shapes that it was given"
     )
 
 

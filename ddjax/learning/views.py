@@ -45,12 +45,16 @@ def draw_image_views(key: jax.Array, problem: Problem, count: int) -> jax.Array:
     return jnp.where(expand_like(rows[:, :, None] & columns[:, None], x), jnp.roll(x, 1, 0), x)
 
 
-def choose_views(problem: Problem, audio: bool = False) -> str:
-    """Return the name of the views that suit the inputs; `audio` says whether these are spectrograms."""
+def choose_views(problem: Problem, shifts_help: bool = True) -> str:
+    """Return the name of the views that suit the inputs.
+
+    `shifts_help` is false for spectrograms, which must not be flipped, and for models without convolutions, to which a
+    shifted image is a different example.
+    """
     _, *shape = problem.reference.shape
     if jnp.issubdtype(problem.reference.dtype, jnp.integer):
         return "plain"
-    return "images" if not audio and len(shape) in (2, 3) and min(shape[:2]) >= _SMALLEST_IMAGE else "mixtures"
+    return "images" if shifts_help and len(shape) in (2, 3) and min(shape[:2]) >= _SMALLEST_IMAGE else "mixtures"
 
 
 VIEWS.add(Entry("images", lambda: draw_image_views))

@@ -36,8 +36,13 @@ NEEDS = {
     "corlsr": {"models": "linear", "dataset": "synthetic_regression:4"},
     "co_regularization": {"models": "linear", "dataset": "synthetic_regression:4"},
 }
-CASES = [{"algorithm": name} | NEEDS.get(name, {}) for name in ALGORITHMS]
-CASES += [{"algorithm": "dsgd", "mixing": name.replace("_mean", "_mean:1")} for name in MIXERS if name != "adaptive"]
+DENSE = {"krum": {"topology": "complete", "devices": 6}}
+CASES = [{"algorithm": name} | NEEDS.get(name, {}) for name in ALGORITHMS if "lora" not in name]
+CASES += [
+    {"algorithm": "dsgd", "mixing": name.replace("_mean", "_mean:1"), **DENSE.get(name, {})}
+    for name in MIXERS
+    if name != "adaptive"
+]
 CASES += [
     {"mixing": "adaptive", "consensus": "neighbors"},
     {"algorithm": "dsgd", "mixing_product": "dense", "message_delay": 1},

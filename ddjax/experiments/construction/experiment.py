@@ -27,6 +27,7 @@ from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population, calibrate_dp_noise
 from ddjax.learning.views import choose_views
+from ddjax.models import MODELS
 from ddjax.networks import Topology
 from ddjax.registry import Registry
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
@@ -189,7 +190,9 @@ def _build_experiment(
             facts["notes"] = [*facts["notes"], f"each text gets the prefix {model['prefix']!r}, which {name} asks for"]
     entering("compiling")
     if "views" in entry.taken and not effective.views and "views" not in ADDED_SETTINGS:
-        effective = dataclasses.replace(effective, views=choose_views(problem, "sample_rate" in facts["inputs"]))
+        convolutional = all(MODELS[group.model].convolutional for group in groups)
+        views = choose_views(problem, convolutional and "sample_rate" not in facts["inputs"])
+        effective = dataclasses.replace(effective, views=views)
         resolved = resolved._replace(settings=effective)
     outputs, black = facts["outputs"], factory.black_pixel(facts)
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)

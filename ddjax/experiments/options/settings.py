@@ -606,7 +606,7 @@ class Settings:
     views: str = _distillation(
         "",
         "Random views of the reference examples on which devices teach each other. Default: images (shifts, flips and "
-        "CutMix) for images, plain for tokens, and otherwise mixtures of two examples.",
+        "CutMix) if all models are CNNs on images, plain for tokens, and otherwise mixtures of two examples.",
         kw_only=True,
         yields=True,
         registry=VIEWS,
