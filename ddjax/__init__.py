@@ -77,7 +77,7 @@ from ddjax.types import (
 from ddjax.version import __version__ as __version__
 
 if TYPE_CHECKING:
-    from ddjax.api.functions import sweep, train
+    from ddjax.api.functions import report, sweep, train
     from ddjax.experiments.runner import Callback, RunState
     from ddjax.experiments.trained.run import load_run
 else:
@@ -86,6 +86,7 @@ else:
         "Callback": "ddjax.experiments.runner",
         "RunState": "ddjax.experiments.runner",
         "load_run": "ddjax.experiments.trained.run",
+        "report": "ddjax.api.functions",
         "sweep": "ddjax.api.functions",
         "train": "ddjax.api.functions",
     }
@@ -182,6 +183,7 @@ __all__ = [
     "qffl",
     "quasi_global_momentum",
     "relaysgd",
+    "report",
     "run",
     "scaffold",
     "server",

@@ -1,4 +1,4 @@
-"""The functions `ddjax.train` and `ddjax.sweep`."""
+"""The functions `ddjax.train`, `ddjax.sweep` and `ddjax.report`."""
 
 import contextlib
 import inspect
@@ -17,7 +17,7 @@ from ddjax.cli import signals
 from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import Field, builtin_fields
+from ddjax.experiments.options.fields import Field, builtin_fields, stored_name
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, MetricsLogger
 from ddjax.experiments.stopwatch import Clock
@@ -29,6 +29,8 @@ from ddjax.registry import bound_objects
 
 if TYPE_CHECKING:
     import pandas as pd
+
+    from ddjax.experiments.reports.collection import Report
 
 
 def _say(text: str) -> None:
@@ -167,6 +169,7 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
     """
     import pandas as pd  # slow to import, and `train` needs neither
 
+    from ddjax.experiments.reports.sources import attach_sweep_files
     from ddjax.experiments.sweeps.course import run_sweep
 
     _refuse_positional("sweep", positional)
@@ -189,7 +192,40 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
             if not (folder / "results.parquet").exists():
                 raise
             warnings.warn("the sweep was interrupted; the table has only the finished runs", stacklevel=2)
-        return pd.read_parquet(folder / "results.parquet")
+        return attach_sweep_files(pd.read_parquet(folder / "results.parquet"), folder, permanent=bool(folders))
+
+
+def report(*results: Any, x: str = "", target_accuracy: float | Sequence[float] = ()) -> "Report":
+    """Compare runs over their seeds, in tables and figures that are ready for a paper.
+
+    Args:
+      *results: tables that `sweep` returned, runs that `train` returned, the folders of either, or lists of these. A
+        run that occurs several times counts once. You may filter the rows of a table first.
+      x: numeric setting whose values become the columns of the table and the panels of a figure; by default, the number
+        of devices if it varies, and otherwise the first numeric setting that does.
+      target_accuracy: mean accuracies; the report gives the traffic needed to reach each.
+
+    Returns:
+      A `Report`, which a notebook displays. Its methods `table`, `latex`, `markdown` and `figure` return one table or
+        figure each, and `save` writes them all, with an HTML page.
+
+    Raises:
+      InputError: the results cannot be read, or they mix classification and regression.
+
+    Examples:
+      >>> results = ddjax.sweep(algorithm=["local", "dsgd"], models="linear", devices=4, rounds=10, verbose=False)
+      >>> ddjax.report(results).table(metric="bytes").index.tolist()
+      ['Local training', 'D-SGD']
+    """
+    from ddjax.experiments.reports.collection import Report  # slow to import
+    from ddjax.experiments.reports.read import read_sweeps
+
+    sources = [source for item in results for source in (item if isinstance(item, list | tuple) else [item])]
+    if not sources:
+        raise InputError("ddjax.report needs results: what ddjax.sweep or ddjax.train returned, or their folders")
+    targets = ",".join(map(str, target_accuracy if isinstance(target_accuracy, list | tuple) else [target_accuracy]))
+    with errors_in_keywords():
+        return Report(read_sweeps(sources), stored_name(x), Settings(target_accuracy=targets).target_accuracies())
 
 
 def _document_keywords(function: Any, settings: Mapping[str, Field]) -> None:

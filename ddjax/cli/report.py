@@ -1,9 +1,9 @@
-"""Report on sweeps: a self-contained HTML page, and the same figures and tables as files for papers.
+"""Report on sweeps or runs: a self-contained HTML page, and the same figures and tables as files for papers.
 
     ddjax report SWEEP_DIR... --output=FOLDER
 
 The command writes into --output: report.html, which is self-contained and works offline, each figure as PDF and PNG,
-and each table as LaTeX.
+and each table as LaTeX. The main table, table.tex, also comes as Markdown and CSV.
 
 A *curve* is one combination of the settings that vary, apart from the seed and the setting on the x axis (called x
 below). A figure shows the mean over the curve's seeds with its 95 % t-interval. A curve's label omits a flag if its
@@ -46,6 +46,17 @@ class ReportSettings:
         "Numeric flag on the x axis; by default, devices if it has several values, otherwise the first numeric flag "
         "that has several.",
     )
+    rows: str = _report("", "Comma-separated flags that tell the rows of the main table apart; default algorithm.")
+    columns: str = _report(
+        "", "Comma-separated flags that tell its columns apart; by default, --x and those of the data and of privacy."
+    )
+    metric: str = _report(
+        "",
+        "Column of results.csv that the main table shows, after the last round; by default, the mean accuracy or "
+        "squared error. rounds, bytes and time give the cost of reaching the highest --target_accuracy.",
+    )
+    spread: str = _report("std", "Spread over seeds in the main table: std, or ci for the 95 % t-interval.")
+    width: str = _report("column", "Width of the figures: column (3.25 inches), page (6.75 inches), or inches.")
 
 
 def run_report(command_line: CommandLine) -> None:
@@ -59,7 +70,10 @@ def run_report(command_line: CommandLine) -> None:
     folders = [Path(argument).expanduser() for argument in arguments]
     output = Path(settings.output).expanduser() if settings.output else folders[0] / "report"
     goals = Settings(target_accuracy=settings.target_accuracy).target_accuracies()
-    page = write_report(folders, output, settings.x, goals, say=print)
+    options = {
+        name: value for name in ("rows", "columns", "metric", "spread", "width") if (value := getattr(settings, name))
+    }
+    page = write_report(folders, output, settings.x, goals, say=print, **options)
     print(f"written to {page}")
 
 

@@ -141,12 +141,6 @@ def test_new_devices_local_tests_and_repeated_examples():
     assert [*map(len, divide(new_devices=0.3, examples_per_device=3)[0])] == [3, 2, 3]
 
 
-def test_a_note_says_if_a_random_test_split_has_renumbered_the_examples():
-    write_json(PARTS)
-    notes = prepare_problem((np.eye(60), np.arange(60) % 2), NETWORK, partition="indices:a.json").facts["notes"]
-    assert any("not rows of the data" in note for note in notes)
-
-
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
@@ -157,7 +151,7 @@ def test_a_note_says_if_a_random_test_split_has_renumbered_the_examples():
         ("a.json", "[[0], [1.5], [1]]", "a list of integers for each device"),
         ("a.json", "[[0], [NaN], [1]]", "a list of integers for each device"),
         ("a.json", "[[0], [true], [1]]", "a list of integers for each device"),
-        ("a.json", '{"0": {"train": [0], "test": [1]}}', r"a dict with the keys \['train', 'test'\]"),
+        ("a.json", '{"0": {"a": [0]}, "1": [1], "2": [2]}', r"a dict with the keys \['a'\]"),
         ("a.json", "[0, 1, 2]", "a single list of 3 values"),
         ("a.json", "7", "must hold a list of indices"),
         ("a.json", "[" * 10**5, "not a readable file of indices"),

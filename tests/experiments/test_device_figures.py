@@ -16,7 +16,7 @@ from ddjax.cli import plots
 from ddjax.errors import InputError
 from ddjax.experiments import build
 from ddjax.experiments.figures import line_figure, run_figures
-from ddjax.experiments.figures.figure_style import COLORS, STYLES, Figure, choose_looks
+from ddjax.experiments.figures.figure_style import COLORS, MARKERS, STYLES, Figure, choose_looks
 from ddjax.experiments.figures.layouts import graph_layout
 from ddjax.experiments.figures.network_figure import (
     Links,
@@ -210,18 +210,16 @@ def test_rounds_that_are_shown():
     assert pick_rounds_to_draw([0, 3, 6, 9]) == [0, 3, 6, 9]
 
 
-def test_an_algorithm_looks_the_same_in_every_report(tmp_path):
-    assert len(set(choose_looks([(name, "") for name in ALGORITHMS]))) == len(list(ALGORITHMS))
-    few, many = ["dsgd", "local"], ["local", "fedavg", "choco", "distillation", "dsgd", "mine"]
-    of_few, of_many = (dict(zip(names, choose_looks([(n, "") for n in names]), strict=True)) for names in (few, many))
-    assert {name: of_many[name] for name in few} == of_few
-    variants = [("distillation", "consensus=tracking"), ("distillation", ""), *((f"x{n}", "") for n in range(20))]
-    found = choose_looks(variants)
-    assert found[1] == of_many["distillation"]
-    assert len(set(found)) == len(variants) < len(COLORS) * len(STYLES)
+def test_curves_differ_in_colour_and_also_without_it(tmp_path):
+    names = ["fedavg", "fedprox", "scaffold", "fednova", "fedavgm", "local", "mine", *ALGORITHMS][
+        : len(COLORS) * len(STYLES)
+    ]
+    looks = choose_looks([(name, "") for name in names])
+    assert len({(MARKERS[look % len(MARKERS)], STYLES[look // len(COLORS)]) for look in looks}) == len(names)
+    for count in range(1, len(COLORS) + 1):
+        assert len({look % len(COLORS) for look in choose_looks([(name, "") for name in names[:count]])}) == count
     _, whole, _ = summed_up(make_sweep(tmp_path / "whole"))
     assert whole.looks[:3] == choose_looks([(name, "") for name in ("local", "dsgd", "distillation")])
-    assert len(set(whole.looks)) == 4
 
 
 @pytest.mark.parametrize("logarithmic", ["", "y"])

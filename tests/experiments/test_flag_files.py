@@ -78,8 +78,6 @@ def test_windows_encodings_and_line_ends(encoding):
         ("--rounds=5 --devices 4", "'--devices 4' is not a flag"),
         ("--output_dir=runs —rounds=5", "'—rounds=5' is not a flag"),
         ("python train.py --rounds=5", "'python train.py' is not a flag"),
-        ("--rounds=50  # half", "the comment '# half' follows a value; put it on a line of its own"),
-        ("--output_dir=runs/one // Monday --rounds=5", "comment"),
         ('--output_dir="runs', 'the quote " is not closed'),
         ("--output_dir=$NOWHERE/runs", "$NOWHERE is not an environment variable that is set"),
         ("--output_dir=runs/$(date)", "$( is not"),

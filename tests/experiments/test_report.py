@@ -375,7 +375,10 @@ def test_what_a_report_leaves(reported):
     figures = [f"{name}_vs_devices" for name in ("accuracy", "worst_device", "disagreement", "time")]
     figures += ["bytes_to_target_vs_devices-target=0.5"]
     figures += [f"accuracy_vs_{name}-devices={x}" for name in ("rounds", "bytes") for x in (4, 8, 16)]
-    texts = [f"{name}.tex" for name in ("results", "failures", "settings", "origins")]
+    texts = [f"{name}.tex" for name in ("table", "results", "failures", "settings", "origins")] + [
+        "table.md",
+        "table.csv",
+    ]
     assert there == {"report.html", *texts, *(f"{name}.{kind}" for name in figures for kind in ("pdf", "png"))}
     assert (reported / "accuracy_vs_devices.pdf").read_bytes().startswith(b"%PDF")
     text = (reported / "report.html").read_text()

@@ -275,3 +275,13 @@ def test_validation_that_cannot_be_is_refused(choices, message):
     dataset = data.Dataset(x[:50], np.arange(50, dtype=np.int32) % 2, x[50:], np.zeros(10, np.int32), 2)
     with pytest.raises(InputError, match=message):
         prepare_problem(dataset, build_topology("ring", 3).network, **choices)
+
+
+def test_the_cheapest_way_to_a_target_is_selected():
+    """A small learning rate meets the target in round 6 and ends higher; a large one meets it in round 3."""
+    scores = {0.1: (0.3, 0.9), 0.3: (0.7, 0.75), 1.0: (0.1, 0.2)}
+    for target, rate, rounds in ((0.6, 0.3, 3), (0.8, 0.1, 6), (0.95, 0.1, math.inf)):
+        cells = planned(*TINY, "--algorithm=dsgd", "--learning_rate=1,0.3,0.1", f"--target_accuracy={target}")
+        table = results(cells, lambda cell: scores[cell.settings.learning_rate])
+        best = selection.choose_best_settings(cells, table, "rounds_to_target", SweepSettings())[-1]
+        assert (best.picked, best.value) == ({"learning_rate": rate}, rounds)

@@ -57,7 +57,7 @@ def kind_of(data: Any) -> str:
     if isinstance(data, tuple | list) and len(data) == 2:
         if any(isinstance(part, str | os.PathLike) for part in data):
             return type(data).__name__
-        if _are_arrays(data):
+        if _are_arrays(data) or (isinstance(data, tuple) and any(map(_is_single, data))):
             return "arrays"
         return "pair of datasets" if isinstance(data, tuple) else "list"
     return type(data).__name__

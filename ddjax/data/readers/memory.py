@@ -107,13 +107,11 @@ def open_inputs(data: Any) -> Splits:
     `data` is an array, a list of texts, or a dataset such as a DataFrame. It need not contain targets.
     """
     labeled = isinstance(data, tuple) and len({getattr(array, "shape", None) for array in data}) > 1  # (x, y)
-    clients = is_per_device(data) and any(kind_of(part) != "arrays" or isinstance(part, tuple) for part in data)
-    if (
-        labeled
-        or clients
-        or isinstance(data, Mapping)
-        or kind_of(data) in {*DATASET_KINDS, "IterableDataset"} - {"arrays"}
-    ):
+    datasets = {*DATASET_KINDS, "IterableDataset"} - {"arrays"}
+    clients = is_per_device(data) and any(
+        kind_of(part) in datasets or isinstance(part, tuple | Mapping) for part in data
+    )
+    if labeled or clients or isinstance(data, Mapping) or kind_of(data) in datasets:
         return _collect(data, unlabeled=True).splits("")
     examples = Examples("the new examples", to_numpy(data, batched=True))
     return Splits(examples.path, {"train": lambda: examples})

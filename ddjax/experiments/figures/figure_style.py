@@ -11,7 +11,6 @@ import sys
 import tempfile
 import threading
 import warnings
-import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -41,6 +40,7 @@ from matplotlib.lines import Line2D
 __all__ = [
     "AXES",
     "COLORS",
+    "MARKERS",
     "STYLES",
     "Artist",
     "Axes",
@@ -62,24 +62,11 @@ __all__ = [
 
 # Okabe and Ito's colours, which colour-blind readers can tell apart.
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
-STYLES: tuple[Any, ...] = (  # one per pass through the colours
-    *("-", "--", "-.", (0, (3, 1, 1, 1, 1, 1)), ":"),
-    *((0, (8, 2)), (0, (8, 2, 1, 2)), (0, (1, 3))),
-)
-# The algorithms of each colour, in the order of line styles. Algorithms that are often compared differ in colour.
-_ALGORITHMS_BY_COLOR = (
-    ("distillation", "fedct_neighbors", "idkd", "def_kt", "cmfd", "fed_distill"),
-    ("dsgd", "exact_diffusion", "gradient_tracking", "local_dsgd", "tree_dsgd", "dfedavgm", "fedtgp", "fedyogi"),
-    ("fedavg", "scaffold", "fedprox", "dynamic_averaging", "lg_fedavg", "fedavgm", "fedsam"),
-    ("dual_distillation", "push_sum", "relaysgd", "corlsr", "fedproto", "fednova", "dfedsam"),
-    ("choco", "gossip", "co_regularization", "ditto", "ditto_neighbors", "fedgh", "feddyn", "quasi_global_momentum"),
-    ("server_distillation", "fedmd", "ds_fl", "fedct", "fedbn", "feddf", "fedadam", "fedper"),
-    ("local", "centralized", "kt_pfl", "fedrep", "deprl", "fml", "moon"),
-)
-_LOOK_OF_ALGORITHM = {
-    name: color + len(COLORS) * style
-    for color, names in enumerate(_ALGORITHMS_BY_COLOR)
-    for style, name in enumerate(names)
+STYLES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (3, 1, 1, 1, 1, 1)), (0, (8, 2)), (0, (8, 2, 1, 2)), (0, (1, 3)))
+MARKERS = "osD^vPX"  # one per colour, for print without colours
+_USUAL_COLORS = {
+    **{"augmented_distillation": 0, "distillation": 0, "dsgd": 1, "fedavg": 2, "dual_distillation": 3},
+    **{"choco": 4, "server_distillation": 5, "local": 6},
 }
 AXES = {"accuracy": ("accuracy", "linear"), "mse": ("MSE", "log")}  # metric → name and scale
 # Fonts of Linux, macOS and Windows with Chinese, Japanese and Korean characters, which Matplotlib's own font lacks.
@@ -92,28 +79,22 @@ FONTS = (
 
 
 def choose_looks(curves: Sequence[tuple[str, str]]) -> list[int]:
-    """Choose a colour and a line style for each curve of a figure, encoded as one integer, its "look".
+    """Choose a colour, a marker and a line style for each curve of a figure, encoded as one integer, its "look".
 
-    Look `k` has colour `k % 7` and line style `k // 7`. A built-in algorithm has a fixed look, which goes to its curve
-    with the shortest description. Every other curve gets an unused look. Where possible, that look depends only on the
-    curve's algorithm and description, so that it is usually the same in every figure.
+    Look `k` has the colour and the marker `k % 7`, and the line style `k // 7`. No colour is used twice before all are
+    used, and no two of up to 56 curves have both the same marker and the same line style. Common algorithms get their
+    usual colour if it is free.
 
     Args:
       curves: the algorithm of each curve, and a description of its settings, which is empty for the defaults.
     """
-    order = sorted(range(len(curves)), key=lambda curve: (len(curves[curve][1]), curves[curve], curve))
-    look_of: dict[int, int] = {}
-    for curve in order:
-        look = _LOOK_OF_ALGORITHM.get(curves[curve][0])
-        if look is not None and look not in look_of.values():
-            look_of[curve] = look
-    for curve in order:
-        if curve not in look_of:
-            start = zlib.crc32("\0".join(curves[curve]).encode()) % len(COLORS)
-            rows = range(0, len(COLORS) * len(STYLES), len(COLORS))
-            free = (row + (start + step) % len(COLORS) for row in rows for step in range(len(COLORS)))
-            look_of[curve] = next((look for look in free if look not in look_of.values()), start)
-    return [look_of[curve] for curve in range(len(curves))]
+    uses, looks = [0] * len(COLORS), {}
+    for curve in sorted(range(len(curves)), key=lambda n: (curves[n][0] not in _USUAL_COLORS, len(curves[n][1]))):
+        usual = _USUAL_COLORS.get(curves[curve][0])
+        color = min(range(len(COLORS)), key=lambda color: (uses[color], color != usual))
+        looks[curve] = color + len(COLORS) * ((color % 4 + uses[color]) % len(STYLES))
+        uses[color] += 1
+    return [looks[curve] for curve in range(len(curves))]
 
 
 def metric_label(metric: str, evaluated_on: Iterable[str]) -> str:

@@ -1,16 +1,19 @@
 """Figures of a report: curves with their intervals, as SVG for a page, and as PDF and PNG for papers."""
 
+import contextlib
 import io
 import math
 import re
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from ddjax.errors import InputError
 from ddjax.experiments.figures.figure_style import (
     COLORS,
+    MARKERS,
     STYLES,
     Artist,
     Axes,
@@ -21,17 +24,22 @@ from ddjax.experiments.figures.figure_style import (
     escape_mathtext,
     set_log_ticks,
 )
+from ddjax.experiments.formatting.titles import label_title
 
-_MARKERS = "osD^vP*X"  # one marker more than colours, so that few curves share both
-_DASHES = ("none", "6 3", "7 3 2 3", "7 2 2 2 2 2", "2 3", "12 3", "12 3 2 3", "2 6")  # `STYLES`, for SVG
+_DASHES = ("none", "6 3", "7 3 2 3", "2 3", "7 2 2 2 2 2", "12 3", "12 3 2 3", "2 6")  # `STYLES`, for SVG
+_WIDTHS = {"column": 3.25, "page": 6.75}  # inches, as in the template of ICML
+_FRACTIONS = re.compile("accuracy|F1|AUC|success rate")
 _MAX_STRETCH = 0.5  # how far intervals may stretch an axis beyond the seeds' values, as a fraction of the values' range
 _RC: dict[Any, Any] = {
     "font.size": 8,
     "axes.labelsize": 8.5,
+    "axes.titlesize": 8.5,
     "legend.fontsize": 8,
     "lines.linewidth": 1.2,
     "lines.markersize": 3.5,
     "pdf.fonttype": 42,  # TrueType, which publishers require
+    "ps.fonttype": 42,
+    "savefig.dpi": 300,
 }
 
 
@@ -114,46 +122,109 @@ def legend_swatch(look: int) -> str:
     return f'<svg viewBox="0 0 28 8" aria-hidden="true">{path}</svg>'
 
 
-def draw_panel(panel: Panel, names: Sequence[str], looks: Sequence[int] | None = None) -> Drawing:
-    """Draw a figure; the same input gives the same bytes.
+class _PaperFigure(Figure):
+    """Figure that embeds TrueType fonts whatever the user's configuration, and that a notebook displays."""
+
+    def savefig(self, *arguments: Any, **options: Any) -> None:
+        with default_style(_RC):
+            super().savefig(*arguments, **options)
+
+    def _repr_png_(self) -> bytes:
+        return figure_bytes(self, dpi=150)
+
+
+def parse_width(width: str | float) -> float:
+    """Return the inches of a figure's width, which is `column`, `page` or a number; raise `InputError` otherwise."""
+    with contextlib.suppress(TypeError, ValueError):
+        if 2 <= (inches := float(_WIDTHS.get(str(width), width))) <= 20:
+            return inches
+    raise InputError(f"width must be column, page, or a number of inches from 2 to 20, got {width!r}")
+
+
+def draw_figure(
+    panels: Mapping[str, tuple[Panel, Sequence[str]]], looks: Mapping[str, int], width: str | float = "column"
+) -> Figure:
+    """Draw panels side by side, with one legend below them.
+
+    Args:
+      panels: title → the panel, and the names of its curves, indexed by `Line.curve`.
+      looks: name of a curve → the number of its colour, marker and line style (see `choose_looks`).
+      width: width of the figure; see `parse_width`.
+    """
+    with default_style(_RC):
+        fig, handles = _draw_panels(panels, looks, parse_width(width))
+        _add_legend(fig, handles)
+    return fig
+
+
+def _draw_panels(
+    panels: Mapping[str, tuple[Panel, Sequence[str]]], looks: Mapping[str, int], inches: float
+) -> tuple[Figure, dict[str, Line2D]]:
+    """Return the figure without a legend, and the line that represents each curve."""
+    rows = math.ceil(len(panels) / max(1, int(inches / 1.6)))
+    columns = math.ceil(len(panels) / rows)
+    fig = _PaperFigure(figsize=(inches, rows * min(2.6, 0.5 * inches / columns + 0.9)), layout="constrained")
+    handles = {}
+    for number, (title, (panel, names)) in enumerate(panels.items()):
+        axis = fig.add_subplot(rows, columns, number + 1)
+        for line in panel.lines:
+            handles[names[line.curve]] = _draw_line(axis, line, looks[names[line.curve]], panel)
+        if panel.scatter:
+            values = np.concatenate([[*line.x, *line.mean] for line in panel.lines])
+            axis.plot([values.min(), values.max()], [values.min(), values.max()], color="#888888", linewidth=0.8)
+        _set_scales(axis, panel, note_cuts=not title)
+        letters = int(17 * inches / columns)
+        axis.set_xlabel(textwrap.fill(panel.labels[0], letters))
+        axis.set_ylabel("" if number % columns else panel.labels[1])
+        axis.set_title(escape_mathtext(textwrap.fill(title, letters)))
+        axis.grid(alpha=0.3)
+    return fig, handles
+
+
+def _add_legend(fig: Figure, handles: Mapping[str, Line2D]) -> None:
+    """Add a legend below the panels, in as many columns as fit, and make the figure higher by its height."""
+    inches, height = fig.get_size_inches()
+    entries = [escape_mathtext(textwrap.fill(label_title(name), int(13 * inches))) for name in handles]
+    look: dict[str, Any] = {"loc": "outside lower center", "frameon": False, "columnspacing": 1, "handlelength": 2.8}
+    for columns in sorted({math.ceil(len(entries) / rows) for rows in range(1, len(entries) + 1)}, reverse=True):
+        legend = fig.legend([*handles.values()], entries, ncols=columns, **look)
+        box = legend.get_window_extent()
+        if columns == 1 or box.width <= inches * fig.dpi:
+            return fig.set_size_inches(inches, height + box.height / fig.dpi)
+        legend.remove()
+
+
+def draw_panel(
+    panel: Panel, names: Sequence[str], looks: Sequence[int] | None = None, width: str | float = "column"
+) -> Drawing:
+    """Draw a figure for a page and as files; the same input gives the same bytes.
 
     Args:
       panel: what to draw.
       names: names of all curves, indexed by `Line.curve`.
       looks: for each curve, the number of its colour and line style (see `choose_looks`). By default, it is derived
         from the curve's name, which must begin with the name of its algorithm.
+      width: width of the files; see `parse_width`.
     """
     looks = looks or choose_looks(
         [(algorithm, settings) for algorithm, _, settings in (name.partition(", ") for name in names)]
     )
-    entries = [escape_mathtext(textwrap.fill(names[line.curve], 44)) for line in panel.lines]
-    longest = max(len(row) for entry in entries for row in entry.split("\n"))
-    columns = max(1, min(len(entries), 58 // (longest + 9)))  # about 58 characters fit; a handle takes nine
-    # Estimate the rows of the legend: the highest entry determines the height of a column.
-    rows = sum(max(entry.count("\n") + 1 for entry in entries[i::columns]) for i in range(columns)) / columns
-    rows = rows * math.ceil(len(entries) / columns)
-    with default_style(_RC | {"svg.hashsalt": panel.name}):
-        # With 72 dots per inch, Matplotlib's display coordinates are the SVG's.
-        fig = Figure(figsize=(3.4, 2.4), dpi=72, layout="constrained")
-        axis = fig.subplots()
-        handles = [_draw_line(axis, line, looks[line.curve], panel.ticks is None) for line in panel.lines]
-        if panel.scatter:
-            for handle in handles:
-                handle.set(linestyle="none", markevery=1, alpha=0.6)
-            values = np.concatenate([[*line.x, *line.mean] for line in panel.lines])
-            axis.plot([values.min(), values.max()], [values.min(), values.max()], color="#888888", linewidth=0.8)
-        _set_scales(axis, panel)
-        axis.set(xlabel=panel.labels[0], ylabel=panel.labels[1])
-        axis.grid(alpha=0.3)
-        svg = figure_bytes(fig, format="svg", metadata=dict.fromkeys(("Date", "Creator", "Format", "Type"))).decode()
+    with default_style(_RC):
+        fig, handles = _draw_panels({"": (panel, names)}, dict(zip(names, looks, strict=True)), parse_width(width))
+        size = fig.get_size_inches()
+        fig.set(size_inches=(3.4, 2.4), dpi=72)  # Matplotlib's display coordinates are then the SVG's
+        with default_style(_RC | {"svg.hashsalt": panel.name}):
+            buffer = io.BytesIO()
+            metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
+            Figure.savefig(fig, buffer, format="svg", dpi=72, metadata=metadata)
+        axis = fig.axes[0]
         points = [point for line in panel.lines for point in _tooltip_points(axis, line, panel.labels, fig.bbox.height)]
-        fig.set_size_inches(3.4, 2.4 + 0.17 * rows)
-        look = {"frameon": False, "columnspacing": 1.2, "handlelength": 3.2}
-        fig.legend(handles, entries, loc="outside lower center", ncols=columns, **look)
+        fig.set_size_inches(*size)
+        _add_legend(fig, handles)
         files = {"pdf": figure_bytes(fig, format="pdf", metadata={"CreationDate": None})}
         fig.set_layout_engine("none")  # keep the layout, which takes as long to compute as the drawing
         files["png"] = figure_bytes(fig, dpi=300)
-    return Drawing(svg_element(svg, panel.name), files, points)
+    return Drawing(svg_element(buffer.getvalue().decode(), panel.name), files, points)
 
 
 def figure_bytes(fig: Figure, **options: Any) -> bytes:
@@ -163,41 +234,49 @@ def figure_bytes(fig: Figure, **options: Any) -> bytes:
     return buffer.getvalue()
 
 
-def _draw_line(axis: Axes, line: Line, look: int, as_band: bool) -> Line2D:
+def _draw_line(axis: Axes, line: Line, look: int, panel: Panel) -> Line2D:
     """Draw a curve with its confidence intervals, and return the line that represents it in a legend.
 
     The line and the intervals get the same id in the SVG.
     """
-    color = COLORS[look % len(COLORS)]
+    color, as_band, spacing = COLORS[look % len(COLORS)], panel.ticks is None, max(1, len(line.x) // 6)
     (drawn,) = axis.plot(
         line.x,
         line.mean,
         color=color,
         linestyle=STYLES[look // len(COLORS) % len(STYLES)],
-        marker=_MARKERS[look % len(_MARKERS)],
-        markevery=max(1, len(line.x) // 6) if as_band else 1,
+        marker=MARKERS[look % len(MARKERS)],
+        markevery=(look % spacing, spacing) if as_band else 1,  # markers of coinciding curves do not hide each other
     )
+    if panel.scatter:
+        drawn.set(linestyle="none", markevery=1, alpha=0.6)
     artists: list[Artist] = [drawn]
     if np.isfinite(line.half).any():
+        low, high = (np.clip(line.mean + sign * line.half, *_possible_range(panel)) for sign in (-1, 1))
         if as_band:
-            band = axis.fill_between(
-                line.x, line.mean - line.half, line.mean + line.half, color=color, alpha=0.15, linewidth=0
-            )
-            artists.append(band)
+            artists.append(axis.fill_between(line.x, low, high, color=color, alpha=0.15, linewidth=0))
         else:
-            bars = axis.errorbar(line.x, line.mean, line.half, fmt="none", ecolor=color, elinewidth=1, capsize=2)
+            lengths = np.abs([line.mean - low, high - line.mean])
+            bars = axis.errorbar(line.x, line.mean, lengths, fmt="none", ecolor=color, elinewidth=1, capsize=2)
             artists += bars.get_children()
     for artist in artists:
         artist.set_gid(f"curve-{line.curve}")
     return drawn
 
 
-def _set_scales(axis: Axes, panel: Panel) -> None:
+def _possible_range(panel: Panel) -> tuple[float, float]:
+    """Return the limits of the quantity on the y axis: 0 unless a value is negative, and 1 for a fraction."""
+    least = np.concatenate([line.mean if line.least is None else line.least for line in panel.lines])
+    return -math.inf if (least < 0).any() else 0, 1 if _FRACTIONS.search(panel.labels[1]) else math.inf
+
+
+def _set_scales(axis: Axes, panel: Panel, note_cuts: bool) -> None:
     if "x" in panel.logarithmic:
         axis.set_xscale("log", base=panel.base)
     if "y" in panel.logarithmic:
         axis.set_yscale("log")
-    _limit_y_axis(axis, panel)
+    if _limit_y_axis(axis, panel) and note_cuts:
+        axis.set_title("intervals that leave the axes are cut", fontsize=6.5, loc="right", color="#555555")
     if "y" in panel.logarithmic:
         low, high = axis.get_ylim()
         if high < 1.5 * low:  # for example, for values that differ by rounding
@@ -211,33 +290,30 @@ def _set_scales(axis: Axes, panel: Panel) -> None:
         set_log_ticks(axis.xaxis)
 
 
-def _limit_y_axis(axis: Axes, panel: Panel) -> None:
+def _limit_y_axis(axis: Axes, panel: Panel) -> bool:
     """Limit the y axis so that wide confidence intervals, as with two seeds, do not stretch it far beyond the data.
 
-    An accuracy axis ends at 1. An axis extends below 0 only if some values are negative.
+    Return whether an interval is cut.
     """
     least = np.concatenate([line.mean if line.least is None else line.least for line in panel.lines])
     most = np.concatenate([line.mean if line.most is None else line.most for line in panel.lines])
     ends = [line.mean + sign * line.half for line in panel.lines for sign in (-1, 1)]
     reached = np.concatenate([least, most, *ends])
-    reached = reached[np.isfinite(reached)].clip(
-        min(0, least.min()), 1 if panel.labels[1].endswith("accuracy") else None
-    )
+    reached = reached[np.isfinite(reached)].clip(*_possible_range(panel))
     transform, inverse = (np.log, np.exp) if "y" in panel.logarithmic else (np.asarray, np.asarray)
     least = least[least > 0] if "y" in panel.logarithmic else least
     if not len(least):
-        return
+        return False
     low, high = float(transform(least.min())), float(transform(most.max()))
     slack = _MAX_STRETCH * (high - low)
     if slack == 0:
-        return
+        return False
     floor, ceiling = float(inverse(low - slack)), float(inverse(high + slack))
     cut = reached.min() < floor or reached.max() > ceiling
     low, high = float(transform(max(floor, reached.min()))), float(transform(min(ceiling, reached.max())))
     margin = 0.05 * (high - low)
     axis.set_ylim(float(inverse(low - margin)), float(inverse(high + margin)))
-    if cut:
-        axis.set_title("intervals that leave the axes are cut", fontsize=6.5, loc="right", color="#555555")
+    return cut
 
 
 def _tick_labels(ticks: np.ndarray, logarithmic: bool) -> list[str]:

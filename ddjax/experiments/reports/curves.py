@@ -45,7 +45,7 @@ def _to_finite_numbers(column: pd.Series) -> pd.Series:
     return numbers.where(np.isfinite(numbers))
 
 
-def _is_determined_by(runs: pd.DataFrame, name: str, by: list[str]) -> bool:
+def is_determined_by(runs: pd.DataFrame, name: str, by: list[str]) -> bool:
     """Return whether runs with the same values of the flags `by` also have the same value of the flag `name`."""
     return len(runs.drop_duplicates([*by, name])) == (len(runs.drop_duplicates(by)) if by else 1)
 
@@ -79,13 +79,13 @@ def find_curves(sweep: Sweep, x: str = "") -> Curves:
         name
         for name in categorical
         if _to_finite_numbers(runs.loc[~blank[name], name]).notna().all()
-        and not _is_determined_by(runs, name, independent[name])
+        and not is_determined_by(runs, name, independent[name])
     ]
     if x and x not in numeric + switches:
         accepted = ", ".join(numeric + switches) or "none"
         raise InputError(f"x must be a numeric flag with several values, got {x!r}; accepted: {accepted}")
     if not x:
-        free = [name for name in numeric if name not in _EXECUTION and not _is_determined_by(runs, name, categorical)]
+        free = [name for name in numeric if name not in _EXECUTION and not is_determined_by(runs, name, categorical)]
         x = "devices" if "devices" in numeric else next(iter(free), "")
     runs = runs.assign(x=_to_finite_numbers(runs[x]) if x else math.nan)
     if x in switches:
@@ -94,7 +94,7 @@ def find_curves(sweep: Sweep, x: str = "") -> Curves:
     naming: list[str] = []
     first = [name for name in _PLAIN if name in varying]
     for name in dict.fromkeys((*first, *categorical, *varying)):
-        if name != x and not _is_determined_by(runs, name, ["x", *naming]):
+        if name != x and not is_determined_by(runs, name, ["x", *naming]):
             naming.append(name)
     # Runs that do not use x are a curve of their own, such as those without differential privacy.
     runs["curve"] = runs.groupby([*naming, runs["x"].isna()], sort=False).ngroup()

@@ -59,6 +59,16 @@ def report_measures(metric: str, measured: str = "") -> dict[str, Measure]:
             f"{name} on the extra test set",
             f"Mean {name} of the devices on the examples of --extra_test, after the last round.",
         ),
+        "backdoor": Measure(
+            "attack_success_rate",
+            "backdoor",
+            "attack success rate",
+            "Fraction of the triggered test examples that get the attacker's class, after the last round.",
+            False,
+        ),
+        "staleness": Measure(
+            "staleness_mean", "staleness", "mean staleness", "Mean staleness of the updates that were applied.", False
+        ),
         **{key: value for entry in MEASUREMENTS.entries() for key, value in entry.reported(metric, name).items()},
         "disagreement": Measure(
             "disagreement",

@@ -9,12 +9,15 @@ from pathlib import Path
 import pandas as pd
 
 from ddjax.experiments.figures.line_figure import Drawing, Panel, legend_swatch
+from ddjax.experiments.formatting.titles import label_title
+from ddjax.experiments.reports.comparison import Comparison
 from ddjax.experiments.reports.curves import Curves
 from ddjax.experiments.reports.panels import describe_seeds, format_count
 from ddjax.experiments.reports.read import Sweep
 from ddjax.experiments.reports.tables import Table
 
 _TEMPLATE = Path(__file__).with_name("report.html")
+_FORMATS = {"tex": "LaTeX", "md": "Markdown", "csv": "CSV"}
 MARK = '<meta name="generator" content="ddjax report.py">'
 
 
@@ -24,7 +27,8 @@ def _table_with_link(name: str, table: Table) -> str:
 
 def _describe_sweep(sweep: Sweep, curves: Curves, table: pd.DataFrame) -> str:
     """Say how many runs, plotted curves and seeds a sweep has, and how many runs finished, diverged or failed."""
-    planned = len({name for about in sweep.about for name in about["cells"]})
+    # A tuned sweep also has runs that were selected for a limited communication budget, which a report leaves out.
+    planned = len({*sweep.cells.index, *(name for about in sweep.about for name in about["cells"] if not sweep.picked)})
     counts = ", ".join(f"{table[status].sum()} {status}" for status in ("done", "diverged", "failed"))
     against = f" over {format_count(curves.cells['x'].nunique(), 'value')} of {curves.x}" if curves.x else ""
     return (
@@ -41,14 +45,18 @@ def render_page(
     drawings: list[tuple[Panel, Drawing]],
     title: str,
     note: str = "",
+    comparison: Comparison | None = None,
 ) -> str:
     """Return the report as one HTML file; the figures and tables to which it links are in the same folder."""
     parts = {name: _table_with_link(name, part) for name, part in tables.items()}
+    if comparison:
+        links = " · ".join(f'<a href="table.{extension}">{name}</a>' for extension, name in _FORMATS.items())
+        parts["table"] = f"{comparison.as_table().html()}<p>{html.escape(comparison.caption)} {links}</p>"
     if "failures" in parts:
         parts["failures"] = f"<h2>Diverged and failed runs</h2>{parts['failures']}"
     buttons = [
         f'<button type="button" data-toggles="{curve}" aria-pressed="true">{legend_swatch(look)}'
-        f"<span>{html.escape(label)}</span></button>"
+        f"<span>{html.escape(label_title(label))}</span></button>"
         for curve, (label, look) in enumerate(zip(curves.labels, curves.looks, strict=True))
     ]
     figures = []
@@ -67,6 +75,6 @@ def render_page(
         summary=html.escape(f"{_describe_sweep(sweep, curves, table)} {note}".strip()),
         buttons="".join(buttons),
         figures="\n".join(figures),
-        **{"failures": ""} | parts,
+        **{"failures": "", "table": ""} | parts,
         points=points.replace("<", "\\u003c"),
     )

@@ -15,6 +15,7 @@ from ddjax.experiments.reports.read import Sweep
 from ddjax.experiments.sweeps.statistics import confidence_interval
 from ddjax.learning import TASKS
 
+_ABOUT_DIFFERENCES = ("worst_device_", "average_model_", "disagreement_")
 _SHARES = 41  # number of points of a curve over devices
 
 
@@ -64,8 +65,16 @@ def build_panels(sweep: Sweep, curves: Curves, table: pd.DataFrame, goals: list[
     ticks = np.sort(curves.cells.loc[curves.cells["status"] == "done", "x"].dropna().unique())
     figures = _panels_against_x(sweep, curves, table, ticks, goals, picked, silent_note, note.format("bars"))
     figures += _panels_over_rounds(sweep, curves, ticks, silent_note, note.format("bands"))
-    figures += _panels_over_devices(sweep, curves, ticks, note.format("bands"))
+    if has_different_devices(sweep):
+        figures += _panels_over_devices(sweep, curves, ticks, note.format("bands"))
+    else:
+        figures = [panel for panel in figures if not panel.name.startswith(_ABOUT_DIFFERENCES)]
     return [panel for panel in figures if panel.lines]
+
+
+def has_different_devices(sweep: Sweep) -> bool:
+    """Return whether the scores of devices differ in any run; they do not if all devices share one model."""
+    return not np.allclose(sweep.cells["worst_device"], sweep.cells[sweep.metric], atol=0, equal_nan=True)
 
 
 def _panels_against_x(
@@ -121,7 +130,7 @@ def _panels_over_rounds(sweep: Sweep, curves: Curves, ticks: np.ndarray, silent_
     log_y = "y" * (AXES[metric][1] == "log")
     silent = silent_curves(runs)
     costs = {
-        "megabytes": "sent, including the reference set (MB per device)",
+        "megabytes": "traffic (MB per device)",
         **simulated_cost_labels(sweep.evaluations),
     }
     rounds, by_cost = [], []

@@ -1,9 +1,10 @@
-"""Measurements of sweeps, read from their folders."""
+"""Measurements of sweeps and of single runs, read from their folders or from memory."""
 
 import contextlib
 import csv
+import io
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,9 +12,9 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures import figure_style
 from ddjax.experiments.reports.measures import report_measures
+from ddjax.experiments.reports.sources import as_sweep_files
 from ddjax.experiments.sweeps import legacy
 from ddjax.experiments.sweeps.statistics import total_traffic_bytes
 from ddjax.learning import TASKS
@@ -25,11 +26,12 @@ class Sweep(NamedTuple):
 
     Attributes:
       metric: metric by which devices were tested: `accuracy` or `mse`.
-      about: for each sweep, the command, run names, versions and hardware from its `sweep.json`.
+      about: for each sweep, its `name`, and the command, run names, versions and hardware from its `sweep.json`.
       names: names of the flags.
       cells: a row per attempted run, indexed by its name: `status` (done, diverged or failed), `reason`, and every flag
         as text. The row of a finished run also has final values: the metric (a mean over devices), the score of the
-        `worst_device`, `disagreement`, `time`, and `megabytes` per device (see `total_traffic_bytes`).
+        `worst_device`, `disagreement`, `time`, and `megabytes` per device (see `total_traffic_bytes`), as
+        well as every measured column under its name in `results.csv`.
       evaluations: a row per evaluation of a finished run: `cell` (the run's name), `round`, and the same measured
         values as in `cells`, except `time`. With `--clock`, a row also has the simulated times and energies, such as
         `seconds_phones`.
@@ -66,8 +68,8 @@ def _explain_read_errors(path: Path) -> Iterator[Path]:
         raise InputError(f"{str(path)!r} cannot be read: {error}") from None
 
 
-def _read_table(path: Path, *needed: str) -> pd.DataFrame:
-    with path.open(newline="", encoding="utf-8-sig") as file:
+def _read_table(path: Path, texts: Mapping[str, str], *needed: str) -> pd.DataFrame:
+    with io.StringIO(texts[path.name]) if texts else path.open(newline="", encoding="utf-8-sig") as file:
         head, *rows = csv.reader(file, skipinitialspace=True, strict=True)
     if len(head) == 1 and ";" in head[0]:
         raise ValueError(
@@ -80,16 +82,17 @@ def _read_table(path: Path, *needed: str) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=head, dtype=str)
 
 
-def _read_sweep(folder: Path) -> Sweep:
+def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
+    """Read a sweep from its folder, or from `texts` (file name → content) if that is not empty."""
     with _explain_read_errors(folder / "sweep.json") as path:
-        sweep = json.loads(path.read_text(encoding="utf-8"))
+        sweep = json.loads(texts[path.name] if texts else path.read_text(encoding="utf-8"))
         types = {"command": str, "cells": list, "versions": dict, "backend": str, "accelerators": list}
-        about = {name: convert(sweep[name]) for name, convert in types.items()}
+        about = {name: convert(sweep[name]) for name, convert in types.items()} | {"name": folder.resolve().name}
         current = {
             name: legacy.upgrade_run_values(run, folder / "cells" / name) for name, run in sweep["cells"].items()
         }
     with _explain_read_errors(folder / "results.csv") as path:
-        table = _read_table(path, "cell", "status")
+        table = _read_table(path, texts, "cell", "status")
         if table.empty:
             raise InputError(f"{str(path)!r} has no row: no run has finished yet")
         columns = list(table.columns)
@@ -97,10 +100,9 @@ def _read_sweep(folder: Path) -> Sweep:
         table = table[table["status"] == "done"]
         metric = _common_metric(metric for metric in TASKS if f"{metric}_mean" in columns)
         sources = {measure.column: name for name, measure in report_measures(metric).items() if measure.column}
-        evaluations = (
-            table.reindex(columns=["round", *sources, *simulated_cost_labels(columns)]).replace("", "nan").astype(float)
-        )
-        evaluations = evaluations.rename(columns=sources)
+        measured = table[columns[columns.index("round") :]].replace("", "nan").astype(float)
+        evaluations = measured.reindex(columns=list(sources)).rename(columns=sources)
+        evaluations = evaluations.join(measured.drop(columns=[*sources.values(), *names], errors="ignore"))
         evaluations["megabytes"] = total_traffic_bytes(table) / table["devices"].astype(float) / 1e6
         if not np.isfinite(evaluations[["round", metric, "megabytes"]]).all(axis=None):
             raise ValueError("a row of a finished run lacks a number")
@@ -108,10 +110,10 @@ def _read_sweep(folder: Path) -> Sweep:
         runs = table.drop_duplicates("cell").set_index("cell")[["status", *names]].assign(reason="")
         targets = pd.to_numeric(runs["target_accuracy"].str.split(",").explode()).dropna()
     with _explain_read_errors(folder / "timings.csv") as path:
-        times = _read_table(path, "cell", "us_per_device_step").set_index("cell")["us_per_device_step"]
+        times = _read_table(path, texts, "cell", "us_per_device_step").set_index("cell")["us_per_device_step"]
         time = pd.to_numeric(times).reindex(runs.index)
     with _explain_read_errors(folder / "failures.csv") as path:
-        failures = _read_table(path, "cell", "status", "reason").set_index("cell")
+        failures = _read_table(path, texts, "cell", "status", "reason").set_index("cell")
         failures = failures.reindex(columns=["status", "reason", *names])  # without failures, it has no `include`
     if metric == "accuracy" and not evaluations[metric].between(0, 1).all():
         raise InputError(f"{str(folder / 'results.csv')!r} has an accuracy outside 0 to 1")
@@ -135,9 +137,9 @@ def _read_sweep(folder: Path) -> Sweep:
         flags = pd.DataFrame.from_dict(upgraded, orient="index")
         runs, names = flags.combine_first(runs), list(dict.fromkeys([*flags, *names]))
     picked: frozenset[str] = frozenset()
-    if (folder / "selection.csv").exists():
+    if "selection.csv" in texts if texts else (folder / "selection.csv").exists():
         with _explain_read_errors(folder / "selection.csv") as path:
-            runs, picked = _keep_selected_runs(runs, _read_table(path, "bytes_budget", "validation"))
+            runs, picked = _keep_selected_runs(runs, _read_table(path, texts, "bytes_budget", "validation"))
     return Sweep(metric, [about], names, runs, evaluations, list(targets), folders, picked)
 
 
@@ -178,17 +180,19 @@ def _common_metric(metrics: Iterable[str]) -> str:
     return metric
 
 
-def read_sweeps(folders: Sequence[Path]) -> Sweep:
+def read_sweeps(folders: Sequence[Any]) -> Sweep:
     """Read several sweeps as one; a run that is in several sweeps counts once.
+
+    Besides the folder of a sweep, an item may be the folder of a run, or what `ddjax.sweep` or `ddjax.train` returned.
 
     Raises:
       InputError: a file is missing or damaged, no run has finished, or runs have different metrics.
     """
-    sweeps = [_read_sweep(folder) for folder in folders]
+    sources = [as_sweep_files(source) for source in folders]
+    sweeps = [_read_sweep(*source) for source in sources]
     about = [sweep.about[0] for sweep in sweeps]
     names = list(dict.fromkeys(name for sweep in sweeps for name in sweep.names))
-    runs = pd.concat([sweep.cells for sweep in sweeps])
-    runs[names] = runs[names].fillna("")
+    runs = pd.concat([sweep.cells for sweep in sweeps]).fillna(dict.fromkeys(names, "")).copy()  # in few blocks
     position = {name: number for number, name in enumerate(name for sweep in about for name in sweep["cells"])}
     runs = runs.assign(place=runs.index.map(position), lost=runs["status"] != "done")
     runs = runs.sort_values(["place", "lost"])  # in the order of the plan, a finished run before a failed one
@@ -197,7 +201,7 @@ def read_sweeps(folders: Sequence[Path]) -> Sweep:
         runs["learning_rate"] = runs["learning_rate"].replace("0.0", "0.05")  # the default, in two notations
     runs = runs.drop_duplicates([name for name in names if name != "target_accuracy"])
     if not (runs["status"] == "done").any():
-        raise InputError(f"no run has finished successfully; {str(folders[0] / 'failures.csv')!r} has the reasons")
+        raise InputError(f"no run has finished successfully; {str(sources[0][0] / 'failures.csv')!r} has the reasons")
     evaluations = pd.concat([sweep.evaluations for sweep in sweeps]).drop_duplicates(["cell", "round"])
     targets = sorted({target for sweep in sweeps for target in sweep.targets})
     run_folders = {name: path for sweep in reversed(sweeps) for name, path in sweep.folders.items()}

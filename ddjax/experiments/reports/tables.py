@@ -1,20 +1,26 @@
 """Tables of a report, as HTML for its web page and as LaTeX for papers."""
 
 import html
+import json
 import math
 import re
 from collections import Counter
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import pandas as pd
 
 from ddjax.experiments.figures.line_figure import format_mean
+from ddjax.experiments.formatting.titles import label_title, value_title
+from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.reports.curves import Curves
 from ddjax.experiments.reports.measures import report_measures
 from ddjax.experiments.reports.read import Sweep
+from ddjax.models import MODELS
 
+_FACTORS = ("client_fraction", "participation", "feature_views", "temperature")  # without effect at 1
 _SPECIAL = {letter: f"\\{letter}" for letter in "_%&#${}"} | {
     "\\": r"\textbackslash{}",
     "^": r"\textasciicircum{}",
@@ -27,7 +33,7 @@ _SPECIAL = {letter: f"\\{letter}" for letter in "_%&#${}"} | {
     "±": r"$\pm$",
     "×": r"$\times$",
     "²": "$^2$",
-    "µ": r"$\mu$",
+    **{"µ": r"$\mu$", "μ": r"$\mu$", "α": r"$\alpha$", "ε": r"$\varepsilon$", "†": r"$^\dagger$"},
     "–": "--",
 }
 
@@ -39,23 +45,30 @@ class Table(NamedTuple):
       head: names of the columns.
       rows: rows of the table; each value is a string, or a pair of a string and the number to use when sorting.
       sortable: whether the HTML table can be sorted by clicking on a column's name.
+      bold: row and column of each value that the HTML table sets in bold.
     """
 
     head: Sequence[str]
     rows: Sequence[Sequence[str | tuple[str, float]]]
     sortable: bool = False
+    bold: Collection[tuple[int, int]] = ()
+
+    def frame(self) -> pd.DataFrame:
+        """Return the texts of the table as a DataFrame."""
+        return pd.DataFrame([[_text_and_value(entry)[0] for entry in row] for row in self.rows], columns=self.head)
 
     def html(self) -> str:
         """Write the table as HTML."""
         header = '<button type="button">{}</button>' if self.sortable else "{}"
         head = "".join(f'<th scope="col">{header.format(html.escape(name))}</th>' for name in self.head)
         lines = []
-        for row in self.rows:
+        for index, row in enumerate(self.rows):
             (name, _), *entries = map(_text_and_value, row)
             line = f'<th scope="row">{html.escape(name)}</th>'
-            for text, value in entries:
+            for column, (text, value) in enumerate(entries, 1):
                 number = "" if math.isnan(value) else f' data-value="{value!r}"'
-                line += f"<td{number}>{html.escape(text)}</td>"
+                content = f"<b>{html.escape(text)}</b>" if (index, column) in self.bold else html.escape(text)
+                line += f"<td{number}>{content}</td>"
             lines.append(f"<tr>{line}</tr>")
         body = "".join(lines)
         return (
@@ -128,16 +141,56 @@ def _results_table(metric: str, curves: Curves, summary: pd.DataFrame, goals: li
 
 
 def _settings_table(sweep: Sweep, curves: Curves) -> Table:
-    """Make a table of the flags and their values, except the seed and the flags in the legend or on the x axis."""
+    """List the settings that had an effect, with the values that ran, except those in the legend or on the x axis.
+
+    A value that holds for only some curves, such as a tuned learning rate, is followed by their names.
+    """
+    runs, fields = curves.cells[curves.cells["status"] != "failed"], builtin_fields(Settings)
+    automatic = {run: _read_automatic_settings(sweep.folders[run]) for run in runs.index if run in sweep.folders}
+    titles = runs["curve"].map(lambda curve: label_title(curves.labels[curve]))
     rows = []
     for name in sweep.names:
-        values = [value for value in sweep.cells[name].unique() if value]
-        if values and name not in (curves.x, "seed", *curves.naming):
-            default = str(Settings().values().get(name, ""))  # a report does not know those of added settings
-            # A default of 0 may stand for a derived value.
-            default_text = "default" if default in ("0", "0.0") else f"{default} (default)"
-            rows.append((name, ", ".join(default_text if value == default else value for value in values)))
-    return Table(("flag", "value"), rows)
+        field = fields.get(name)
+        if name in (curves.x, "seed", "include", *curves.naming) or (field and field.section == "Execution"):
+            continue
+        values = pd.Series({run: str(automatic.get(run, {}).get(name, text)) for run, text in runs[name].items()})
+        if field and name not in sweep.picked:
+            values = values.mask((values == str(field.default)) & _is_idle_default(name, field.default, runs), "")
+        users = {value: members.index for value, members in values[values != ""].groupby(values, sort=False)}
+        texts = [
+            value.removesuffix(".0") + _name_users(runs.loc[members], titles, curves.x)
+            for value, members in users.items()
+        ]
+        if texts:
+            rows.append((ESTABLISHED_NAMES.get(name, name), "; ".join(texts)))
+    return Table(("setting", "value"), rows)
+
+
+def _is_idle_default(name: str, default: Any, runs: pd.DataFrame) -> bool:
+    """Return whether the default of a setting switches it off, or does not apply to the models of the runs."""
+    if name == "activation":
+        models = {name.partition(":")[0] for text in runs.get("models", ()) for name in re.split("[+,]", text)}
+        return not any(model in MODELS.own and "linear" not in model for model in models)
+    return not default or (default == 1 and name in _FACTORS)
+
+
+def _name_users(members: pd.DataFrame, titles: pd.Series, x: str) -> str:
+    """Name the curves to which the runs `members` belong, in parentheses; empty if they are all runs."""
+    if len(members) == len(titles):
+        return ""
+    names = []
+    for title, runs in members.groupby(titles, sort=False):
+        partly = x and len(runs) < (titles == title).sum()
+        names += [f"{title} at {value_title(x, value)}" for value in runs[x].unique()] if partly else [str(title)]
+    return f" ({', '.join(names)})"
+
+
+def _read_automatic_settings(folder: Path) -> dict[str, Any]:
+    """Return the values that ddjax chose for a run, such as the size of the reference set."""
+    try:
+        return dict(json.loads((folder / "config.json").read_text(encoding="utf-8"))["picked"])
+    except (OSError, ValueError, KeyError, TypeError):  # the first releases did not record them
+        return {}
 
 
 def _provenance_table(sweep: Sweep) -> Table:

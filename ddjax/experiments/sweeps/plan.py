@@ -29,6 +29,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.learning import TASKS
 from ddjax.phrases import install_hint
 
+COSTS_TO_TARGET = ("rounds_to_target", "bytes_to_target", "seconds_to_target")
 _sweep = partial(setting, section="The sweep")
 
 
@@ -59,7 +60,8 @@ class SweepSettings:
         "Metric by which to tune hyperparameters, as in accuracy_mean@validation. The sweep selects the best "
         "configuration of each algorithm on validation data, and evaluates only the selected configurations on the "
         "test set. It tunes separately for each value of --algorithm and of the flags in the sections 'Data', "
-        "'Devices and network' and 'Privacy'; all other lists are hyperparameters.",
+        "'Devices and network' and 'Privacy'; all other lists are hyperparameters. rounds_to_target, bytes_to_target "
+        "and seconds_to_target select the configuration that reaches the highest --target_accuracy at the least cost.",
     )
     select_per: str = _sweep(
         "", "Comma-separated names of further flags, such as consensus, for whose values --select tunes separately."
@@ -256,6 +258,7 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
     measures = [f"{metric}_{kind}" for metric in TASKS for kind in ("mean", "min", "max")]
     measures += [f"ensemble_{metric}" for metric in TASKS]
     measures += [f"{name}_{kind}" for name in ADDITIONAL_METRICS for kind in ("mean", "min")]
+    measures += COSTS_TO_TARGET
     if data != "validation":
         raise InputError(
             f"--select={sweep.select} must end with @validation, as in accuracy_mean@validation: if settings are "
@@ -263,6 +266,11 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
         )
     if column not in measures:
         raise unknown_name_error("column to select by", column, measures)
+    if column in COSTS_TO_TARGET and not cells[0].settings.target_accuracies():
+        raise InputError(f"--select={sweep.select} needs --target_accuracy")
+    clocks = {resolve_settings(run.settings).settings.clock for run in cells}
+    if column == "seconds_to_target" and any(not clock or "+" in clock for clock in clocks):
+        raise InputError(f"--select={sweep.select} needs one hardware profile for all runs, such as --clock=phones:1")
     if any(not run.settings.validation_examples for run in cells):
         raise InputError(
             "--select tunes settings on validation data; set the number of its examples with --validation_examples"

@@ -10,9 +10,17 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.options.fields import Role, stored_name
-from ddjax.experiments.sweeps.plan import LISTED, SweepRun, SweepSettings, parse_byte_budgets, runs_from_settings
+from ddjax.experiments.sweeps.plan import (
+    COSTS_TO_TARGET,
+    LISTED,
+    SweepRun,
+    SweepSettings,
+    parse_byte_budgets,
+    runs_from_settings,
+)
 from ddjax.experiments.sweeps.statistics import confidence_interval, total_traffic_bytes
 from ddjax.learning import TASKS
 
@@ -64,7 +72,7 @@ def plan_trials(cells: Sequence[SweepRun], sweep: SweepSettings) -> list[SweepRu
 
 def metric_of(column: str) -> str:
     """Return the task's main metric, `accuracy` or `mse`, given the name of a score column of `metrics.csv`."""
-    name = column.removeprefix("ensemble_")
+    name = "accuracy" if column in COSTS_TO_TARGET else column.removeprefix("ensemble_")
     return next(
         (metric for additional, (metric, _) in ADDITIONAL_METRICS.items() if name.startswith(additional)),
         name.split("_")[0],
@@ -83,11 +91,13 @@ def choose_best_settings(
 
     The score of a configuration is the value of the metric `column` at the last evaluation within the communication
     budget, averaged over seeds. A configuration cannot be selected if one of its runs diverged or failed, or exceeded
-    the budget before the first evaluation after round 0.
+    the budget before the first evaluation after round 0. Among configurations with the same cost to a target, such as
+    those that all miss it, the most accurate one is selected.
 
     Raises:
       InputError: no configuration of any algorithm ran to its end, or the column was not measured.
     """
+    results = _add_cost_to_target(results, column, cells[0])
     if column not in results:
         raise InputError(f"the trials measured no {column}; name another column with --select")
     rows = _rows_by_run(results)
@@ -99,7 +109,7 @@ def choose_best_settings(
         for name in _compared_settings(sweep)
         if None in (values := {run.values[name] for run in group}) and values - {None, LISTED[name].default}
     }
-    better = min if column.removeprefix("ensemble_").startswith("mse") else max
+    better = min if column.removeprefix("ensemble_").startswith(("mse", *COSTS_TO_TARGET)) else max
     choices = []
     for key, group in _group_runs(cells, _algorithm_key(sweep)).items():
         combinations = list(_group_runs(group, _tuned_settings_getter(sweep)).values())
@@ -120,6 +130,8 @@ def choose_best_settings(
             measured = [index for index, score in enumerate(scores) if not math.isnan(score)]
             if not measured:
                 continue
+            if column in COSTS_TO_TARGET:
+                measured.sort(key=lambda index: -_mean_at_budget(histories[index], budget, "accuracy_mean"))
             best = better(measured, key=scores.__getitem__)
             picked = {
                 name: value for name, value in _tuned_settings_getter(sweep)(complete[best][0]) if name in varying
@@ -180,7 +192,7 @@ def test_table(choices: Sequence[Choice], seeds: Sequence[int], results: pd.Data
     """
     metric = metric_of(column)
     worst = f"{metric}_{TASKS[metric].worst}"
-    tables = _rows_by_run(results)
+    tables = _rows_by_run(_add_cost_to_target(results, column, choices[0].cell))
     rows = []
     for choice in choices:
         runs = plan_test_runs([choice], seeds)
@@ -196,7 +208,8 @@ def test_table(choices: Sequence[Choice], seeds: Sequence[int], results: pd.Data
             "lost": len(runs) - len(complete),
         }
         for name in dict.fromkeys((f"{metric}_mean", worst, column)):
-            row[name], row[f"± {name}"] = confidence_interval(np.array([final[name] for final in final_rows], float))
+            values = np.array([final[name] for final in final_rows], float)
+            row[name], row[f"± {name}"] = confidence_interval(np.where(np.isinf(values), np.nan, values))
         sent, total = (
             np.mean([final[name] for final in final_rows]) if final_rows else math.nan
             for name in ("bytes_sent_total", "bytes_in_all")
@@ -280,6 +293,17 @@ def _is_successful(table: pd.DataFrame | None, run: SweepRun, column: str) -> bo
     if table is None or table["round"].iloc[-1] != run.settings.rounds:
         return False
     return bool((table["status"] == "done").all() and pd.notna(table[column].iloc[-1]))
+
+
+def _add_cost_to_target(results: pd.DataFrame, column: str, run: SweepRun) -> pd.DataFrame:
+    """Add `column` to the results if it is a cost to the target accuracy; it is infinite until the target is met."""
+    if column not in COSTS_TO_TARGET or "accuracy_mean" not in results:
+        return results
+    clocks = [name for name in simulated_cost_labels(results) if name.startswith("seconds_")]
+    costs = results["round"], total_traffic_bytes(results), results[clocks].max(axis=1)
+    cost = costs[COSTS_TO_TARGET.index(column)].astype(float)
+    reached = cost.where(results["accuracy_mean"] >= max(run.settings.target_accuracies()), math.inf)
+    return results.assign(**{column: reached.groupby(results["cell"]).cummin()})
 
 
 def _rows_by_run(results: pd.DataFrame) -> dict[str, pd.DataFrame]:

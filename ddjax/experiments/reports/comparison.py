@@ -1,0 +1,293 @@
+"""The main table of a paper: algorithms in rows, conditions in columns, and the mean and spread over seeds in cells."""
+
+import math
+import re
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+
+from ddjax.errors import InputError, unknown_name_error
+from ddjax.experiments.construction.profiles import simulated_cost_labels
+from ddjax.experiments.formatting.titles import value_title
+from ddjax.experiments.options.fields import ESTABLISHED_NAMES, setting_fields, stored_name
+from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.reports.curves import Curves, is_determined_by
+from ddjax.experiments.reports.measures import report_measures
+from ddjax.experiments.reports.read import Sweep
+from ddjax.experiments.reports.tables import Table, escape_latex
+from ddjax.experiments.sweeps.statistics import confidence_interval
+from ddjax.phrases import format_count
+
+_SPREADS = {"std": "standard deviation", "ci": "half-width of the 95 % t-interval"}
+_CONDITIONS = [name for name, field in setting_fields(Settings).items() if field.section in ("Data", "Privacy")]
+_HIGHER_IS_BETTER = re.compile(r"(?!.*_std$).*(accuracy|f1|auc|r2)")
+_COLUMN_WIDTH = 52  # characters that fit into one column of a two-column page
+
+
+class Comparison(NamedTuple):
+    """A table that compares configurations over seeds.
+
+    Attributes:
+      numbers: a row per cell, with `row`, `column` (a tuple of headings), `mean`, `spread`, the counts `seeds`,
+        `diverged` and `failed`, and `best`.
+      texts: the formatted cells, in the rows and columns of the table.
+      caption: sentences that state the metric, the seeds, the spread, and what marks mean.
+    """
+
+    numbers: pd.DataFrame
+    texts: pd.DataFrame
+    caption: str
+
+    def _format_rows(self, escape: Any, bold: str) -> list[list[str]]:
+        best = {(cell["row"], cell["column"]) for cell in self.numbers.to_dict("records") if cell["best"]}
+        return [
+            [
+                escape(row),
+                *(
+                    bold.replace("TEXT", escape(text)) if (row, column) in best else escape(text)
+                    for column, text in zip(self._headings, texts, strict=True)
+                ),
+            ]
+            for row, *texts in self.texts.itertuples()
+        ]
+
+    @property
+    def _headings(self) -> list[tuple[str, ...]]:
+        return [column if isinstance(column, tuple) else (column,) for column in self.texts.columns]
+
+    def as_table(self) -> Table:
+        """Return the table for a web page."""
+        best = self._format_rows(str, "\0")
+        bold = {(row, column) for row, texts in enumerate(best) for column, text in enumerate(texts) if text == "\0"}
+        return Table(
+            [str(self.texts.index.name), *map(", ".join, self._headings)], self._format_rows(str, "TEXT"), bold=bold
+        )
+
+    def markdown(self) -> str:
+        """Write the table and its caption as Markdown."""
+
+        def escape(text: str) -> str:
+            return re.sub(r"([\\`*_|<>\[\]&$~])", r"\\\1", " ".join(text.split()))
+
+        head = [escape(text) for text in (str(self.texts.index.name), *map(", ".join, self._headings))]
+        rows = [head, ["---", *[":-:"] * len(self._headings)], *self._format_rows(escape, "**TEXT**")]
+        return "".join(f"| {' | '.join(row)} |\n" for row in rows) + f"\n{escape(self.caption)}\n"
+
+    def latex(self) -> str:
+        """Write the table as a LaTeX float for the package booktabs; a wide table spans both columns of a page."""
+        headings, rules = self._headings, []
+        for level in range(len(headings[0]) - 1):
+            starts = [
+                n for n, column in enumerate(headings) if not n or column[: level + 1] != headings[n - 1][: level + 1]
+            ]
+            spans = list(zip(starts, [*starts[1:], len(headings)], strict=True))
+            groups = (
+                rf"\multicolumn{{{stop - start}}}{{c}}{{{escape_latex(headings[start][level])}}}"
+                for start, stop in spans
+            )
+            rules += [
+                " & ".join(["", *groups]) + r" \\",
+                " ".join(rf"\cmidrule(lr){{{a + 2}-{b + 1}}}" for a, b in spans),
+            ]
+        head = [str(self.texts.index.name), *(column[-1] for column in headings)]
+        width = sum(max(map(len, texts)) + 3 for texts in zip(head, *self._format_rows(str, "TEXT"), strict=True))
+        rows = [[*map(escape_latex, head)], *self._format_rows(escape_latex, r"{\bfseries\boldmath TEXT}")]
+        first, *body = (" & ".join(row) + r" \\" for row in rows)
+        kind = "table*" if width > _COLUMN_WIDTH else "table"
+        lines = [r"% \usepackage{booktabs}", rf"\begin{{{kind}}}[t]", r"\centering", r"\small"]
+        lines += [
+            rf"\caption{{{escape_latex(self.caption)}}}",
+            r"\smallskip",
+            rf"\begin{{tabular}}{{l{'c' * len(headings)}}}",
+        ]
+        return "\n".join(
+            [
+                *lines,
+                r"\toprule",
+                *rules,
+                first,
+                r"\midrule",
+                *body,
+                r"\bottomrule",
+                r"\end{tabular}",
+                rf"\end{{{kind}}}",
+                "",
+            ]
+        )
+
+
+def compare_runs(
+    sweep: Sweep,
+    curves: Curves,
+    rows: str | Sequence[str] = (),
+    columns: str | Sequence[str] | None = None,
+    metric: str = "",
+    target: float | None = None,
+    spread: str = "std",
+    decimals: int | None = None,
+) -> Comparison:
+    """Arrange the runs of a sweep in a table; see `Report.table` for the arguments."""
+    if spread not in _SPREADS:
+        raise unknown_name_error("spread", spread, _SPREADS)
+    if decimals is not None and not 0 <= decimals <= 12:
+        raise InputError(f"decimals must lie between 0 and 12, got {decimals}")
+    values, quantity, sign = _measure_runs(sweep, metric, target)
+    runs = curves.cells[sweep.names].assign(status=curves.cells["status"], value=values)
+    row_names, column_names = _choose_axes(
+        sweep, curves, _parse_names(sweep, rows), None if columns is None else _parse_names(sweep, columns)
+    )
+    runs["row"] = _title_rows(runs, row_names)
+    cells = []
+    for column, members in _split_columns(runs, column_names, quantity):
+        groups = dict(list(members.groupby("row", sort=False)))
+        best = _find_best({row: sign * group.set_index("seed")["value"] for row, group in groups.items()})
+        for row, group in groups.items():
+            done = group.loc[group["status"] == "done", "value"].to_numpy(float)
+            mean, half = confidence_interval(done)
+            deviation = done.std(ddof=1) if len(done) > 1 else math.nan
+            cell = {"row": row, "column": column, "mean": mean, "spread": half if spread == "ci" else deviation}
+            counts = {status: int((group["status"] == status).sum()) for status in ("diverged", "failed")}
+            cells.append(cell | {"seeds": len(done), **counts, "best": row == best})
+    numbers = pd.DataFrame(cells)
+    if decimals is None:
+        typical = numbers["mean"].abs().median()
+        decimals = 1 if "(%)" in quantity else max(0, 2 - math.floor(math.log10(typical))) if typical > 0 else 0
+    texts = {(cell["row"], cell["column"]): _format_cell(cell, decimals) for cell in cells}
+    index, headings = runs["row"].unique(), list(dict.fromkeys(numbers["column"]))
+    table = pd.DataFrame(
+        [[texts.get((row, column), "not run") for column in headings] for row in index],
+        pd.Index(index, name=", ".join(name.replace("_", " ") for name in row_names).capitalize()),
+        pd.MultiIndex.from_tuples(headings) if len(column_names) > 1 else [column for (column,) in headings],
+    )
+    return Comparison(numbers, table, _write_caption(sweep, numbers, quantity, spread))
+
+
+def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.Series, str, int]:
+    """Return each run's value of a metric, the name of this quantity, and 1 if higher values are better, else −1."""
+    times = [name for name in simulated_cost_labels(sweep.evaluations) if name.startswith("seconds_")]
+    costs = {"rounds": ("round", "Rounds"), "bytes": ("megabytes", "MB per device")}
+    costs |= {name: (name, f"Simulated seconds on {name.removeprefix('seconds_')}") for name in times}
+    costs |= {"time": costs[times[0]]} if len(times) == 1 else {}
+    if metric == "time" and len(times) != 1:
+        raise InputError(f"the metric time needs runs with one --clock; these have {', '.join(times) or 'none'}")
+    if target is not None and (metric not in costs or sweep.metric != "accuracy" or not 0 < target <= 1):
+        raise InputError("a target is an accuracy in (0, 1], and needs the metric rounds, bytes or time")
+    if metric in costs:
+        (column, name), rows = costs[metric], sweep.evaluations
+        if (target := max(sweep.targets, default=None) if target is None else target) is None:
+            return rows.groupby("cell")[column].last(), f"{name} of the whole run", -1
+        first = rows[rows["accuracy"] >= target].groupby("cell")[column].first()
+        return first, f"{name} until the {sweep.measured} first reaches {100 * target:g} %", -1
+    measures = report_measures(sweep.metric, sweep.measured)
+    column = measures[metric].column if metric in measures else metric or f"{sweep.metric}_mean"
+    available = [name for name in sweep.evaluations if name != "cell" and sweep.evaluations[name].notna().any()]
+    if column not in available:
+        raise unknown_name_error("metric", metric, {*costs, *available} - {"round", "own"})
+    name = next((measure.label for measure in measures.values() if measure.column == column), column.replace("_", " "))
+    name, percent = name.removeprefix("mean "), "accuracy" in column or column == "attack_success_rate"
+    quantity = f"{name[:1].upper()}{name[1:]}{' (%)' * percent} after the last round"
+    return sweep.cells[column] * (100 if percent else 1), quantity, 1 if _HIGHER_IS_BETTER.match(column) else -1
+
+
+def _parse_names(sweep: Sweep, names: str | Sequence[str]) -> list[str]:
+    parsed = [stored_name(name) for name in (names.split(",") if isinstance(names, str) else names) if name]
+    for name in parsed:
+        if name not in sweep.names:
+            varying = [ESTABLISHED_NAMES.get(flag, flag) for flag in sweep.names if sweep.cells[flag].nunique() > 1]
+            raise unknown_name_error("setting for rows or columns", name, varying)
+    return parsed
+
+
+def _choose_axes(
+    sweep: Sweep, curves: Curves, rows: list[str], columns: list[str] | None
+) -> tuple[list[str], list[str]]:
+    """Complete the settings of rows and columns, so that the runs of a cell differ only in their seed."""
+    runs = curves.cells
+    if columns is None:
+        varying = [name for name in dict.fromkeys((*_CONDITIONS, curves.x)) if name in (*curves.naming, curves.x)]
+        columns = [name for name in varying if name and name not in rows and name not in sweep.picked]
+        columns += ["algorithm"] * bool(rows and "algorithm" not in rows and runs["algorithm"].nunique() > 1)
+    rows = [name for name in rows or ["algorithm"] if name not in columns]
+    for name in filter(None, (*curves.naming, curves.x)):
+        if not is_determined_by(runs, name, [*rows, *columns]):
+            rows.append(name)
+    if (twins := runs.duplicated([*rows, *columns, "seed"])).any():
+        raise InputError(
+            f"several runs with the seed {runs.loc[twins, 'seed'].iloc[0]} fall into one cell; name more rows"
+        )
+    return rows, columns
+
+
+def _title_values(runs: pd.DataFrame, name: str) -> dict[str, str]:
+    """Map each value of a setting to its heading; values keep their full text if two would get the same heading."""
+    titles = {value: value_title(name, value, ESTABLISHED_NAMES.get(name, "")) for value in runs[name].unique()}
+    return titles if len({*titles.values()}) == len(titles) else {value: value or "none" for value in titles}
+
+
+def _title_rows(runs: pd.DataFrame, names: list[str]) -> list[str]:
+    titles = {name: _title_values(runs, name) for name in names}
+    labels = [", ".join(titles[name][run[name]] for name in names if run[name]) for run in runs.to_dict("records")]
+    return [label or "default" for label in labels]
+
+
+def _split_columns(runs: pd.DataFrame, names: list[str], quantity: str) -> list[tuple[tuple[str, ...], pd.DataFrame]]:
+    """List the headings and the runs of each column; a row that does not use a setting repeats across its values."""
+    if not names:
+        return [((quantity.removesuffix(" after the last round").partition(" until ")[0],), runs)]
+    parts: list[tuple[tuple[str, ...], pd.DataFrame]] = [((), runs)]
+    for name in names:
+        titles, split = _title_values(runs, name), []
+        for heading, part in parts:
+            unused = (part[name] == "").groupby(part["row"]).transform("all")
+            values = list(part.loc[~unused, name].unique()) or [""]
+            if pd.to_numeric(pd.Series(values).replace("", "0"), errors="coerce").notna().all():
+                values.sort(key=lambda value: float(value or 0))
+            split += [((*heading, titles[value]), part[unused | (part[name] == value)]) for value in values]
+        parts = split
+    return parts
+
+
+def _find_best(scores: dict[Any, pd.Series]) -> Any:
+    """Return the row whose scores, by seed, exceed those of each other row in a paired t-test; `None` if none does."""
+    complete = {row: values for row, values in scores.items() if values.notna().all()}
+    if len(scores) < 2 or not complete:
+        return None
+    best = max(complete, key=lambda row: complete[row].mean())
+    for row, values in scores.items():
+        differences = (complete[best] - values).dropna().to_numpy()
+        if row != best and values.notna().any() and not np.greater(*confidence_interval(differences)):
+            return None
+    return best if len(complete[best]) > 1 else None
+
+
+def _format_cell(cell: dict[str, Any], decimals: int) -> str:
+    if not cell["seeds"]:
+        return "diverged" if cell["diverged"] else "failed"
+    if math.isnan(cell["mean"]):
+        return "–"
+    spread = "" if math.isnan(cell["spread"]) else f" ± {cell['spread']:,.{decimals}f}"
+    return f"{cell['mean']:z,.{decimals}f}{spread}" + "†" * bool(cell["diverged"] + cell["failed"])
+
+
+def _write_caption(sweep: Sweep, numbers: pd.DataFrame, quantity: str, spread: str) -> str:
+    attempted = numbers[["seeds", "diverged", "failed"]].sum(axis=1)
+    seeds = (f"{attempted.min()} to " if attempted.min() < attempted.max() else "") + format_count(
+        attempted.max(), "seed"
+    )
+    sentences = [
+        f"{quantity}: mean ± {_SPREADS[spread]} over {seeds}." if attempted.max() > 1 else f"{quantity}, with one seed."
+    ]
+    if sweep.picked:
+        sentences.append("Hyperparameters were selected on validation data.")
+    if numbers["best"].any():
+        sentences.append("Bold marks a row that beats every other in its column (t-test paired by seed, p < 0.05).")
+    if ((numbers["seeds"] > 0) & (numbers["seeds"] < attempted)).any():
+        sentences.append("† Some runs diverged or failed, and are left out.")
+    if ((numbers["seeds"] > 0) & numbers["mean"].isna()).any():
+        sentences.append(
+            "A dash means that "
+            f"{'some run missed the target' if ' until ' in quantity else 'the runs lack this metric'}."
+        )
+    return " ".join(sentences)

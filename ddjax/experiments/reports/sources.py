@@ -1,0 +1,77 @@
+"""Presents single runs, and results that are in memory, as the files of a sweep, which is what a report reads."""
+
+import dataclasses
+import hashlib
+import io
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+
+from ddjax.errors import InputError
+from ddjax.experiments.options.fields import Role
+from ddjax.experiments.options.resolution import resolve_settings
+from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.sweeps.plan import BUILTIN_LISTED
+from ddjax.experiments.sweeps.tables import csv_text
+from ddjax.experiments.trained.run import TrainedRun
+
+_ENVIRONMENT = {"versions": {}, "backend": "unknown", "accelerators": []}
+_NO_ROWS = {"timings.csv": "cell,us_per_device_step\n", "failures.csv": "cell,status,reason\n"}
+
+
+def attach_sweep_files(results: pd.DataFrame, folder: Path, permanent: bool) -> pd.DataFrame:
+    """Keep in `results.attrs` what a report needs besides the results, such as the selected hyperparameters."""
+    texts = {path.name: path.read_text("utf-8") for name in (*_NO_ROWS, "selection.csv") for path in folder.glob(name)}
+    plan = json.loads((folder / "sweep.json").read_text("utf-8")) | {"cells": {}}
+    results.attrs["ddjax"] = {"folder": str(folder.resolve()) * permanent, "sweep.json": json.dumps(plan), **texts}
+    return results
+
+
+def as_sweep_files(source: Any) -> tuple[Path, dict[str, str]]:
+    """Return the folder of a source of results, and file name → content unless the folder itself holds a sweep."""
+    if isinstance(source, str | os.PathLike):
+        folder = Path(source).expanduser()
+        if not (folder / "config.json").exists():
+            return folder, {}
+        source = TrainedRun(folder, say=lambda text: None)
+    if isinstance(source, TrainedRun):
+        return source.path or Path("run"), _run_as_sweep(source)
+    if not isinstance(source, pd.DataFrame) or not {"cell", "status", "algorithm", "seed", "round"} <= {*source}:
+        kind = "a table with other columns" if isinstance(source, pd.DataFrame) else f"a {type(source).__name__}"
+        raise InputError(f"a report needs what ddjax.sweep or ddjax.train returned, or their folders; got {kind}")
+    texts = _NO_ROWS | {"sweep.json": json.dumps({"command": "", "cells": {}, **_ENVIRONMENT})}
+    texts |= source.attrs.get("ddjax", {}) | {"results.csv": csv_text(source)}
+    # The user may have filtered the table, which has rows for diverged runs, but none for failed ones.
+    failures = pd.read_csv(io.StringIO(texts["failures.csv"]), dtype=str, keep_default_na=False, skipinitialspace=True)
+    diverged = source[source["status"] == "diverged"].drop_duplicates("cell").astype("string")
+    diverged["reason"] = diverged["cell"].map(failures.set_index("cell")["reason"])
+    texts["failures.csv"] = csv_text(pd.concat([diverged, failures[failures["status"] == "failed"]]))
+    return Path(texts.pop("folder", "") or "results"), texts
+
+
+def _run_as_sweep(run: TrainedRun) -> dict[str, str]:
+    config, metrics = run._config, run.metrics
+    flags = {
+        name: value for name, value in config["flags"].items() if name in BUILTIN_LISTED or name not in vars(Settings)
+    }
+    try:
+        used = resolve_settings(dataclasses.replace(Settings(), **{name: flags[name] for name in BUILTIN_LISTED})).used
+        flags |= {name: "" for name in BUILTIN_LISTED if name not in used}
+    except InputError:  # the run used a component of the user's, which a report never imports
+        flags |= {
+            name: ""
+            for name, field in BUILTIN_LISTED.items()
+            if field.role is Role.HYPERPARAMETER and flags[name] == field.default
+        }
+    flags |= {
+        "include": config["include"] + config.get("objects", ""),
+        "target_accuracy": config["flags"]["target_accuracy"],
+    }
+    name = f"{flags['algorithm']}-{hashlib.sha256(repr(flags).encode()).hexdigest()[:10]}"
+    flags["rounds"] = run.summary["rounds"]  # fewer if a callback stopped the run; an unfinished folder has no summary
+    results = pd.DataFrame({"cell": name, "status": "done", **flags}, metrics.index).join(metrics)
+    plan = {"command": "train", "cells": {}} | {key: config.get(key, value) for key, value in _ENVIRONMENT.items()}
+    return _NO_ROWS | {"sweep.json": json.dumps(plan), "results.csv": csv_text(results)}
