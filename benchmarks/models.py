@@ -109,3 +109,14 @@ class MobileNetV2(nn.Sequential):
                 layers.append(_Sum(branch, []) if (stride, inputs) == (1, width) else nn.Sequential(*branch))
                 inputs = width
         super().__init__(*layers, *_block(inputs, 1280, 1), nn.ReLU6(), *_head(1280, num_classes))
+
+
+class TinyCNN(nn.Sequential):
+    """Four convolutions with BatchNorm, for images of 16×16 pixels."""
+
+    def __init__(self, num_classes: int = 10):
+        layers = []
+        for inputs, outputs, pooled in ((3, 16, True), (16, 32, False), (32, 32, True), (32, 64, True)):
+            convolution, normalization = _block(inputs, outputs)
+            layers += [convolution, *[nn.MaxPool2d(2)] * pooled, normalization, nn.ReLU()]
+        super().__init__(*layers, nn.Flatten(), nn.Linear(256, num_classes))

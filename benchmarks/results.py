@@ -9,39 +9,17 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
+from asynchrony import asynchronous_graph, asynchronous_server
+from common import DOCS, RUNS, final_by_seed, format_against, format_megabytes, write_table
+from distillation import against_local_training, different_architectures, gap_to_dsgd
 
 from ddjax.algorithms.dual_distillation import INGREDIENTS
 from ddjax.experiments.figures.figure_style import COLORS, STYLES, Axes, Figure, choose_looks, default_style
+from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.sweeps.statistics import confidence_interval, total_traffic_bytes
-
-DOCS, RUNS = Path(__file__).resolve().parents[1] / "docs", Path("runs")
-SENDS = {
-    "dual_distillation": "logits",
-    "distillation": "soft decisions",
-    "cmfd": "soft decisions",
-    "fedmd": "logits",
-    "fml": "a small model",
-    "fed_distill": "soft decisions per class",
-    "fedproto": "prototypes",
-    "fedtgp": "prototypes",
-    "fedgh": "prototypes and a last layer",
-    "lg_fedavg": "last layers",
-    "local": "nothing",
-}
-LABELS = {
-    "dual_distillation": "dual distillation",
-    "distillation": "distillation",
-    "cmfd": "CMFD",
-    "fedmd": "FedMD",
-    "dsgd": "D-SGD",
-    "choco": "CHOCO-SGD",
-    "fedavg": "FedAvg",
-}
 
 
 def run_ddjax(*arguments: object) -> None:
@@ -62,42 +40,8 @@ def run_sweep(flagfile: str) -> pd.DataFrame:
     return results.assign(MB=total_traffic_bytes(results) / 1e6)
 
 
-def final_by_seed(results: pd.DataFrame, column: str = "accuracy_mean", by: str = "algorithm") -> pd.DataFrame:
-    """Return a column after the last round, with a row for each seed and a column for each value of `by`."""
-    return results[results["round"] == results.rounds].pivot(index="seed", columns=by, values=column)
-
-
-def format_against(accuracy: pd.DataFrame, name: object, baseline: object) -> str:
-    """Format the mean accuracy of the column `name`, and in brackets its difference from the column `baseline`."""
-    if name not in accuracy:
-        return "not run"
-    mean = f"{accuracy[name].mean():.3f}"
-    return mean if name == baseline else f"{mean} ({format_difference(accuracy[name] - accuracy[baseline])})"
-
-
-def format_difference(differences: pd.Series) -> str:
-    """Format paired differences of accuracy in points, with half of their 95 % interval."""
-    mean, half = confidence_interval(100 * differences.to_numpy())
-    return f"{mean:+z.1f} ± {half:.1f}".replace("-", "−")
-
-
-def format_megabytes(megabytes: float) -> str:
-    """Format a number to two significant digits."""
-    return f"{float(f'{megabytes:.2g}'):,g}"
-
-
-def write_table(name: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Replace the table that follows the comment `<!-- name -->` in the page."""
-    table = "".join(f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *rows))
-    page = DOCS / "results.md"
-    text, count = re.subn(rf"(?<=<!-- {name} -->\n\n)(\|.*\n)+", lambda _: table, page.read_text("utf-8"))
-    if count != 1:
-        sys.exit(f"{page} has no table after <!-- {name} -->")
-    page.write_text(text, "utf-8")
-
-
 def line_style(algorithm: str) -> dict[str, object]:
-    """Return the colour and the dashes that an algorithm has in every figure of ddjax."""
+    """Return the colour and the dashes that a common algorithm usually has in the figures of ddjax."""
     style, color = divmod(choose_looks([(algorithm, "")])[0], len(COLORS))
     return {"color": COLORS[color], "linestyle": STYLES[style]}
 
@@ -107,7 +51,7 @@ def draw_learning_curve(axis: Axes, results: pd.DataFrame, algorithm: str, cost:
     rows = results[(results.algorithm == algorithm) & (results["round"] > 0)]
     mean, half = confidence_interval(rows.pivot(index="seed", columns="round", values="accuracy_mean").to_numpy())
     x, style = rows.groupby("round")[cost].mean(), line_style(algorithm)
-    axis.plot(x, mean, label=LABELS[algorithm], **style)
+    axis.plot(x, mean, label=algorithm_title(algorithm), **style)
     axis.fill_between(x, mean - half, mean + half, color=style["color"], alpha=0.15, linewidth=0)
     axis.grid(alpha=0.3)
 
@@ -130,32 +74,6 @@ def logits_against_dsgd() -> None:
         entries = [f"{format_against(accuracy, n, 'dsgd')}<br>{format_megabytes(traffic[n])} MB" for n in names]
         rows.append([f"{problem}<br>`{flagfile}`", *entries])
     write_table("logits", ["models, data and flag file", "D-SGD", "dual distillation", "1-bit all-reduce"], rows)
-
-
-def different_architectures() -> None:
-    """Compare the algorithms for devices with different architectures, and draw the figure of README."""
-    problems = {
-        "architectures": "Fashion-MNIST",
-        "architectures_clinc150": "CLINC150",
-        "architectures_encoders": "CLINC150, two encoders",
-    }
-    sweeps = {problem: run_sweep(flagfile) for flagfile, problem in problems.items()}
-    accuracies = [final_by_seed(results) for results in sweeps.values()]
-    rows = [
-        [f"`{name}`", sends, *(format_against(accuracy, name, "dual_distillation") for accuracy in accuracies)]
-        for name, sends in SENDS.items()
-    ]
-    write_table("architectures", ["algorithm", "sends", *sweeps], rows)
-    with default_style():
-        figure = Figure(figsize=(6.4, 3.4), layout="constrained")
-        axis = figure.subplots()
-        for name in ("dual_distillation", "distillation", "cmfd", "fedmd"):
-            draw_learning_curve(axis, sweeps["CLINC150"], name, "MB")
-        axis.axhline(accuracies[1].local.mean(), label="local training", linewidth=1, **line_style("local"))
-        axis.set(xlim=0, xlabel="MB sent by all devices, with the reference set", ylabel="mean test accuracy")
-        axis.set_title("CLINC150, 8 linear models and 8 MLPs, non-IID (α = 0.1)", fontsize="medium")
-        figure.legend(loc="outside right center", frameon=False)
-        figure.savefig(DOCS / "architectures.png", dpi=150)
 
 
 def ablation() -> None:
@@ -208,7 +126,11 @@ def differential_privacy() -> None:
     accuracies = [final_by_seed(results[results.epsilon == epsilon]) for epsilon in (0, 1)]
     traffic = final_by_seed(results[results.epsilon == 0], "MB").mean()
     rows = [
-        [LABELS[name], *(format_against(one, name, "fedavg") for one in accuracies), format_megabytes(traffic[name])]
+        [
+            algorithm_title(name),
+            *(format_against(one, name, "fedavg") for one in accuracies),
+            format_megabytes(traffic[name]),
+        ]
         for name in ("fedavg", "dsgd", "distillation")
     ]
     write_table("privacy", ["algorithm", "no privacy", "`ε` = 1", "MB"], rows)
@@ -243,7 +165,8 @@ def tutorial() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(logits_against_dsgd, different_architectures, ablation, convergence),
+        *(against_local_training, gap_to_dsgd, different_architectures, logits_against_dsgd, ablation, convergence),
+        *(asynchronous_server, asynchronous_graph),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial),
     )
 }

@@ -11,7 +11,7 @@ import dataclasses
 import math
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from ddjax.deprecated.calls import assign_entry, call_entry
 from ddjax.errors import InputError, unknown_name_error
@@ -362,7 +362,7 @@ class Registry(Generic[E]):
         entry = named.entry if named and named.registry is self else self._entries.get(name) or self.find(name)
         if entry is None:
             raise unknown_name_error(self.kind, name, self._entries)
-        return entry
+        return cast(E, entry)
 
     __setitem__ = assign_entry  # deprecated
 

@@ -121,7 +121,9 @@ def async_distillation(
         )
         step_size = consensus_step_size(state.round) if callable(consensus_step_size) else consensus_step_size
         z, own_weight = state.estimate[numbers, rows], matrix.own_weights[:, None, None]
-        change = (state.targets - z + step_size * (phase.soft_decisions - z)) / (1 - own_weight + step_size)
+        change = (state.targets - z + step_size * (jnp.asarray(phase.soft_decisions) - z)) / (
+            1 - own_weight + step_size
+        )
         if compressor:
             change = compress_messages(compressor, keys.mix, change)
         inboxes = matrix.inboxes()

@@ -202,8 +202,8 @@ def _build_server(
         )
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys, (models, *scheduled) = round_keys(key), replicate_stacked((state.models, state.queue, state.idle))
-        queue, idle, jobs = events.take_next_jobs(keys.graph, pace(problem), *scheduled, state.round, buffer_size)
+        keys, (models, queue, idle) = round_keys(key), replicate_stacked((state.models, state.queue, state.idle))
+        queue, idle, jobs = events.take_next_jobs(keys.graph, pace(problem), queue, idle, state.round, buffer_size)
         activity = state.activity.record(jobs, jobs.end[-1], state.round - jobs.version)
         order = jnp.argsort(jobs.device, stable=True)  # most devices then train on the shard that holds their examples
         ids, version = jobs.device[order], jobs.version[order]

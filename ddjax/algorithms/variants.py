@@ -15,7 +15,7 @@ from ddjax.phrases import format_count
 from ddjax.stacked import fill_missing, subtract, weighted_sum, without_statistics
 from ddjax.types import Problem, PyTree
 
-_LOCAL_OPTIONS = ("start", "correct", "corrections", "term", "arrays", "step", "carried")
+_LOCAL_OPTIONS: tuple[str, ...] = ("start", "correct", "corrections", "term", "arrays", "step", "carried")
 _LOCAL_OPTIONS += ("reference", "targets", "mask", "active")
 
 
@@ -181,7 +181,7 @@ class Hooks(NamedTuple):
     def check_like(self, name: str, content: str, result: PyTree, expected: PyTree) -> PyTree:
         """Return `result`, a hook's value for `what`, if it has the structure and the shapes of `expected`."""
         actual, required = _list_shapes(result), _list_shapes(expected)
-        if jax.tree.structure(result) == jax.tree.structure(expected) and actual == required:
+        if len({*map(jax.tree.structure, (result, expected))}) == 1 and actual == required:
             return result
         if not (wrong := [path for path in required if path in actual and actual[path] != required[path]]):
             raise self.refuse(name, f"must return {content} as {_outline(expected)}, but returned {_outline(result)}")
@@ -268,7 +268,7 @@ class Hooks(NamedTuple):
 def complete_parameters(part: PyTree, tree: PyTree) -> PyTree:
     """Fill the gaps (`None`) in a hook's parameters from `tree`; leave anything of another structure as it is."""
     outline = jax.tree.structure(part, is_leaf=lambda leaf: leaf is None)
-    fits = outline == jax.tree.structure(tree, is_leaf=lambda leaf: leaf is None)
+    fits = jax.tree.structure(tree, is_leaf=lambda leaf: leaf is None) in [outline]
     return fill_missing(part, tree) if fits else part
 
 

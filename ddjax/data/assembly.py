@@ -185,7 +185,7 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
         return convert_inputs(path, unlabeled_dataset(train.x, notes=notes), train.kind, source)
     positions = None
     if test is None:
-        owner = train.owner if np.shape(train.owner) == (rows,) else None
+        owner = train.owner if train.owner is not None and train.owner.shape == (rows,) else None
         training_rows, test_rows, split_notes, positions = draw_test_rows(rows, path, options, owner)
         check_examples(path, train, None, options.task)
         train, test, notes = train.select(training_rows), train.select(test_rows), notes + split_notes

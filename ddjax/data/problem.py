@@ -300,7 +300,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     )
     has_local_tests = (path or by_owner) and options.evaluate_on == "test" and not options.private_test
     if has_local_tests and (local := find_local_tests(dataset, [*parts], by_owner)):
-        problem = problem._replace(private_test=(prepare_rows(dataset.x_test, local[0]), y_test[local[0]], local[1]))
+        local_test: Any = prepare_rows(dataset.x_test, local[0]), y_test[local[0]], local[1]
+        problem = problem._replace(private_test=local_test)
     if options.feature_shift:
         apply_shift(options.feature_shift, dataset, problem, len(sample), rng)
     if dataset.next_token:

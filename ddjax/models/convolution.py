@@ -57,7 +57,7 @@ def convolve_any_layout(
     channels, (outputs, inputs, *sizes) = lhs.shape[layout.lhs_spec[1]], (rhs.shape[axis] for axis in layout.rhs_spec)
     if channels != inputs * groups:
         raise InputError(f"a convolution of the model expects {inputs * groups} channels, but its input has {channels}")
-    native = functools.partial(lax.conv_general_dilated, window_strides=strides, padding=padding, **options)
+    native = functools.partial(lax.conv_general_dilated, lhs, rhs, strides, padding, **options)
     spans = [(size - 1) * gap + 1 for size, gap in zip(sizes, options["rhs_dilation"], strict=False)]
     extents = [lhs.shape[axis] for axis in layout.lhs_spec[2:]]
     pads = lax.padtype_to_pads(extents, spans, strides, padding) if isinstance(padding, str) else padding
@@ -69,7 +69,7 @@ def convolve_any_layout(
         (extent - 1) * gap + 1 + sum(pad) < span
         for extent, gap, pad, span in zip(extents, options["lhs_dilation"], pads, spans, strict=True)
     ):
-        return native(lhs, rhs)  # which refuses what is wrong, and computes what is empty
+        return native()  # which refuses what is wrong, and computes what is empty
     if layout == ((0, 2, 1), (2, 1, 0), (0, 2, 1)):
         options |= {name: (1, *options[name]) for name in ("lhs_dilation", "rhs_dilation")}
         options["dimension_numbers"] = _LAYOUT
@@ -77,7 +77,7 @@ def convolve_any_layout(
     try:
         check_layout(lhs, rhs, options)
     except NotImplementedError:
-        return native(lhs, rhs)
+        return native()
     return convolve(lhs, rhs, tuple(strides), pads, **options)
 
 

@@ -24,7 +24,8 @@ class EagerSimulation(Simulation):
 
     def __init__(self, *arguments: Any, **options: Any):
         with jax.disable_jit(), mute_debugging():
-            super().__init__(*arguments, **options | {"compiles_values": True, "inspects": False})
+            options.update(compiles_values=True, inspects=False)
+            super().__init__(*arguments, **options)
 
     def _trace(self, state: Any) -> jax.stages.Traced:
         """Trace a round or, if its hooks need real arrays, a stand-in with results of the same shapes."""

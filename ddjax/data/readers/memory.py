@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -223,7 +223,7 @@ def _collect(data: Any, unlabeled: bool = False) -> _Objects:
 
 def _count_examples(data: Any) -> int:
     data = data[1] if kind_of(data) == "arrays" else data
-    return len(data) if hasattr(data, "__len__") and getattr(data, "ndim", 1) else 1
+    return len(data) if hasattr(data, "__len__") and getattr(data, "ndim", None) != 0 else 1
 
 
 def _has_text_columns(data: Any) -> bool:
@@ -263,7 +263,7 @@ def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool) -> 
         return Examples("the arrays", x, y, source={"names": [*map(str, columns)]} if columns else {})
     if y.size != len(y) or _TARGET in x:
         raise InputError("x has columns of categories, so pass one DataFrame, and name its target in --target_column")
-    return _frame_to_arrow(x.assign(**{_TARGET: y.ravel()}))
+    return _frame_to_arrow(cast(Any, x).assign(**{_TARGET: y.ravel()}))
 
 
 def _frame_to_arrow(frame: Any) -> Any:

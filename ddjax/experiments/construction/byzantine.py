@@ -68,7 +68,8 @@ class ThreatModel(NamedTuple):
                 raise InputError("a backdoor needs test examples of other classes than the first")
             x[rows], tests = np.split(entry.trigger(np.concatenate([x[rows], tests])), [len(rows)])
             labels[rows] = 0
-            problem = problem._replace(x=cast(jax.Array, x), triggered_test=(tests, np.zeros(len(tests), labels.dtype)))
+            triggered = cast(tuple[jax.Array, ...], (tests, np.zeros(len(tests), labels.dtype)))
+            problem = problem._replace(x=cast(jax.Array, x), triggered_test=triggered)
         return problem._replace(y=jnp.asarray(labels))
 
     @property

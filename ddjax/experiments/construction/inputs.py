@@ -206,7 +206,7 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
     if any(map(is_pretrained, _model_names(settings))) and not dataset.tokens:
         if settings.standardize not in ("", "pixels"):
             raise InputError(f"--standardize={settings.standardize} does not suit a pretrained model; leave it out")
-        choices["standardize"], notes = "pixels", []
+        choices["standardize"], notes = "pixels", list[str]()
     else:
         choices["standardize"], notes = _scale_for_trained_weights(settings, dataset)
     choices |= {

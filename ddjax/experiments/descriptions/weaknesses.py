@@ -21,7 +21,7 @@ def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
     if entry is not ALGORITHMS.own.get(entry.name):
         return
     name, counts = entry.name, experiment.facts["examples"]
-    fewest, most = (experiment.population.steps_per_round(counts[f"private_{end}"]) for end in ("least", "most"))
+    fewest, most = map(experiment.population.steps_per_round, (counts["private_least"], counts["private_most"]))
     if name in _EQUAL_WITH_ONE_STEP and most == 1:
         yield (
             f"weak setting: with one local step, {name} equals {_EQUAL_WITH_ONE_STEP[name]}; add --recommended, or "

@@ -40,7 +40,7 @@ def render_timeline(table: Path, title: str, extension: str) -> bytes:
             axes.barh(rows, jobs[stage], 0.7, start, color=color, edgecolor="white", linewidth=0.3, label=stage)
             start = start + jobs[stage]
         if (late := (jobs["used"] == 0).to_numpy()).any():
-            look = {"fill": False, "hatch": "////", "edgecolor": "black", "linewidth": 0, "label": "too late"}
+            look: dict = {"fill": False, "hatch": "////", "edgecolor": "black", "linewidth": 0, "label": "too late"}
             axes.barh(rows[late], (jobs["end"] - jobs["start"])[late], 0.7, jobs["start"][late], **look)
         axes.set_yticks(range(len(devices)), [f"{device:.0f}" for device in devices], fontsize="small")
         axes.set(xlabel="simulated time (s); a device waits where its row is empty", ylabel="device, from fast to slow")

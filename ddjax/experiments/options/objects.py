@@ -192,7 +192,7 @@ class ObjectNames:
             raise InputError(f"mixing takes a name or a Mixer, such as ddjax.weighted_average(); got {mixer!r}")
         name = self._free_name(f"given_{mixer.name.split()[-1]}")
         uses = () if "central" in mixer.traits else ON_GRAPH
-        rule = (lambda: mixer.rule) if mixer.rule else None
+        rule: Any = (lambda: mixer.rule) if mixer.rule else None
         entry = MixerEntry(name, lambda: mixer, uses=uses, rule=rule, fewest=lambda: mixer.fewest)
         return self._add(MIXERS, entry, mixer)
 

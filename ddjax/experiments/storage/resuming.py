@@ -134,7 +134,7 @@ def recorded_models(settings: Settings) -> Iterator[Settings]:
         with contextlib.suppress(InputError):  # `check_resume` refuses other differences
             places |= find_new_places(config["flags"][name], getattr(settings, name))
             if getattr(settings, name) != config["flags"][name]:
-                stored = BoundSpec(config["flags"][name], bound_objects(getattr(settings, name)))
+                stored: Any = BoundSpec(config["flags"][name], bound_objects(getattr(settings, name)))
                 settings = dataclasses.replace(settings, **{name: stored})
     with use_recorded(config, places):
         yield settings

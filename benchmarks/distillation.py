@@ -1,0 +1,168 @@
+"""Experiments on distillation: against local training, against D-SGD, and against its rivals."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from common import DOCS, final_by_seed, format_against, format_megabytes, run_once, write_table
+from models import TinyCNN
+
+import ddjax
+from ddjax.experiments.figures.line_figure import Line, Panel, draw_panel
+from ddjax.experiments.formatting.titles import algorithm_title
+from ddjax.experiments.sweeps.statistics import confidence_interval
+
+AUGMENTED = "augmented_distillation"
+RING = {"devices": 16, "rounds": 800, "learning_rate_schedule": "cosine", "eval_every": 10**6}
+IID, SKEWED = {"partition": "iid"}, {"dirichlet_alpha": 0.1, "logit_adjustment": 1.0}
+FASHION = RING | {"dataset": "fashion_mnist", "examples_per_device": 200, "validation_examples": 2000}
+SPEECH = RING | {"dataset": "free_spoken_digits.npz", "examples_per_device": 100, "reference_size": 600}
+CNNS = {
+    **{"dataset": "cifar10_16.npz", "models": TinyCNN, "devices": 8, "examples_per_device": 1000},
+    **{"reference_size": 600, "validation_examples": 2000, "batch_size": 32, "augment": "crop:2+flip"},
+    **{"optimizer": "nesterov", "weight_decay": 0.0005, "learning_rate": 0.1, "eval_every": 10**6},
+}
+MIXED = {
+    "Fashion-MNIST": FASHION
+    | {"devices": 12, "models": "linear:4+mlp_100:4+lenet:4", "activation": "relu", "topology": "random_regular:3"}
+    | {"dirichlet_alpha": 0.3, "logit_adjustment": 1.0, "examples_per_device": 300, "reference_size": 2000}
+    | {"local_steps": 2, "rounds": 400, "learning_rate": 0.1},
+    "CLINC150": RING
+    | SKEWED
+    | {"dataset": "clinc150_features.npz", "standardize": "whole", "models": "linear:8+mlp:8", "rounds": 1600}
+    | {"examples_per_device": 600, "reference_size": 2000, "validation_examples": 1000, "learning_rate": 0.3},
+}
+STEPS = [float(f"{digit}e{power}") for power in range(-5, 5) for digit in (1, 3)]
+VALUES: dict[str, list] = {
+    "divergence": ["squared_euclidean", "cross_entropy"],
+    "distillation_epochs": [1, 2, 4, 8],
+    "server_epochs": [1, 3, 10, 30],
+}
+# What each algorithm sends, its fixed settings, and the values from which its tuning starts.
+RIVALS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
+    "dual_distillation": ("logits", {}, {"divergence": "cross_entropy"}),
+    AUGMENTED: ("soft decisions", {}, {"distillation_weight": 10.0}),
+    "distillation": (
+        "soft decisions",
+        {"consensus": "tracking"},
+        {"divergence": "cross_entropy", "distillation_weight": 3.0},
+    ),
+    "server_distillation": ("soft decisions", {}, {"divergence": "cross_entropy", "distillation_weight": 3.0}),
+    "cmfd": ("soft decisions", {"divergence": "cross_entropy"}, {"sharing_rate": 0.1}),
+    "fedmd": ("logits", {}, {"distillation_epochs": 1}),
+    "feddf": ("parameters", {"local_steps": 8, "server_epochs": 10}, {"server_learning_rate": 0.003}),
+    "local": ("nothing", {}, {}),
+}
+NOISE = 0.002  # gain in validation accuracy that does not count as one
+
+
+def train_cnns(epochs: int = 50, **settings: Any) -> pd.DataFrame:
+    """Train eight small CNNs on CIFAR-10 at 16×16 pixels, with three seeds."""
+    if not Path("cifar10_16.npz").exists():
+        x, y, x_test, y_test = ddjax.load_dataset("cifar10")[:4]
+        small = [part.reshape(-1, 16, 2, 16, 2, 3).mean((2, 4)).round().astype(np.uint8) for part in (x, x_test)]
+        np.savez("cifar10_16.npz", x_train=small[0], y_train=y, x_test=small[1], y_test=y_test)
+    rounds = epochs * 1000 // 32
+    return run_once(**CNNS | settings, rounds=rounds, learning_rate_schedule=f"cosine:{rounds // 10}", seeds=3)
+
+
+def against_local_training() -> None:
+    """Compare augmented distillation, with its defaults, with local training at the same learning rate."""
+    problems = {
+        "linear, Fashion-MNIST, IID": FASHION | IID | {"models": "linear", "learning_rate": 0.02},
+        "MLPs, Fashion-MNIST, IID": FASHION | IID | {"models": "mlp"},
+        "MLPs, Fashion-MNIST, α = 0.1": FASHION | SKEWED | {"models": "mlp"},
+        "CNNs, CIFAR-10, IID": IID,
+        "CNNs, CIFAR-10, α = 0.1": SKEWED,
+        "linear, MLPs and CNNs, Fashion-MNIST, α = 0.3": MIXED["Fashion-MNIST"],
+        "linear and MLPs, CLINC150, α = 0.1": MIXED["CLINC150"],
+        "MLPs, spoken digits, α = 0.1": SPEECH | SKEWED | {"models": "mlp_32"},
+    }
+    rows = []
+    for problem, settings in problems.items():
+        train = (lambda **given: run_once(**given, seeds=3)) if "dataset" in settings else train_cnns
+        accuracy = final_by_seed(pd.concat([train(**settings, algorithm=name) for name in ("local", AUGMENTED)]))
+        rows.append([problem, *(format_against(accuracy, name, "local") for name in ("local", AUGMENTED))])
+    write_table("local", ["models and data", "local training", "augmented distillation"], rows)
+
+
+def gap_to_dsgd() -> None:
+    """Vary augmented distillation on small CNNs, and draw it between local training and D-SGD."""
+    variants: dict[str, dict[str, Any]] = {
+        "the defaults": {},
+        "`--views=plain`": {"views": "plain"},
+        "`--views=mixtures`": {"views": "mixtures"},
+        "`--topology=complete`": {"topology": "complete"},
+        "`--parameters_every=50`": {"parameters_every": 50},
+    }
+    runs = [train_cnns(**IID, **change, algorithm=AUGMENTED).assign(row=name) for name, change in variants.items()]
+    runs = pd.concat([*runs, train_cnns(**IID, algorithm="dsgd").assign(row="D-SGD instead")])
+    accuracy, traffic = final_by_seed(runs, by="row"), final_by_seed(runs, "MB", "row").mean()
+    rows = [
+        [row, format_against(accuracy, row, "the defaults"), format_megabytes(traffic[row])]
+        for row in runs.row.unique()
+    ]
+    write_table("views", ["augmented distillation with", "accuracy", "MB"], rows)
+    curves = {
+        "local": ("local", "accuracy_mean"),
+        "ensemble of the local models": ("local", "ensemble_accuracy"),
+        AUGMENTED: (AUGMENTED, "accuracy_mean"),
+        "dsgd": ("dsgd", "accuracy_mean"),
+    }
+    epochs, lines = np.array([15, 50, 150]), []
+    for number, (name, column) in enumerate(curves.values()):
+        scores = [final_by_seed(train_cnns(int(count), **IID, algorithm=name), column)[name] for count in epochs]
+        lines.append(Line(number, epochs, *confidence_interval(np.transpose(scores))))
+    panel = Panel("ceiling", ("length of the run (epochs)", "mean test accuracy"), lines, "", "x", epochs)
+    (DOCS / "ceiling.png").write_bytes(draw_panel(panel, [*curves], width=4.5).files["png"])
+
+
+def _list_neighbors(point: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the points that differ in one hyperparameter: by a factor of about 3, or by one place in `VALUES`."""
+    for name, value in point.items():
+        values = VALUES.get(name, STEPS)
+        for place in (values.index(value) + 1, values.index(value) - 1):
+            if 0 <= place < len(values):
+                yield point | {name: values[place]}
+
+
+def tune(settings: dict[str, Any], point: dict[str, Any]) -> dict[str, Any]:
+    """Climb on validation data, with SGD and then with Adam, until no neighbouring point is better."""
+
+    def score(trial: dict[str, Any]) -> float:
+        last = run_once(**settings | trial, evaluate_on="validation").iloc[-1]
+        return last.accuracy_mean if last.status == "done" else 0.0
+
+    peaks = []
+    for optimizer, rate in (("sgd", settings["learning_rate"]), ("adam", 0.003)):
+        fixed = {"optimizer": optimizer}
+        better: dict[str, Any] | None = point | {"learning_rate": rate}
+        while better:
+            point, bar = better, score(better | fixed) + NOISE
+            better = next((trial for trial in _list_neighbors(point) if score(trial | fixed) > bar), None)
+        peaks.append(point | fixed)
+    return max(peaks, key=score)
+
+
+def different_architectures() -> None:
+    """Tune and compare the algorithms that use a reference set, on devices with different architectures."""
+    columns = {}
+    for problem, common in MIXED.items():
+        runs = []
+        for name, (_, fixed, start) in RIVALS.items():
+            settings = common | fixed | {"algorithm": name}
+            settings["rounds"] = common["rounds"] * common.get("local_steps", 1) // settings.get("local_steps", 1)
+            best = tune(settings, start)
+            print(f"selected for {name} on {problem}: {best}", flush=True)
+            runs.append(run_once(**settings | best, seeds=3))
+        accuracy, traffic = final_by_seed(pd.concat(runs)), final_by_seed(pd.concat(runs), "MB").mean()
+        columns[problem] = [
+            f"{format_against(accuracy, name, 'dual_distillation')}<br>{format_megabytes(traffic[name])} MB"
+            for name in RIVALS
+        ]
+    rows = [
+        [algorithm_title(name), RIVALS[name][0], *cells] for name, *cells in zip(RIVALS, *columns.values(), strict=True)
+    ]
+    write_table("architectures", ["algorithm", "sends", *columns], rows)
