@@ -43,7 +43,7 @@ def format_interval(values: Any, decimals: int) -> str:
 
 def write_slow_classes() -> dict[str, Any]:
     """Write data in which only the slowest fifth of the devices hold the classes 8 and 9; return its settings."""
-    x, y, x_test, y_test = ddjax.load_dataset("fashion_mnist")[:4]
+    _, y, x_test, y_test = ddjax.load_dataset("fashion_mnist")[:4]
     rng = np.random.default_rng(0)
     speeds = np.sort(np.exp(rng.normal(size=100)))[::-1]
     owner = np.where(y >= 8, rng.integers(80, 100, len(y)), rng.integers(0, 80, len(y)))
