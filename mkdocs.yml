@@ -50,12 +50,12 @@ plugins:
             signature_crossrefs: true
             members_order: source
             heading_level: 2
-hooks: [docs/moved.py, docs/settings_reference.py]
+hooks: [docs/moved.py]
 exclude_docs: |
   /*.py
 extra:
   moved: # addresses of earlier pages, and where their content is now
-    accelerators: execution/#plan-a-run-for-other-accelerators
+    accelerators: execution/#measure-speed
     coming_from: extending/#coming-from-other-libraries
     comparison: results/#logits-against-d-sgd
     concepts/bytes: communication/#bytes
@@ -121,6 +121,8 @@ nav:
       - A sweep in pandas: notebooks/sweep_pandas.ipynb
   - Reference:
       - Settings: reference/settings.md
+      - Supported features: reference/support.md
+      - Hooks: reference/hooks.md
       - Output files: reference/outputs.md
       - Train, sweep and predict: reference/api.md
       - Types: reference/types.md

@@ -9,6 +9,7 @@ import re
 import shlex
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -20,6 +21,13 @@ from ddjax.algorithms.dual_distillation import INGREDIENTS
 from ddjax.experiments.figures.figure_style import COLORS, STYLES, Axes, Figure, choose_looks, default_style
 from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.sweeps.statistics import confidence_interval, total_traffic_bytes
+
+# A figure across both columns cannot stand on the first page.
+ARTICLE = r"""\documentclass[twocolumn]{article}
+\usepackage[margin=0.875in]{geometry}\usepackage{booktabs,graphicx,times}
+\begin{document}\null\newpage\null\twocolumn
+RESULTS
+\end{document}"""
 
 
 def run_ddjax(*arguments: object) -> None:
@@ -153,13 +161,16 @@ def simulated_time() -> None:
 
 
 def tutorial() -> None:
-    """Draw the figure of the federated tutorial, with the flag file on that page."""
-    flags = re.findall(r"^--\S+$", (DOCS / "federated_tutorial.md").read_text("utf-8"), re.MULTILINE)
-    folders = [RUNS / "fedavg", RUNS / "scaffold"]
-    for folder in folders:
-        if not (folder / "summary.json").exists():
-            run_ddjax("train", *flags, f"--algorithm={folder.name}", f"--output_dir={folder}")
-    run_ddjax("plots", DOCS / "tutorial.png", *folders)
+    """Run the program of the federated tutorial, and compile its table and figure in a two-column article."""
+    program, latex = (
+        re.findall(rf"^```{language}\n(.*?)^```", (DOCS / "federated_tutorial.md").read_text("utf-8"), re.M | re.S)[0]
+        for language in ("python", "text")
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
+    Path("article.tex").write_text(ARTICLE.replace("RESULTS", latex), "utf-8")
+    subprocess.run(["pdflatex", "-interaction=batchmode", "article"], check=True)
+    crop = ["-r", "130", "-f", "2", "-l", "2", "-y", "100", "-H", "640"]
+    subprocess.run(["pdftoppm", "-png", "-singlefile", *crop, "article.pdf", DOCS / "tutorial"], check=True)
 
 
 RESULTS = {

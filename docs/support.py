@@ -1,4 +1,4 @@
-"""Print the table of algorithms.md that says what each algorithm supports: `python docs/support.py`.
+"""The table of reference/support.md, which says what each algorithm supports.
 
 Each algorithm of the registry is built and checked with the settings of each column, so the table shows what a run
 accepts. Nothing is trained.
@@ -7,6 +7,7 @@ accepts. Nothing is trained.
 import functools
 
 import jax
+from flax import nnx
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -28,12 +29,26 @@ COLUMNS = {
     "simulated time": {"clock": "lan"},
 }
 USUAL = {"devices": 4, "models": "mlp_4", "rounds": 500, "learning_rate": 0.05}
+
+
+class LowRank(nnx.Module):
+    """A linear model of the digits, with the names of LoRA's matrices."""
+
+    def __init__(self, rngs):
+        self.lora_A, self.lora_B = nnx.Linear(64, 2, rngs=rngs), nnx.Linear(2, 10, rngs=rngs)
+
+    def __call__(self, x):
+        return self.lora_B(self.lora_A(x.reshape(len(x), -1)))
+
+
 # What an algorithm needs in order to run at all.
 LINEAR = {"dataset": "synthetic_regression", "models": "linear"}
 NEEDS = {
     "co_regularization": LINEAR,
     "corlsr": LINEAR,
     "fedbn": {"models": "resnet8"},
+    "ffa_lora": {"models": LowRank},
+    "fedsa_lora": {"models": LowRank},
     "relaysgd": {"topology": "path"},
 }
 
@@ -87,7 +102,3 @@ def support_table():
     """Return the table in Markdown."""
     header = [f"| `--algorithm` | {' | '.join(COLUMNS)} |", "|---|" + ":-:|" * len(COLUMNS)]
     return "\n".join([*header, *map(support_row, sorted(ALGORITHMS.own))])
-
-
-if __name__ == "__main__":
-    print(support_table())

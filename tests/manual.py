@@ -18,8 +18,7 @@ NOT_RUN = {
     r"^#SBATCH": "needs Slurm; test_signals.py stops and resumes a run by SIGUSR1",
     r"^dask |--scheduler=HOST": "needs a cluster; test_dask.py starts one",
     r"--coordinator_address": "needs several machines",
-    r"^ddjax benchmark --target": "needs the compiler of an accelerator",
-    r"^with wandb": "needs Weights & Biases, MLflow and Optuna",
+    r"^with wandb": "needs Weights & Biases and Optuna",
     r"^ddjax \w+ --flagfile=\w+( |$)": "is a published experiment on real data; test_docs.py checks its settings",
 }
 # Flags that replace those of a command, or are added to it.
@@ -146,7 +145,7 @@ def _write_encoder():
 # A name in a command → what writes its stand-in. ddjax reads `NAME.npz` in place of a standard dataset.
 _INPUTS = {
     "=mnist": lambda: _write_images("mnist", (28, 28)),
-    "=fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28)),
+    "fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28)),
     "=cifar10": lambda: _write_images("cifar10", (32, 32, 3)),
     "=femnist": lambda: _write_images("writers", (28, 28), owner=np.arange(2000) % 200),
     "split.json": lambda: Path("split.json").write_text(json.dumps(np.arange(2000).reshape(20, -1).tolist())),

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 from commands import cells
-from loops import distillation_round, dsgd_round, fedavg_round, fedmd_round
 from manual import ROOT, blocks
 
 import ddjax
@@ -65,22 +64,25 @@ def test_the_python_examples_learn(page, tmp_path, monkeypatch):
 
 
 def test_the_reference_of_settings_has_every_keyword_with_its_default():
-    hook = runpy.run_path(str(ROOT / "docs/settings_reference.py"))
-    page = hook["on_page_markdown"]((ROOT / "docs/reference/settings.md").read_text())
+    page = (ROOT / "docs/reference/settings.md").read_text()
     keywords = {*inspect.signature(ddjax.train).parameters, *inspect.signature(ddjax.sweep).parameters}
     assert keywords - {*re.findall(r"^\| `--(\w+)`", page, re.MULTILINE)} == {"callbacks", "flagfile", "verbose"}
     assert "| `--rounds` | `3000` |" in page
 
 
 def test_the_table_of_supported_features_has_every_algorithm():
-    table = (ROOT / "docs/algorithms.md").read_text().partition("<!-- Generated")[2]
+    table = (ROOT / "docs/reference/support.md").read_text()
     assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == sorted(ALGORITHMS.own)
 
 
-@pytest.mark.release
-def test_the_table_of_supported_features_is_up_to_date():
-    table = runpy.run_path(str(ROOT / "docs/support.py"))["support_table"]()
-    assert table in (ROOT / "docs/algorithms.md").read_text(), "replace it by the output of docs/support.py"
+@pytest.mark.parametrize("name", ["settings", "hooks", pytest.param("support", marks=pytest.mark.release)])
+def test_a_generated_page_is_up_to_date(name):
+    page = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["PAGES"][name]()
+    assert (ROOT / f"docs/reference/{name}.md").read_text().startswith(page), "run docs/generate_reference.py"
+
+
+def test_the_tutorial_is_short():
+    assert len(blocks(ROOT / "docs/federated_tutorial.md", "python")[0].splitlines()) <= 25
 
 
 def test_the_readme_is_short():
@@ -110,14 +112,9 @@ def test_the_reference_has_every_public_function():
     ids=lambda value: getattr(value, "kind", value),
 )
 def test_the_manual_has_every_part(registry, page):
-    text = (ROOT / f"docs/{page}.md").read_text().partition("<!-- Generated")[0]
+    text = (ROOT / f"docs/{page}.md").read_text()
     names = set(re.findall(r"`(\w+)[`:]", text))
     assert {entry.name for entry in entries(registry)} <= names
-
-
-@pytest.mark.parametrize("loop", [distillation_round, dsgd_round, fedavg_round, fedmd_round])
-def test_the_page_of_algorithms_shows_the_loops_with_which_tests_compare(loop):
-    assert f"```python\n{inspect.getsource(loop)}```" in (ROOT / "docs/algorithms.md").read_text()
 
 
 def test_addresses_of_earlier_pages_lead_to_headings_of_today():

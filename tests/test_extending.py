@@ -7,8 +7,9 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from commands import sweep
+from commands import call, sweep
 
+import ddjax
 from ddjax.experiments import Settings, build
 
 ROOT = Path(__file__).parents[1]
@@ -21,7 +22,25 @@ SKELETONS = {
 
 
 def test_there_is_one_for_each_kind_of_part():
-    assert len(SKELETONS) == 17
+    assert len(SKELETONS) == 15
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", sorted(ROOT.glob("tests/released/examples/*.py")), ids=lambda path: path.stem)
+def test_an_example_of_a_released_manual_still_runs(path, tmp_path, monkeypatch):
+    monkeypatch.chdir(path.parent)
+    flags = path.read_text().splitlines()[0].split()[3:]
+    assert call(*flags, "--rounds=4", "--devices=4", "--models=linear", f"--output_dir={tmp_path}") == 0
+
+
+@pytest.mark.slow
+def test_the_new_weighting_beats_averaging_under_attack():
+    code = SKELETONS["trust"][0]
+    assert len(code.splitlines()) <= 15
+    exec(code, {"__name__": "example"})
+    common = {"byzantine": "flip:0.3", "local_steps": 5, "rounds": 30, "models": "linear", "verbose": False}
+    trust, average = (ddjax.train(algorithm=name, **common).summary["accuracy_mean"] for name in ("trust", "fedavg"))
+    assert trust > average + 0.02
 
 
 def test_the_aggregation_rule_ignores_outliers_and_missing_messages():

@@ -30,7 +30,7 @@ from ddjax.experiments.studies.settings import study_fields
 
 WITH_STEPS = [page for page in MANUAL if any(steps(page))]
 # Packages that the extra `test` lacks.
-NEEDS = {"pytorch": ["torch"], "pretrained": ["torch", "transformers", "peft"]}
+NEEDS = {"pytorch": ["torch"], "federated_tutorial": ["torch"], "pretrained": ["torch", "transformers", "peft"]}
 OTHER_SETTINGS = {
     "report": ReportSettings,
     "plots": PlotSettings,

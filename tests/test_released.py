@@ -98,6 +98,7 @@ def fault(name, before):
     others = [] if any(each.startswith("**") for each in after) else before[position + 1 :]
     lost = [each for each in others if each not in after]
     added = [each for each in after if not set("=*") & set(each) and each not in before]
+    after = [bare if (bare := each.partition("=")[0]) in before else each for each in after]  # a new default
     if before[:position] != after[:position] or lost or added:
         return f"{name} took {before}, now {after}"
     return ""

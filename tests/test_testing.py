@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
 from small import compressor, normalized
 
 import ddjax
@@ -49,7 +50,8 @@ VALUES = {
     "check_every": 2, "distillation_weight": 1.0, "proximal_weight": 0.5, "server_step_size": 0.8,
     "schedule_by_age": True, "balancing": "hedge", "ridge": 0.1, "learning_rate": 0.1, "distillation_epochs": 2,
     "homogenize_after": 2, "detector": "energy_roc", "warmup_steps": 2, "push_period": 2, "message_delay": 2,
-    "head_steps": 2, "server_learning_rate": 0.1, "server_optimizer": None,
+    "head_steps": 2, "server_learning_rate": 0.1, "server_optimizer": None, "staleness_weight": None,
+    "buffer_size": 3,
 }  # fmt: skip
 
 
@@ -74,6 +76,19 @@ ALIKE = ("exact_diffusion", "quasi_global_momentum", "fedprox", "ditto", "ditto_
 ALIKE += ("fedavgm", "fedadam", "fedyogi", "feddyn", "fednova", "moon", "fedper", "dfedavgm", "fedtgp", "fed_distill")
 ALIKE += ("fedgh", "lg_fedavg", "fml", "feddf", "cmfd")
 OTHER_MODELS = {"fedrep": "mlp", "fedper": "mlp", "moon": "mlp", "deprl": "mlp", "fedbn": "normalized"}
+OTHER_MODELS |= {"ffa_lora": "low_rank", "fedsa_lora": "low_rank"}
+
+
+def low_rank(input_shape, outputs, activation, rngs):
+    class LowRank(nnx.Module):
+        def __init__(self):
+            self.lora_A = nnx.Param(jax.random.normal(rngs.params(), (np.prod(input_shape), 2)))
+            self.lora_B = nnx.Param(jnp.zeros((2, outputs)))
+
+        def __call__(self, x):
+            return x.reshape(len(x), -1) @ self.lora_A[...] @ self.lora_B[...]
+
+    return LowRank()
 
 
 @pytest.mark.parametrize(
@@ -82,8 +97,8 @@ OTHER_MODELS = {"fedrep": "mlp", "fedper": "mlp", "moon": "mlp", "deprl": "mlp",
 def test_every_algorithm_passes(name):
     stochastic = "column" if name == "push_sum" else "doubly"
     topology = "binary_tree" if name == "relaysgd" else "ring"
-    if name == "fedbn":
-        MODELS.add(ModelEntry("normalized", normalized))
+    MODELS.add(ModelEntry("normalized", normalized))
+    MODELS.add(ModelEntry("low_rank", low_rank))
     check_algorithm(
         lambda population: algorithm(name, population),
         topology=topology,

@@ -60,9 +60,10 @@ def augmented_distillation(
     minibatch; the views do not enter its running statistics. In regression, `s_n` are the predictions, and a tenth of
     the squared error replaces the cross-entropy.
 
-    The weight `ρ` is lowered in a step that would overshoot the targets: with the KL divergence `D` from the targets
-    and the learning rate `η`, it is at most `2 D / (η ‖∇D‖²)`, the step that minimizes a quadratic `D`. One `ρ` then
-    suits models of very different curvature, such as a linear model beside a CNN.
+    Two rules let one `ρ` suit many problems. With `K > 10` classes, whose soft decisions are flatter, `ρ` is multiplied
+    by `√(K / 10)`. The weight is also lowered in a step that could overshoot the targets: with the KL divergence `D`
+    from the targets and the learning rate `η`, it is at most `D / (η ‖∇D‖²)` (Polyak's step size). Models of very
+    different curvature, such as a linear model and a CNN, can then learn side by side.
 
     Args:
       population: the devices; their architectures may differ.
@@ -108,7 +109,9 @@ def augmented_distillation(
             private, info = learner.gradient(key, params, batch)
             public, loss = learner.follow(compare, params, x, targets, None, view_key)
             slope = rate * optax.tree.norm(learner.trained(public), squared=True) + jnp.finfo(loss.dtype).tiny
-            weight = jnp.where(rate > 0, jnp.clip(2 * loss / slope, 0, distillation_weight), distillation_weight)
+            classes = targets.shape[-1] if task is CLASSIFICATION else 1
+            weight = distillation_weight * max(1, classes / 10) ** 0.5
+            weight = jnp.where(rate > 0, jnp.clip(loss / slope, 0, weight), weight)
             total = optax.tree.add_scale(learner.trained(private), weight, learner.trained(public))
             return fill_missing(total, private), StepInfo(info.loss, loss, targets)
 

@@ -68,7 +68,7 @@ def distillation(
     `z_n(B)`, and mix these rows of `z` with the mixing matrix `W`. Let `s_n` be the soft decisions from the forward
     pass of the last local step. `consensus` selects the rule that updates the rows of `z` for `B`:
 
-    - `gradient`: `z_n ← Σ_m W[n, m] z_m + ζ_t (s_n − z_n)`, the rule in the paper's convergence proof.
+    - `gradient`: `z_n ← Σ_m W[n, m] z_m + ζ_t (s_n − z_n)`, our reconstruction of the paper's rule.
     - `tracking`: `z_n ← Σ_m W[n, m] (z_m + s_m − s_m^prev)`, which preserves `mean_n z_n = mean_n s_n^prev` for all
       step sizes. This rule is dynamic average consensus (Zhu and Martínez 2010) in the adapt-then-combine form of
       Nedić, Olshevsky, Shi 2017.

@@ -401,11 +401,11 @@ def client_round_info(
         return jnp.zeros(size, values.dtype).at[client_ids].set(values, unique_indices=True)
 
     counts = answers = scatter(jnp.ones_like(phase.steps))
+    work = phase.loss, phase.distillation_loss, phase.steps
     if reached is not None:
-        answers = counts * reached
-        phase = jax.tree.map(lambda leaf: jnp.where(reached[client_ids], leaf, 0), phase._replace(gradients=None))
-    messages = Traffic(up={message: answers}, down={message: counts})
-    return Info(scatter(phase.loss), scatter(phase.distillation_loss), scatter(phase.steps), messages)
+        answers, work = counts * reached, select_devices(reached[client_ids], work, jax.tree.map(jnp.zeros_like, work))
+    loss, distillation_loss, steps = map(scatter, work)
+    return Info(loss, distillation_loss, steps, Traffic(up={message: answers}, down={message: counts}))
 
 
 def make_server_predict(group: Group, size: int) -> Callable:

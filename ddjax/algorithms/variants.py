@@ -104,9 +104,12 @@ class Variant(NamedTuple):
       init: `(key, params, problem) → (server, memory)`: the initial additional state of the server, and the initial
         state `[N, …]` of all devices.
       broadcast: `(params, server) →` the parameters that the server sends.
-      local: `(Clients) →` a dictionary that changes local training. `correct` and `corrections` correct the gradient,
-        `term` and `arrays` add a loss term, and `step` and `carried` replace the optimizer step; see
-        `Population.train_group`. `start` holds the stacked parameters from which the clients start.
+      local: `(Clients) →` a dictionary that changes local training. Its functions act on one client, and get that
+        client's row of the stacked arrays that accompany them. `correct` is a function
+        `(key, gradient, params, correction) → gradient`, with the arrays `corrections`. `term` is a `LossTerm`, with
+        the arrays `arrays`. `step` is a function `(LocalStep, device, carried) → (device, carried)` that replaces the
+        optimizer step on `device.params`, with the initial arrays `carried`. `start` holds the stacked parameters from
+        which the clients start.
       finish: `(Clients, trained parameters, steps [m]) → (parameters to send, memory)`, called after local training.
       remember: `(server, parameters that it sent, average that it received, number of devices that replied) → server`,
         which updates the server's additional state.

@@ -59,12 +59,15 @@ def train(
     Every flag of the command is a keyword argument. The following keywords also accept Python objects:
 
     - `dataset`: arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`, a DataFrame (with `target_column`), a dataset
-      of PyTorch or Hugging Face, a list with one dataset per device, or `{"train": …, "test": …}`.
+      of PyTorch, Hugging Face or ddjax, or a DataLoader. Lists and dictionaries hold one dataset per device, and
+      `{"train": …, "test": …}` holds splits; either may contain the other.
     - `models`: a PyTorch or Flax NNX class, a function that constructs a model, or a PyTorch module. With a list of
       models, the devices are divided evenly among them, and `{model: count}` gives each model its number of devices.
     - `optimizer` and `server_optimizer`: an Optax optimizer such as `optax.adam(0.01)`, or a function that takes the
       learning rate and returns an optimizer.
+    - `learning_rate`: an Optax schedule, which counts rounds.
     - `topology`: a NetworkX graph, whose nodes in sorted order are the devices.
+    - `mixing`: a `Mixer`.
 
     Files are written only if you set `output_dir`. After an interrupt (Ctrl-C, or the stop button of a notebook), the
     function warns and returns the results so far.

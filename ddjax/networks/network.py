@@ -67,6 +67,10 @@ class Inboxes(NamedTuple):
 class Network(abc.ABC):
     """Communication topology of the devices: the pytree in `Problem.network`.
 
+    To add a time-varying topology, subclass it as a JAX dataclass, and register a function
+    `(request, *arguments) → Topology` by `TopologyEntry(name, function, whole=True)`. A subclass with sparse matrices
+    also overrides `sent_by_device`, `received_by_device` and `ends`.
+
     Attributes:
       changes: whether rounds may have different graphs.
       draws: whether the graph of a round is drawn at random.

@@ -51,7 +51,7 @@ def test_rounds_are_those_of_a_loop(weight, limited):
                 s = softmax(logits(models[n], x) / 2)
                 error, divergence = (s - targets[n]) / 2, (targets[n] * np.log(targets[n] / s)).sum(-1).mean()
                 slope = np.square(error.T @ with_bias(x) / len(x)).sum()
-                weights.append(min(weight, 2 * divergence / (RATE * slope)) if slope > 1e-20 else 0)
+                weights.append(min(weight, divergence / (RATE * slope)) if slope > 1e-20 else 0)
                 models[n] = step(models[n], rows) + follow(models[n], x, weights[-1] * error) - models[n]
     assert (np.median(weights) < weight) == limited
     np.testing.assert_allclose(joined(state.devices[0].params), models, atol=2e-3 if limited else 1e-5)
@@ -97,3 +97,19 @@ def test_only_convolutional_models_get_shifted_images(models, views):
 def test_a_mixer_that_needs_a_running_value_is_refused():
     with pytest.raises(InputError, match="needs a running value"):
         augmented(make_learners(), ddjax.push_sum())
+
+
+def test_the_weight_grows_with_the_root_of_the_number_of_classes():
+    """With 40 classes, a round is the private step plus twice the weight times the gradient of the divergence."""
+    data = ddjax.load_dataset("synthetic_classification:40:3", devices=2, train=400)
+    problem = ddjax.make_problem(data, ddjax.build_topology("complete", 2).network)
+    learner = ddjax.supervised_learner(ddjax.build_model("linear", (3,), 40), optax.sgd(RATE))
+    population = ddjax.Population([ddjax.Group(learner, 2)], batch_size=8)
+    taught, alone = (rounds(augmented(population, distillation_weight=weight), problem, 2) for weight in (1.0, 0.0))
+    models = joined(alone[1][1].devices[0].params)
+    key = round_keys(jax.random.fold_in(jax.random.key(7), 1)).reference
+    x = np.asarray(VIEWS["mixtures"].build()(key, problem, REFERENCE_BATCH), float)
+    s = np.array([softmax(logits(model, x) / 2) for model in models])
+    expected = -RATE * 2 * ((s[0] - s.mean(0)) / 2).T @ with_bias(x) / len(x)
+    difference = joined(taught[0].devices[0].params)[0] - joined(alone[0].devices[0].params)[0]
+    np.testing.assert_allclose(difference, expected, atol=0.02 * np.abs(expected).max())

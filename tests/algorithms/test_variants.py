@@ -319,3 +319,10 @@ def test_personalized_models_are_stored_and_predict_as_they_were_scored(tmp_path
     data = ddjax.load_dataset("digits")
     scores = [(ddjax.load_run(tmp_path).predict(data.x_test, n)["class"] == data.y_test).mean() for n in range(3)]
     assert (min(scores), max(scores)) == pytest.approx((run.summary["accuracy_min"], run.summary["accuracy_max"]))
+
+
+@pytest.mark.parametrize("name", ["apfl", "pfedme", "ifca", "qffl"])
+def test_a_device_that_misses_the_model_neither_trains_nor_answers(name):
+    settings = {"models": "linear", "devices": 4, "rounds": 6, "message_loss": 0.5, "verbose": False}
+    lossy, average = (ddjax.train(algorithm=algorithm, **settings).summary for algorithm in (name, "fedavg"))
+    assert 0 < lossy["device_steps"] == average["device_steps"] < 4 * 6

@@ -222,22 +222,25 @@ def test_curves_differ_in_colour_and_also_without_it(tmp_path):
     assert whole.looks[:3] == choose_looks([(name, "") for name in ("local", "dsgd", "distillation")])
 
 
+def draw(axis, panel):
+    line_figure._draw_line(axis, panel.lines[0], 0, panel)
+    line_figure._set_scales(axis, panel, note_cuts=True)
+
+
 @pytest.mark.parametrize("logarithmic", ["", "y"])
 def test_wide_intervals_do_not_stretch_an_axis(logarithmic):
     """Two seeds at 0.5 ± 0.02 have an interval of ± 0.25."""
     x, mean, half = np.arange(1.0, 3.0), np.array([0.5, 0.7]), np.array([0.254, 0.001])
     line = line_figure.Line(0, x, mean, half, np.array([0.48, 0.7]), np.array([0.52, 0.7]))
     axis = Figure().subplots()
-    line_figure._draw_line(axis, line, 0, False)
-    line_figure._set_scales(axis, line_figure.Panel("name", ("x", "y"), [line], "", logarithmic))
+    draw(axis, line_figure.Panel("name", ("x", "y"), [line], "", logarithmic))
     low, high = axis.get_ylim()
     assert 0.3 < low < 0.4  # half the range of the seeds below them, and a margin
     assert 0.754 < high < 0.83
     assert "are cut" in axis.get_title(loc="right")
     axis = Figure().subplots()
     whole = line._replace(half=np.array([0.001, 0.001]))
-    line_figure._draw_line(axis, whole, 0, False)
-    line_figure._set_scales(axis, line_figure.Panel("name", ("x", "y"), [whole], "", logarithmic))
+    draw(axis, line_figure.Panel("name", ("x", "y"), [whole], "", logarithmic))
     assert not axis.get_title(loc="right")
 
 
@@ -254,8 +257,7 @@ def test_no_axis_leaves_what_is_possible():
     """Accuracies of 0.9 ± 0.3 end at 1, and 0.1 ± 0.3 at 0, but for the margin."""
     line = line_figure.Line(0, np.arange(2.0), np.array([0.1, 0.9]), np.array([0.3, 0.3]))
     axis = Figure().subplots()
-    line_figure._draw_line(axis, line, 0, False)
-    line_figure._set_scales(axis, line_figure.Panel("name", ("x", "mean test accuracy"), [line], ""))
+    draw(axis, line_figure.Panel("name", ("x", "mean test accuracy"), [line], ""))
     assert axis.get_ylim() == pytest.approx((-0.05, 1.05))
 
 

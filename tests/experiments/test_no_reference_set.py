@@ -44,7 +44,14 @@ def test_algorithms_that_learn_from_a_reference_set_keep_it(tmp_path, capsys):
         not in ddjax.experiments.options.resolution.resolve_settings(Settings(name, **SMALL)).used
     }
     learning = "distillation server_distillation fedmd ds_fl kt_pfl fedct fedct_neighbors idkd corlsr co_regularization"
-    assert keeping == {*learning.split(), "feddf", "cmfd", "dual_distillation"}
+    assert keeping == {
+        *learning.split(),
+        "feddf",
+        "cmfd",
+        "dual_distillation",
+        "augmented_distillation",
+        "async_distillation",
+    }
     assert call(*FAST, "--reference_dataset=none", f"--output_dir={tmp_path}") == 0
     printed = capsys.readouterr().out
     assert "--reference_dataset=none is ignored, because the algorithm or a setting needs a reference set" in printed

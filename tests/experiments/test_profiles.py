@@ -189,5 +189,5 @@ def test_a_clock_that_cannot_run_is_refused_with_a_reason(flags, message):
 
 def test_profiles_say_all_of_a_device():
     for entry in PROFILES.entries():
-        assert all(value > 0 for value in entry.build())
+        assert all(value > 0 for name, value in entry.build()._asdict().items() if name != "jitter")
         assert len(entry.build()) == len(Profile._fields)

@@ -17,7 +17,7 @@ from selenium.webdriver.common.by import By
 from ddjax.cli import report
 from ddjax.errors import InputError
 from ddjax.experiments.figures import line_figure
-from ddjax.experiments.reports import alone, curves, panels, read, tables, writing
+from ddjax.experiments.reports import alone, collection, curves, panels, read, tables
 from ddjax.experiments.reports.measures import report_measures
 
 T_3_SEEDS, T_2_SEEDS = 4.302652730, 12.70620474  # 0.975 quantiles of Student's t, 2 and 1 degrees of freedom
@@ -280,7 +280,7 @@ def test_a_sweep_in_which_more_devices_have_fewer_examples_says_so(tmp_path):
             folders[cell].mkdir(parents=True)
             held = {"private_most": fixed or 400 // int(devices)}
             (folders[cell] / "config.json").write_text(json.dumps({"data": {"examples": held}}))
-        said = writing._shrinking_data_note(stored._replace(folders=folders), curves.find_curves(stored))
+        said = collection._shrinking_data_note(stored._replace(folders=folders), curves.find_curves(stored))
         assert note in said
         assert bool(note) == bool(said)
 

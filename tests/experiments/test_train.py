@@ -426,7 +426,7 @@ def test_help_shows_sections_and_defaults(capsys):
     assert "Devices and network:" in printed
     assert "(default 32)" in printed
     # The algorithms that use a setting come from the registry.
-    assert "Used by scaffold. (default 1.0)" in " ".join(printed.split())
+    assert "Used by pfedme, scaffold. (default 1.0)" in " ".join(printed.split())
 
 
 def trained(*flags):

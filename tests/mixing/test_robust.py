@@ -182,7 +182,7 @@ def test_a_server_combines_what_arrives_by_the_rule(spec):
     np.testing.assert_allclose(values, np.tile(expected, (5, 1)), rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("kind", [kind for kind in ATTACKS if kind not in ("dissensus", "label_flip")])  # no messages
+@pytest.mark.parametrize("kind", sorted({*ATTACKS} - {"dissensus", "label_flip", "backdoor"}))  # no common message
 def test_lies_about_soft_decisions_are_points_of_the_simplex(kind):
     s = np.asarray(jax.nn.softmax(3 * jax.random.normal(jax.random.key(0), (DEVICES, 6, 4))))
     entry = ATTACKS[kind]

@@ -58,16 +58,13 @@ def test_convolution_and_its_gradients(kernel, strides, padding, batch, channels
         np.testing.assert_allclose(a, b, rtol=1e-4, atol=atol)
 
 
-@pytest.mark.parametrize(
-    "kwargs",
-    [
-        {"batch_group_count": 2},
-        {"dimension_numbers": ("NCHW", "OIHW", "NCHW")},
-    ],
-)
-def test_what_the_convolution_does_not_do_is_refused(kwargs):
-    with pytest.raises(NotImplementedError):
-        conv_general_dilated(jnp.zeros((2, 8, 8, 3)), jnp.zeros((3, 3, 3, 4)), (1, 1), "SAME", **kwargs)
+@pytest.mark.parametrize("kwargs", [{"batch_group_count": 2}, {"dimension_numbers": ("NCHW", "OIHW", "NCHW")}])
+def test_other_layouts_fall_back_to_xla(kwargs):
+    x, k = jnp.sin(jnp.arange(2.0 * 3**3)).reshape(2, 3, 3, 3), jnp.cos(jnp.arange(4.0 * 3**3)).reshape(3, 3, 3, 4)
+    expected = jax.lax.conv_general_dilated(
+        x, k, (1, 1), "SAME", **{"dimension_numbers": ("NHWC", "HWIO", "NHWC")} | kwargs
+    )
+    np.testing.assert_allclose(conv_general_dilated(x, k, (1, 1), "SAME", **kwargs), expected, atol=1e-5)
 
 
 def test_convolution_under_vmap_and_scan():

@@ -30,17 +30,18 @@ def test_padding_counts_neither_in_the_output_nor_in_the_running_statistics():
         )
 
 
-def test_one_value_tells_nothing_about_the_variance():
-    y, mean, variance = batch_norm(jnp.full((1, 2), 3.0), None, None, jnp.zeros(2), jnp.full(2, 0.5))
-    assert y.tolist() == [[0, 0]]
+def test_one_value_beside_padding_tells_nothing_about_the_variance():
+    with weighted_examples(jnp.array([1.0, 0.0])):
+        y, mean, variance = batch_norm(jnp.full((2, 2), 3.0), None, None, jnp.zeros(2), jnp.full(2, 0.5))
+    assert y[0].tolist() == [0, 0]
     assert variance.tolist() == [0.5, 0.5]
     np.testing.assert_allclose(mean, 0.3, rtol=1e-6)
 
 
 def test_without_any_example_the_statistics_stay():
-    with weighted_examples(jnp.zeros(1)):
+    with weighted_examples(jnp.zeros(2)):
         y, mean, variance = batch_norm(
-            jnp.ones((1, 1, 1)), None, None, jnp.array([0.5]), jnp.array([2.0]), correction=0
+            jnp.ones((2, 1, 1)), None, None, jnp.array([0.5]), jnp.array([2.0]), correction=0
         )
     assert np.isfinite(y).all()
     assert (mean.tolist(), variance.tolist()) == ([0.5], [2.0])

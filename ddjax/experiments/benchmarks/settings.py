@@ -58,7 +58,9 @@ class BenchmarkSettings:
 
     target: str = _planned(
         "",
-        "Accelerators for which to predict time and memory by compiling only, separated by commas.",
+        "Accelerators for which to estimate time and memory by compiling only, separated by commas. This needs the "
+        "extra tpu or cuda; without that hardware, set JAX_PLATFORMS=cpu for other commands. The times only compare "
+        "programs, and do not predict wall-clock time.",
         registry=TARGETS,
     )
     save: str = _planned("", "JSON file in which to store the rows for a later --compare; an older file is replaced.")

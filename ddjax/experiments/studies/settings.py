@@ -4,6 +4,7 @@ import dataclasses
 from functools import partial
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms.registry import CONSENSUS
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Field, Role, setting, setting_fields
 from ddjax.experiments.sweeps.plan import WHOLE, SweepSettings, list_fields
@@ -81,6 +82,7 @@ def study_fields() -> dict[str, Field]:
         name: field for name, field in setting_fields(SweepSettings).items() if name in ("seeds", "zip", "exclude")
     }
     used = {name for entry in ALGORITHMS.entries() if entry.measure for name in entry.names}
+    used |= {name for entry in CONSENSUS.entries() for name in entry.names}
     unmeasured = {name for entry in ALGORITHMS.entries() for name in entry.names} - used
     lists = {
         name: dataclasses.replace(field, default=DEFAULTS.get(name, field.default), help=_HELP.get(name, field.help))
