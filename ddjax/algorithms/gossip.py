@@ -75,8 +75,8 @@ def gossip(
     that round, and a device that receives two messages trains twice. If no message is lost, the devices train once per
     period on average.
 
-    With a `push_period` above 1, the paper's period is divided into that many rounds. Each device pushes in one round
-    of every period; this round is drawn once per device. With a `message_delay`, a message arrives `d` rounds after it
+    With `push_period=k`, each device pushes once in every `k` rounds, and its place in this period is drawn at random
+    before the first round. With a `message_delay`, a message arrives `d` rounds after it
     was sent, and its content does not change on the way. The delay `d` is drawn uniformly from `0 … message_delay` for
     each message, so messages may overtake one another. A message counts as traffic in the round in which it is sent,
     and whether it is lost is decided in that round.

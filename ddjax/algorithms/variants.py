@@ -17,6 +17,7 @@ from ddjax.types import Problem, PyTree
 
 _LOCAL_OPTIONS: tuple[str, ...] = ("start", "correct", "corrections", "term", "arrays", "step", "carried")
 _LOCAL_OPTIONS += ("reference", "targets", "mask", "active")
+UNCOMPRESSED_KINDS = ("report", "shared arrays", "training loss")  # messages that hooks add to the parameters
 
 
 class _ClientFields(NamedTuple):
@@ -182,7 +183,7 @@ class Hooks(NamedTuple):
         return InputError(f"{locate_function(getattr(self.variant, name))}: the hook {name} {text}")
 
     def check_like(self, name: str, content: str, result: PyTree, expected: PyTree) -> PyTree:
-        """Return `result`, a hook's value for `what`, if it has the structure and the shapes of `expected`."""
+        """Return `result`, a hook's value for `content`, if it has the structure and the shapes of `expected`."""
         actual, required = _list_shapes(result), _list_shapes(expected)
         if len({*map(jax.tree.structure, (result, expected))}) == 1 and actual == required:
             return result
@@ -192,14 +193,14 @@ class Hooks(NamedTuple):
             name, f"must return {content}{wrong[0]} with the shape {required[wrong[0]]}, got {actual[wrong[0]]}"
         )
 
-    def check_rows(self, name: str, content: str, result: PyTree, count: int, remedy: str = "") -> PyTree:
-        """Return `result`, a hook's value for `what`, if each of its arrays has `count` rows."""
+    def check_rows(self, name: str, content: str, result: PyTree, count: int) -> PyTree:
+        """Return `result`, a hook's value for `content`, if each of its arrays has `count` rows."""
         for path, shape in _list_shapes(result).items():
             if shape[:1] != [count]:
                 raise self.refuse(
                     name,
                     f"must return {content}{path} with a row for each of {count} devices, got the shape "
-                    f"{shape}{remedy}",
+                    f"{shape}; ddjax.stacked.replicate_tree(x, {count}) gives each device a copy",
                 )
         return result
 
@@ -212,8 +213,7 @@ class Hooks(NamedTuple):
     def init(self, key: jax.Array, params: PyTree, problem: Problem, devices: int) -> tuple[PyTree, PyTree]:
         """Create the additional state of the server and of the devices."""
         server, memory = self.check_pair("init", "server, memory", self.call("init", key, params, problem))
-        remedy = f"; ddjax.stacked.replicate_tree(x, {devices}) gives each device a copy"
-        return server, self.check_rows("init", "memory", memory, devices, remedy)
+        return server, self.check_rows("init", "memory", memory, devices)
 
     def local(self, clients: Clients) -> dict[str, Any]:
         """Return the options of local training."""
@@ -263,7 +263,8 @@ class Hooks(NamedTuple):
             result = weighted_sum(weights / jnp.where(weights.any(), weights.sum(), 1), parameters)
         else:
             expected = f"weights {list(uploads.weights.shape)} or the server's new parameters"
-            raise self.refuse("aggregate", f"must return {expected}, but returned {_outline(result)}")
+            remedy = "; unflatten_stacked(x, uploads.updates) turns a vector into an update" * hasattr(result, "shape")
+            raise self.refuse("aggregate", f"must return {expected}, but returned {_outline(result)}{remedy}")
         params = jax.tree.map(lambda new, old: jnp.where(weights.any(), new, old).astype(old.dtype), result, model)
         return params, server, "losses" in uploads._read
 

@@ -35,11 +35,16 @@ _ADVICE = {
         "parameters are nested dictionaries of arrays; use add, subtract, scale, weighted_sum, norms or "
         "flatten_stacked from ddjax.stacked"
     ),
+    r"KeyError: \d+$|'str' object has no attribute": "parameters are nested dictionaries of arrays, and the clients "
+    "are the first axis of each array; flatten_stacked from ddjax.stacked gives a matrix with a row per client",
+    r"unsupported operand.*'(function|functools.partial)'": "this value is a function; the setting learning_rate is a "
+    "schedule, so give the hook the parameter `round`, and call learning_rate(round)",
     r"immutable|item assignment": "JAX's arrays cannot be changed in place; write x = x.at[index].set(value)",
     r"has no attribute '?(detach|clone|numpy|cpu|to|float|unsqueeze|backward|norm|abs|pow|exp|log|softmax|clamp)\b"
     r"|keyword argument '(dim|keepdim)'": "this is a JAX array, which has the interface of NumPy; use the functions of "
     "jax.numpy, axis in place of dim, and jax.lax.stop_gradient in place of detach",
-    r"UnexpectedTracer": "an array was kept in a Python variable; keep it in the state that the hook init creates",
+    r"UnexpectedTracer|unhashable type: '\w*Tracer": "an array cannot be kept in a Python variable or dictionary; keep "
+    "it in the state that the hook init creates",
 }
 
 

@@ -445,7 +445,8 @@ def _check_result(function: Callable, content: str, result: PyTree, expected: Py
         if jax.tree.all(jax.tree.map(lambda a, b: jnp.shape(a) == b.shape, filled, expected)):
             return filled
     raise InputError(
-        f"{locate_function(function)}: this function must return {content}, with the shapes that it was given"
+        f"{locate_function(function)}: this function must return {content}, with the shapes that it was given; it acts "
+        "on one device, so pass stacked arrays beside it, as in `corrections`, and not through a closure"
     )
 
 

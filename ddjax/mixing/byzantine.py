@@ -71,7 +71,7 @@ class AttackEntry(Entry):
         stamp every second example of theirs, and label it as the first class. `build` may return `None`.
     """
 
-    arguments: tuple[Argument, ...] = (Argument("SHARE", number_in_range(0, 0.49)),)
+    arguments: tuple[Argument, ...] = (Argument("FRACTION", number_in_range(0, 0.49)),)
     certain: bool = False
     relabel: Callable[[np.ndarray, int], np.ndarray] | None = None
     trigger: Callable[[np.ndarray], np.ndarray] | None = None

@@ -60,6 +60,10 @@ MISTAKES = {
     "unknown option": ("local", lambda clients: {"loss": 0}, "keys among"),
     "term per class": ("local", with_term(lambda batch, arrays: batch.outputs[:, :1]), "one number per example"),
     "random term": ("local", with_term(lambda batch, arrays: batch.outputs[:, 0] * np.random.rand()), "`key`"),
+    "index": ("aggregate", lambda uploads: uploads.updates[0], "a row per client"),
+    "dictionary of clients": ("aggregate", lambda uploads: {uploads.ids[0]: 1}, "the hook init creates"),
+    "schedule": ("aggregate", lambda uploads: 2 / count_calls, "learning_rate(round)"),
+    "vector": ("aggregate", lambda uploads: jnp.zeros(650), "unflatten_stacked"),
     "typo": ("aggregate", lambda uploads: uploads.wieghts, "no attribute 'wieghts'"),
 }
 
@@ -180,3 +184,18 @@ def test_recommended_settings_fill_only_what_the_user_leaves_open():
         ddjax.experiments.options.resolution.check_settings(
             ddjax.experiments.options.recommended.apply_recommended(Settings(algorithm=name, recommended=True))
         )
+
+
+def test_an_entry_and_its_function_must_agree_on_the_settings():
+    ALGORITHMS.add(FEDERATED("mine", lambda population, *, beta: build_fedavg(population, "mine", Variant())))
+    with pytest.raises(ddjax.InputError, match=r"test_mistakes.py, line \d+: missing .*'beta'.*which are: none"):
+        build(**SMALL)
+    with pytest.raises(ddjax.InputError, match="add it to `settings` in your entry"):
+        build(**SMALL, compressor="sign")
+
+
+def test_a_report_is_not_called_compressed(capsys):
+    ddjax.train(**SMALL | {"algorithm": "qffl", "compressor": "sign"})
+    printed = capsys.readouterr().out
+    assert "parameters, compressed by sign" in printed
+    assert "4 bytes to the server: report;" in printed

@@ -224,7 +224,7 @@ def test_scores_are_those_of_the_honest_devices(tmp_path, capsys):
         ({"liars": "dissensus:0.3", "algorithm": "fedavg"}, "needs devices that mix with neighbours"),
         ({"liars": "dissensus:0.3", "mixing": "choco"}, "which choco does not support"),
         ({"liars": "flip:0.01"}, "fraction of 0.01 of 4 devices rounds to no device"),
-        ({"liars": "flip:0.6"}, "SHARE must be a number from 0 to 0.49"),
+        ({"liars": "flip:0.6"}, "FRACTION must be a number from 0 to 0.49"),
         (
             {"mixing": "median", "consensus": "tracking"},
             "tracking needs a mixer that keeps the mean .* median does not",

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -13,6 +14,7 @@ import optax
 from ddjax import schedules
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
+from ddjax.backend.mistakes import locate_function
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError
 from ddjax.experiments.construction import servers
@@ -343,7 +345,9 @@ def build_algorithm(
     first = build_mixer(entry.mixes, settings, values)
     decisions = entry.mixes == "soft_decisions" and infer_task(problem.y) is CLASSIFICATION
     mixers = [senders.through(first, decisions)] if first else []
-    built = ALGORITHMS.parse(settings.algorithm).build(devices, *mixers, **arguments)
+    choice = ALGORITHMS.parse(settings.algorithm)
+    _check_arguments(choice.entry.build, devices, *mixers, *choice.arguments, **arguments)
+    built = choice.build(devices, *mixers, **arguments)
     if is_timed(entry, settings) and "asynchronous" not in entry.traits:
         built = servers.add_deadline(built, devices, settings)
     if rule := SELECTIONS.parse(settings.client_selection).build():
@@ -396,6 +400,17 @@ def _factory_arguments(
         if value is not None or parameter != "aggregate":  # a user's entry may reuse the settings of `fedavg`
             arguments[parameter] = value
     return arguments
+
+
+def _check_arguments(function: Callable, /, *arguments: Any, **keywords: Any) -> None:
+    """Raise `InputError` if the function of an algorithm does not take the arguments that its entry gives it."""
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*arguments, **keywords)
+    except TypeError as error:
+        raise InputError(
+            f"{locate_function(function)}: {error}; after the population, the function must take the keys of the "
+            f"dictionary `settings` in its registry entry, which are: {', '.join(keywords) or 'none'}"
+        ) from None
 
 
 def _average_model(

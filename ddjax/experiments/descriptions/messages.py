@@ -6,6 +6,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ddjax.algorithms.variants import UNCOMPRESSED_KINDS
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import for_parameters
 from ddjax.experiments.formatting.units import format_bytes
@@ -115,7 +116,8 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
         settings = for_parameters(settings)
         mixing = MIXERS.parse(settings.mixing).entry
     else:
-        quantity, text, compressed = "", contents.get(kind, kind), compressed and "compressor" in entry.taken
+        quantity, text = "", contents.get(kind, kind)
+        compressed = compressed and "compressor" in entry.taken and kind not in UNCOMPRESSED_KINDS
     compressor = settings.compressor or mixing.usual.get(quantity, {}).get("compressor", "")
     return text + (f", compressed by {compressor}" if compressed and compressor not in ("", "identity") else "")
 

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import math
+import textwrap
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
@@ -330,6 +331,10 @@ def check_settings(settings: Settings) -> ResolvedSettings:
                 raise InputError(f"{settings.algorithm} fixes --{name}={fixed[name]}; use {choices} for another one")
             of_data = choices.startswith("--dataset=")
             without = f"--dataset={settings.dataset}" if of_data else _choice_ignoring(name, resolved)
+            if without == settings.algorithm and resolved.entry is not ALGORITHMS.own.get(resolved.entry.name):
+                choices = (
+                    f"{textwrap.shorten(choices, 80, placeholder=' …')}; to use it, add it to `settings` in your entry"
+                )
             raise InputError(f"--{name} is not used by {without}; it belongs to {choices}")
     try:
         resolved.settings.check()  # the settings that the algorithm's name fixes must agree with the others

@@ -150,8 +150,8 @@ class Settings:
         "",
         "Learning task: classification, regression, or next_token (language modelling). By default, the targets "
         "decide. Texts and integer arrays are class labels. Floating-point arrays and numeric table columns are class "
-        "labels if their values are 0 to K - 1, 1 to K, or any two whole numbers; otherwise, they are regression "
-        "targets.",
+        "labels if they are two whole numbers, or up to 20 consecutive ones from 0 or 1, that occur five times on "
+        "average; otherwise, they are regression targets.",
     )
     standardize: str = _data(
         "",
@@ -289,8 +289,7 @@ class Settings:
     )
     adapters: str = _network(
         "",
-        "Adapters that devices train on top of a frozen pretrained PyTorch model, which all devices share. Default: "
-        "none.",
+        "Adapters that each device trains, while all devices share one frozen pretrained PyTorch model. Default: none.",
         kw_only=True,
         registry=ADAPTERS,
     )
