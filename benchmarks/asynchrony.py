@@ -18,15 +18,15 @@ RATES = [0.03, 0.1, 0.3]
 RIVALS: dict[str, tuple[dict[str, Any], dict[str, list[float]]]] = {
     "FedAvg": (
         {"algorithm": "fedavg", "participation": 0.2, "server_optimizer": "sgd", "rounds": 60, "eval_every": 1},
-        {"server_learning_rate": [0.7, 1.0, 1.5]},
+        {"server_learning_rate": [1.0, 1.5, 2.5]},
     ),
     "FedAvg with a deadline": (
         {"algorithm": "fedavg", "participation": 0.2, "rounds": 200, "eval_every": 1},
-        {"deadline": [0.35, 0.7, 1.4]},
+        {"deadline": [0.2, 0.35, 0.7]},
     ),
     "FedBuff": (
         {"algorithm": "fedbuff", "concurrency": 20, "server_optimizer": "sgd", "rounds": 200, "eval_every": 2},
-        {"server_learning_rate": [0.5, 1.0, 2.0]},
+        {"server_learning_rate": [1.0, 2.0, 3.0]},
     ),
     "FedAsync": (
         {"algorithm": "fedasync", "concurrency": 20, "rounds": 2000, "eval_every": 20},

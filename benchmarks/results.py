@@ -22,11 +22,11 @@ from ddjax.experiments.figures.figure_style import COLORS, STYLES, Axes, Figure,
 from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.sweeps.statistics import confidence_interval, total_traffic_bytes
 
-# A figure across both columns cannot stand on the first page.
+# The lines of the tutorial go to the second page, because a figure across both columns cannot stand on the first.
 ARTICLE = r"""\documentclass[twocolumn]{article}
-\usepackage[margin=0.875in]{geometry}\usepackage{booktabs,graphicx,times}
-\begin{document}\null\newpage\null\twocolumn
-RESULTS
+\usepackage[margin=0.875in]{geometry}\usepackage{booktabs,graphicx}
+\begin{document}\null
+RESULTS\null
 \end{document}"""
 
 
@@ -167,9 +167,11 @@ def tutorial() -> None:
         for language in ("python", "text")
     )
     subprocess.run([sys.executable, "-c", program], check=True)
-    Path("article.tex").write_text(ARTICLE.replace("RESULTS", latex), "utf-8")
+    Path("article.tex").write_text(
+        ARTICLE.replace("RESULTS", latex.replace(r"\input", r"\newpage\null\newpage\input")), "utf-8"
+    )
     subprocess.run(["pdflatex", "-interaction=batchmode", "article"], check=True)
-    crop = ["-r", "130", "-f", "2", "-l", "2", "-y", "100", "-H", "640"]
+    crop = ["-r", "130", "-f", "2", "-l", "2", "-x", "90", "-W", "925", "-y", "100", "-H", "630"]
     subprocess.run(["pdftoppm", "-png", "-singlefile", *crop, "article.pdf", DOCS / "tutorial"], check=True)
 
 

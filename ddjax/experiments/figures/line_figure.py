@@ -173,7 +173,7 @@ def _draw_panels(
             values = np.concatenate([[*line.x, *line.mean] for line in panel.lines])
             axis.plot([values.min(), values.max()], [values.min(), values.max()], color="#888888", linewidth=0.8)
         _set_scales(axis, panel, note_cuts=not title)
-        letters = int(17 * inches / columns)
+        letters = int(17 * (inches / columns - 0.4))
         axis.set_xlabel(textwrap.fill(panel.labels[0], letters))
         axis.set_ylabel("" if number % columns else panel.labels[1])
         axis.set_title(escape_mathtext(textwrap.fill(title, letters)))

@@ -76,7 +76,12 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
     picked = {name: value for name, value in values.items() if name in used and not getattr(effective, name)}
     picked |= {
         name: getattr(effective, name)
-        for name in ("views", "clock", "update_clipping_norm")
+        for name in (
+            "views",
+            "clock",
+            "update_clipping_norm",
+            *["server_learning_rate"] * bool(effective.server_optimizer),
+        )
         if getattr(effective, name) != getattr(experiment.settings, name)
     }
     return picked | dict(experiment.tuning.strategies if experiment.tuning else {})
