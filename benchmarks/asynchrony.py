@@ -5,9 +5,10 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from common import format_megabytes, run_once, write_table
+from common import final_by_seed, format_against, format_megabytes, run_once, write_table
 
 import ddjax
+from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.sweeps.statistics import confidence_interval
 
 TARGET, BUDGET = 0.8, 60.0  # accuracy, and simulated seconds
@@ -75,19 +76,21 @@ def asynchronous_server() -> None:
 
 
 def asynchronous_graph() -> None:
-    """Find when asynchronous distillation comes within a point of the final accuracy of synchronous distillation."""
+    """Compare synchronous distillation with asynchronous distillation that gets less than half of its time."""
     common = {"dataset": "fashion_mnist", "devices": 16, "models": "linear:6+mlp_100:6+lenet:4", "activation": "relu"}
     common |= {"topology": "random_regular:3", "dirichlet_alpha": 0.3, "logit_adjustment": 1.0, "clock": "phones:1"}
     common |= {"examples_per_device": 300, "reference_size": 500, "local_steps": 2, "distillation_weight": 3.0}
-    common |= {"learning_rate": 0.03, "eval_examples": 2000, "seeds": 3}
-    synchronous = run_once(**common, algorithm="distillation", rounds=400, eval_every=20)
-    asynchronous = run_once(**common, algorithm="async_distillation", rounds=1500, eval_every=25)
-    final = synchronous.groupby("seed").last()
-    rows = []
-    for title, results in (("Distillation", synchronous), ("Asynchronous distillation", asynchronous)):
-        close = results[results.accuracy_mean >= results.seed.map(final.accuracy_mean) - 0.01]
-        first = close.groupby("seed").first().reindex(final.index)
-        half = results[results.seconds_phones <= results.seed.map(final.seconds_phones) / 2].groupby("seed").last()
-        fraction = first.seconds_phones / final.seconds_phones
-        rows.append([title, format_interval(fraction, 2), format_interval(half.accuracy_mean - final.accuracy_mean, 3)])
-    write_table("asynchronous graph", ["algorithm", "time to come within a point", "accuracy at half time"], rows)
+    common |= {"learning_rate": 0.03, "learning_rate_schedule": "cosine", "eval_every": 10**6, "seeds": 3}
+    lengths = {"distillation": 400, "async_distillation": 1750}
+    runs = pd.concat([run_once(**common, algorithm=name, rounds=rounds) for name, rounds in lengths.items()])
+    accuracy, seconds, traffic = (final_by_seed(runs, column) for column in ("accuracy_mean", "seconds_phones", "MB"))
+    rows = [
+        [
+            algorithm_title(name),
+            format_against(accuracy, name, "distillation"),
+            f"{seconds[name].mean():.0f}",
+            format_megabytes(traffic[name].mean()),
+        ]
+        for name in lengths
+    ]
+    write_table("asynchronous graph", ["algorithm", "accuracy", "simulated seconds", "MB"], rows)

@@ -198,4 +198,4 @@ def test_a_report_is_not_called_compressed(capsys):
     ddjax.train(**SMALL | {"algorithm": "qffl", "compressor": "sign"})
     printed = capsys.readouterr().out
     assert "parameters, compressed by sign" in printed
-    assert "4 bytes to the server: report;" in printed
+    assert "compressed" not in printed.partition(" 4 bytes to the server")[2].splitlines()[0]

@@ -198,7 +198,7 @@ def untraced(monkeypatch):
     """Experiments are built without tracing their programs."""
 
     def simulation(make, problem, mesh, hyperparameters, timing, **_):
-        return SimpleNamespace(problem=problem, message_bytes=make(hyperparameters).message_bytes(problem))
+        return SimpleNamespace(problem=problem, mesh=mesh, message_bytes=make(hyperparameters).message_bytes(problem))
 
     monkeypatch.setattr("ddjax.experiments.construction.experiment.Simulation", simulation)
 
