@@ -37,11 +37,11 @@ def ad_psgd(population: Population) -> Algorithm:
     """Asynchronous decentralized parallel SGD (AD-PSGD; Lian et al., ICML 2018, algorithm 1).
 
     A device `n` reads its parameters, and computes the update `Δ` of its local steps. It then averages with a uniformly
-    drawn neighbour `m`, which does not interrupt its own work: `θ_m ← (θ_n + θ_m) / 2` and `θ_n ← θ_m + Δ`. The update
+    drawn neighbour `m`, whose own job continues meanwhile: `θ_m ← (θ_n + θ_m) / 2` and `θ_n ← θ_m + Δ`. The update
     is stale if others have averaged with `n` in the meantime. Unlike in the authors' implementation, a device does not
     compute while it communicates, and the graph need not be bipartite, because a simulated average cannot deadlock.
 
-    A round lasts until some device would finish for the second time, so it is about one job of the fastest device.
+    A round ends just before any device finishes a second job, so it lasts about one job of the fastest device.
     `Problem.timing` gives the speeds of the devices.
 
     Args:

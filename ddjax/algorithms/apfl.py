@@ -29,11 +29,12 @@ def apfl(
     """Adaptive personalized federated learning (APFL; Deng, Kamani, Mahdavi 2020, algorithm 1).
 
     The global model `w` is trained by FedAvg with equal weights. Each device also keeps a local model `v` and a weight
-    `α`, and predicts with `v̄ = α v + (1 − α) w`. After each step of `w`, it descends on the loss of `v̄`, on the same
-    minibatch, with respect to `v` and `α`. The running statistics of `v̄` are those of `v`.
+    `α`, and predicts with `v̄ = α v + (1 − α) w`. After each step on `w`, the device uses the same minibatch for a
+    gradient step on `v` and `α`, which lowers the loss of `v̄`. The running statistics of `v̄` are those of `v`.
 
-    The authors' code mixes the outputs of the two models instead of their parameters, which is the same for linear
-    models, and changes `α` once per round. PFLlib trains `v` on its own loss, and mixes after the round.
+    The authors' code mixes the outputs of the two models instead of their parameters, which is equivalent for linear
+    models. That code also changes `α` only once per round. PFLlib trains `v` on its own loss, and mixes after the
+    round.
 
     Args:
       population: devices of one architecture.

@@ -47,17 +47,18 @@ def async_distillation(
     consensus_step_size: optax.ScalarOrSchedule = 0.5,
     compressor: Compressor | None = None,
 ) -> Algorithm:
-    """Distributed distillation without waiting, on the stored estimates of Bistritz, Mann, Bambos (NeurIPS 2020).
+    """Distributed distillation without waiting; devices store estimates as in Bistritz et al. (NeurIPS 2020).
 
     Each device `n` keeps an estimate `z_n` of the mean soft decision on each reference example, and its neighbours keep
     a copy. In a job, the device takes its next `b` reference examples, in a cyclic order that all devices share. It
     takes its local steps with the targets `Σ_m W[n, m] z_m`, from the copies that it had when the job began. With the
-    soft decisions `s_n` of the last step, it then updates these rows of its estimate, and sends them to its neighbours:
+    soft decisions `s_n` of the last step, it then updates its estimates for these examples, and sends them to its
+    neighbours:
 
         z_n ← (Σ_{m ≠ n} W[n, m] z_m + ζ s_n) / (1 − W[n, n] + ζ)
 
-    This update has the fixed point of `distillation` with the rule `gradient`. Because it is a convex combination, it
-    is stable for every `ζ` and every delay. A round lasts until some device would finish for the second time, so it is
+    This update has the same fixed point as `distillation` with the rule `gradient`. Because it is a convex combination,
+    it is stable for every `ζ` and every delay. A round ends just before any device finishes a second job, so it lasts
     about one job of the fastest device. `Problem.timing` gives the speeds of the devices.
 
     Args:

@@ -51,10 +51,10 @@ def augmented_distillation(
     """Distributed distillation with consistent teaching (Beyer et al., CVPR 2022) between neighbours.
 
     Devices of one architecture start from common parameters. In a round, all devices derive the same `b` random views
-    `x` of reference examples from a shared key. Device `n` sends its soft decisions `s_n = softmax(f_n(x) / 2T)`, and
+    `x` of reference examples from a shared key. Device `n` sends its soft decisions `s_n = softmax(f_n(x) / (2T))`, and
     then takes its local steps on the loss
 
-        private loss + ρ · cross-entropy of softmax(f_n(x) / 2T) with the targets Σ_m W[n, m] s_m.
+        private loss + ρ · cross-entropy of softmax(f_n(x) / (2T)) with the targets Σ_m W[n, m] s_m.
 
     A device computes `s_n` in training mode, so that teachers and students normalize with the statistics of the same
     minibatch; the views do not enter its running statistics. In regression, `s_n` are the predictions, and a tenth of
@@ -70,7 +70,8 @@ def augmented_distillation(
       mixer: aggregation rule that takes the place of the weighted sum over `m`.
       reference_batch_size: `b`, number of views in each round.
       distillation_weight: `ρ ≥ 0`.
-      learning_rate: `η`, the devices' learning rate, as a number or a schedule over rounds; with 0, `ρ` has no limit.
+      learning_rate: `η`, the devices' learning rate, as a number or a schedule over rounds; it only limits `ρ`, unless
+        it is 0.
       temperature: `T`; the soft decisions have twice this temperature.
       views: `images` for random shifts, flips and CutMix, `mixtures` for linear combinations of two examples, or
         `plain` for unchanged examples. If empty, the shape and the dtype of the inputs decide.
@@ -78,7 +79,7 @@ def augmented_distillation(
       parameter_mixer: operation that mixes parameters; `None` to use `mixer` for the parameters, too.
 
     Raises:
-      InputError: the devices have proxy models, or the mixer needs the same quantity in every round, as `choco` and
+      InputError: the devices have proxy models, or the mixer tracks one value from round to round, as `choco` and
         `push_sum` do. `Algorithm.check` raises this error for an unsuitable graph or reference set.
 
     Examples:

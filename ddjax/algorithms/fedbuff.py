@@ -55,7 +55,7 @@ class State(NamedTuple):
       params: the server's parameters, without a device axis.
       optimizer: state of the server's optimizer; empty if the server has no optimizer.
       lost: each device's compression error, which error feedback adds to its next message; empty without a compressor.
-      models: `C + 1` stacked models, among which are the server's and all from which a job in progress started.
+      models: `C + 1` stacked models, which include the server's model and the starting model of each job in progress.
       versions: `[C + 1]` the version of each of these models; −1 for none.
       queue: the `C` jobs in progress.
       idle: the other devices; see `events.take_next_jobs`.

@@ -27,8 +27,8 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
     server's prototype of its class. A device sends the mean features of each class that it saw in its local steps, and
     the server averages these means with equal weights, as in the authors' code. If no device sends a mean for a class,
     the prototype of that class stays unchanged. A device predicts the class of the nearest prototype; its own last
-    layer is used only in training. A last layer without a bias cannot compute distances, so the nearest prototype is
-    then the one at the smallest angle.
+    layer is used only in training. To predict, ddjax writes the prototypes into the last layer. If that layer has no
+    bias, a device chooses the prototype with the highest cosine similarity.
 
     Features are the inputs of the last layer, average-pooled to the feature width of the narrowest model. The authors'
     code collects features in the last local epoch; ddjax and the benchmark library HtFLlib collect them in all local

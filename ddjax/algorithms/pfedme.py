@@ -28,7 +28,8 @@ def pfedme(
     On each minibatch, a device takes `K` gradient steps on `loss(θ) + λ/2 ‖θ − w‖²`, where `w` is its copy of the
     global model. Its optimizer then takes one step on `w` with the gradient `λ (w − θ)`. The server moves by `β` times
     the mean update, and a device predicts with its last `θ`. As in PFLlib, only the drawn devices train; in the
-    authors' code, all devices do. Both codes add a weight decay of 0.001 to the inner steps, which ddjax leaves out.
+    authors' code, all devices do. Both implementations add a weight decay of 0.001 to the inner steps, which ddjax
+    leaves out.
 
     Args:
       population: devices of one architecture.

@@ -37,7 +37,7 @@ class Clients(_ClientFields):
       examples: `[m]` their numbers of examples.
       mean_examples: `[]` the mean number of examples over all `N` devices.
       weights: `[m]` their weights in the server's average.
-      ids: `[m]` their numbers among all devices.
+      ids: `[m]` their indices among all devices.
       shared: what the hook `share` has sent to all of them, without a device axis.
       compute_losses: `(stacked parameters) → [m]`, each client's mean loss on all of its training examples.
     """
@@ -53,7 +53,7 @@ class Uploads:
     Attributes:
       updates: each client's parameters minus `model`, stacked; zero for a client that did not answer. Running
         statistics, as in BatchNorm, are `None` here.
-      ids: `[m]` the clients' numbers among all devices.
+      ids: `[m]` the clients' indices among all devices.
       examples: `[m]` their numbers of examples.
       steps: `[m]` their numbers of local steps.
       answered: `[m]` bool, the clients whose message has arrived.
@@ -98,27 +98,26 @@ class Variant(NamedTuple):
 
     In a round, the hooks run in the order `broadcast`, `share`, `local`, `finish`, `report`, `aggregate`, `remember`.
     Each of these also gets the number of rounds done if it has a parameter named `round`, and a random key if it has
-    one named `key`. `finish` and `report` get the values that local training has carried along if they have a parameter
-    named `carried`.
+    one named `key`. If `finish` or `report` has a parameter named `carried`, it gets the final values of a custom
+    `step` (see `local`).
 
     Attributes:
       init: `(key, params, problem) → (server, memory)`: the initial additional state of the server, and the initial
         state `[N, …]` of all devices.
       broadcast: `(params, server) →` the parameters that the server sends.
-      local: `(Clients) →` a dictionary that changes local training. Its functions act on one client, and get that
-        client's row of the stacked arrays that accompany them. `correct` is a function
-        `(key, gradient, params, correction) → gradient`, with the arrays `corrections`. `term` is a `LossTerm`, with
-        the arrays `arrays`. `step` is a function `(LocalStep, device, carried) → (device, carried)` that replaces the
-        optimizer step on `device.params`, with the initial arrays `carried`. `start` holds the stacked parameters from
-        which the clients start.
+      local: `(Clients) →` a dictionary that changes local training. Its functions act on one client.
+        The key `correct` holds `(key, gradient, params, correction) → gradient`, where `correction` is the client's row
+        of `corrections`. The key `term` holds a `LossTerm`, which gets the client's row of `arrays`. The key `step`
+        holds `(LocalStep, device, carried) → (device, carried)`, which replaces the optimizer step on `device.params`;
+        the key `carried` has its initial values. The key `start` holds the stacked parameters from which clients start.
       finish: `(Clients, trained parameters, steps [m]) → (parameters to send, memory)`, called after local training.
       remember: `(server, parameters that it sent, average that it received, number of devices that replied) → server`,
         which updates the server's additional state.
       equal_weights: whether the average gives all devices the same weight.
       extra_numbers: number of scalars that each message contains besides the parameters.
       aggregate: `(Uploads) →` either weights `[m]`, which are normalized for an average, or the server's new
-        parameters. Running statistics that these lack are averaged. To change the server's state too, return the pair
-        `(weights or parameters, server)`.
+        parameters. Running statistics that are `None` there are averaged. To change the server's state too, return the
+        pair `(weights or parameters, server)`.
       report: `(Clients, trained parameters, steps [m]) →` further arrays `[m, …]` that the clients send, uncompressed.
       share: `(params, server) →` further arrays that the server sends to every client, uncompressed.
       personalize: `(params, server, memory) →` the stacked parameters `[N, …]` with which the devices predict; `None`
