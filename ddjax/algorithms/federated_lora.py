@@ -35,6 +35,14 @@ def ffa_lora(
 
     Raises:
       InputError: the devices have several architectures, or no parameter has `lora_A` in its name.
+
+    Examples:
+      >>> from flax import nnx
+      >>> def model(rngs):
+      ...     return nnx.Sequential(lambda x: x.reshape(-1, 64), nnx.LoRA(64, 2, 10, rngs=rngs))
+      >>> adapters = ddjax.Population([ddjax.Group(ddjax.supervised_learner(model, optax.sgd(0.1)), 8)], batch_size=32)
+      >>> ddjax.ffa_lora(adapters).message_bytes(problem).up  # 20 parameters of 4 bytes
+      {'parameters': 80}
     """
     _check_adapters(population, "ffa_lora")
     variant = Variant(is_frozen=_is_matrix_a, aggregate=aggregate)
@@ -51,6 +59,14 @@ def fedsa_lora(population: Population, *, fraction: float = 1.0, compressor: Com
 
     Raises:
       InputError: the devices have several architectures, or no parameter has `lora_A` in its name.
+
+    Examples:
+      >>> from flax import nnx
+      >>> def model(rngs):
+      ...     return nnx.Sequential(lambda x: x.reshape(-1, 64), nnx.LoRA(64, 2, 10, rngs=rngs))
+      >>> adapters = ddjax.Population([ddjax.Group(ddjax.supervised_learner(model, optax.sgd(0.1)), 8)], batch_size=32)
+      >>> ddjax.fedsa_lora(adapters).message_bytes(problem).up  # 128 parameters of 4 bytes
+      {'parameters': 512}
     """
     _check_adapters(population, "fedsa_lora")
     stays = from_names({name: not _is_matrix_a(name) for name in by_name(population.parameters)}, population.parameters)

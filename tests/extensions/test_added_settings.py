@@ -224,7 +224,8 @@ def test_a_sweep_has_the_column_and_its_report_needs_no_file(sketched):
     losses = table[table["round"] == 2].set_index("pull")["loss"]
     assert losses.loc[[0.1, 3]].tolist() == losses[losses.index.isna()].tolist()
     assert losses.nunique() == 2
-    assert not [name for name in table.columns.drop(["pull", "hops"]) if not refuses(name)]
+    newer = [name for name, field in sweep_fields().items() if field.yields]
+    assert not [name for name in table.columns.drop(["pull", "hops"]) if name not in newer and not refuses(name)]
     forget()
     assert report.main(["report", "sweep"]) == 0
     assert "pull=3" in next(Path("sweep").rglob("*.html")).read_text()

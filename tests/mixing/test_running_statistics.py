@@ -40,6 +40,7 @@ def compresses_parameters(entry):
 
 # Each of these refuses a compressor, or fixes a mixer that does.
 REFUSING = {"exact_diffusion", "gradient_tracking"}
+REFUSING |= {"ffa_lora", "fedsa_lora"}  # these refuse a model without adapters
 CASES = [{"algorithm": e.name} for e in ALGORITHMS.entries() if compresses_parameters(e) and e.name not in REFUSING]
 CASES += [
     {"algorithm": "gradient_tracking", "mixing": "choco"},

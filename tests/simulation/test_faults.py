@@ -77,13 +77,14 @@ REFUSED = {
     "corlsr": "predictions of all devices",
     "exact_diffusion": "can grow without bound",
     "relaysgd": "needs every sum",
+    **dict.fromkeys(("fedbuff", "fedasync", "ad_psgd", "async_distillation"), "does not work with faults"),
 }
 
 
 # Their messages pass where those of another system do.
 ALIKE = {"fedprox", "local_dsgd", "quasi_global_momentum", "server_distillation", "ds_fl", "idkd", "def_kt"}
 ALIKE |= {"ditto_neighbors", "fedrep", "deprl", "fedbn", "dsgd"}
-ALIKE |= {"fedavgm", "fedyogi", "fedsam", "dfedsam", "dfedavgm", "fedper"}
+ALIKE |= {"fedavgm", "fedyogi", "fedsam", "dfedsam", "dfedavgm", "fedper", "ffa_lora", "fedsa_lora"}
 SYSTEMS = [entry.name for entry in ALGORITHMS.entries() if "pooled" not in entry.traits and entry.name not in ALIKE]
 
 

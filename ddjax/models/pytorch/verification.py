@@ -6,7 +6,6 @@ mistranslation. Both get the same constants in place of random numbers.
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import jax
@@ -22,6 +21,7 @@ from ddjax.errors import InputError
 from ddjax.models.convolution import conv_general_dilated
 from ddjax.models.pytorch.graph import Network
 from ddjax.models.pytorch.layers import Tools, with_channels_last
+from ddjax.models.pytorch.state import call_in_new_thread
 from ddjax.models.pytorch.steps import Value
 from ddjax.models.pytorch.tracing import changes_first_argument, in_mode
 from ddjax.models.pytorch.translation import name_of
@@ -356,5 +356,4 @@ def verify_conversion(
             _verify_against_torch(network, module, name, shape, tokens)
 
     # Models are built while JAX traces a program, under a mesh. A new thread is outside of both.
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(verify).result()
+    call_in_new_thread(verify)
