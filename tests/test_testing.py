@@ -97,8 +97,9 @@ def low_rank(input_shape, outputs, activation, rngs):
 def test_every_algorithm_passes(name):
     stochastic = "column" if name == "push_sum" else "doubly"
     topology = "binary_tree" if name == "relaysgd" else "ring"
-    MODELS.add(ModelEntry("normalized", normalized))
-    MODELS.add(ModelEntry("low_rank", low_rank))
+    for model in (normalized, low_rank):
+        if model.__name__ == OTHER_MODELS.get(name):
+            MODELS.add(ModelEntry(model.__name__, model))
     check_algorithm(
         lambda population: algorithm(name, population),
         topology=topology,

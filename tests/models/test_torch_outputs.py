@@ -142,7 +142,7 @@ def test_batch_norm_refuses_a_single_value_per_channel():
 
 
 NEEDS = {"idkd": {"homogenize_after": 1}, "relaysgd": {"topology": "path"}}
-REFUSED = {"co_regularization", "corlsr"}
+REFUSED = {"co_regularization", "corlsr", "ffa_lora", "fedsa_lora"}
 
 
 @pytest.mark.release

@@ -139,8 +139,11 @@ def test_two_processes_autotune_together(tmp_path, port):
     flags = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=2", "--dataset=synthetic_classification"]
     flags += ["--autotune", "--device_chunk=2", "--clock=lan", "--host_devices=1", f"--output_dir={tmp_path / 'run'}"]
     command = [ROOT / "tests/undrawn.py", *flags, f"--coordinator_address=localhost:{port}", "--num_processes=2"]
-    two = [run([*command, f"--process_id={number}"], XDG_CACHE_HOME=str(tmp_path / str(number))) for number in range(2)]
+    two = [
+        run([*command, f"--process_id={number}"], JAX_COMPILATION_CACHE_DIR=str(tmp_path / str(number)))
+        for number in range(2)
+    ]
     outputs = [process.communicate(timeout=600) for process in two]
     assert [process.returncode for process in two] == [0, 0], outputs
     assert "1 alternative timed" in outputs[0][0]
-    assert [path.parts[-3] for path in tmp_path.glob("*/ddjax/autotune-*.json")] == ["0"]
+    assert [path.parent.name for path in tmp_path.glob("*/autotune-*.json")] == ["0"]

@@ -13,6 +13,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from ddjax.backend.sharding import make_device_mesh
 from ddjax.errors import InputError
 from ddjax.experiments.benchmarks import workloads
 from ddjax.experiments.benchmarks.settings import BenchmarkSettings
@@ -36,7 +37,10 @@ class TimedSimulation:
     """
 
     def __init__(self, algorithm: Algorithm, problem: Problem, evaluates: bool = False):
-        self.simulation = Simulation(algorithm, problem)
+        # As in a run, cores beyond one per simulated device are left to the kernels.
+        is_local_cpu = jax.default_backend() == "cpu" and jax.process_count() == 1
+        mesh = make_device_mesh(jax.devices()[: len(problem.private_counts)] if is_local_cpu else None)
+        self.simulation = Simulation(algorithm, problem, mesh)
         self._key, self._done = jax.random.key(0), 0
         self._state = self.simulation.init(self._key)
         self.run = self._evaluate if evaluates else self._advance
