@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+import sys
 import warnings
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -58,6 +59,6 @@ def write_table(name: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -
     table = "".join(f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *rows))
     page = DOCS / "results.md"
     text, count = re.subn(rf"(?<=<!-- {name} -->\n\n)(\|.*\n)+", lambda _: table, page.read_text("utf-8"))
-    if not count:
-        print(f"{page} has no table after <!-- {name} --> for these results:\n\n{table}")
+    if count != 1:
+        sys.exit(f"{page} has no table after <!-- {name} --> for these results:\n\n{table}")
     page.write_text(text, "utf-8")
