@@ -150,8 +150,8 @@ class Settings:
         "",
         "Learning task: classification, regression, or next_token (language modelling). By default, the targets "
         "decide. Texts and integer arrays are class labels. Floating-point arrays and numeric table columns are class "
-        "labels if they are two whole numbers, or up to 20 consecutive ones from 0 or 1, that occur five times on "
-        "average; otherwise, they are regression targets.",
+        "labels if they are two whole numbers, or up to 20 consecutive ones from 0 or 1, that occur at least five "
+        "times on average; otherwise, they are regression targets.",
     )
     standardize: str = _data(
         "",
