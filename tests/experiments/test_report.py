@@ -563,8 +563,9 @@ def test_the_page_in_a_browser(reported, browser):
             found.setdefault(figure, set()).add(seen)
         return found
 
+    titles = ["Local training", "D-SGD, ring", "Distillation, ring", "Distillation, edges:a&b<i>.txt"]
     buttons = browser.find_elements(By.CSS_SELECTOR, "[data-toggles]")
-    assert [button.text for button in buttons] == LABELS
+    assert [button.text for button in buttons] == titles
     figures = len(browser.find_elements(By.TAG_NAME, "figure"))
     assert figures == 11
     assert len(visible(0)) == figures - 4  # it sends nothing
@@ -576,7 +577,7 @@ def test_the_page_in_a_browser(reported, browser):
     assert buttons[1].get_attribute("aria-pressed") == "false"
     assert visible(1) == {figure: {False} for figure in everywhere}
     assert visible(2) == everywhere
-    assert hover(browser, place).startswith(LABELS[2])  # the nearest that is shown
+    assert hover(browser, place).startswith(titles[2])  # the nearest that is shown
     buttons[1].click()
     assert buttons[1].get_attribute("aria-pressed") == "true"
     assert visible(1) == everywhere
@@ -584,9 +585,9 @@ def test_the_page_in_a_browser(reported, browser):
     for curve, mean in ((1, 0.91), (3, 0.71)):
         text = hover(browser, marker(browser, "accuracy_vs_devices", curve, 1))
 
-        assert text == f"{LABELS[curve]}\ndevices: 8\nmean test accuracy: {mean:.3f} ± {half:.2g}"
+        assert text == f"{titles[curve]}\ndevices: 8\nmean test accuracy: {mean:.3f} ± {half:.2g}"
     place = marker(browser, "accuracy_vs_rounds-devices=16", 0, 2)
-    assert hover(browser, place).startswith("local\nround: 20\n")
+    assert hover(browser, place).startswith("Local training\nround: 20\n")
 
     heading = browser.find_element(By.XPATH, "//*[@id='results']//th[button[text()='mean accuracy']]")
     for direction in ("ascending", "descending"):
