@@ -105,7 +105,7 @@ class PhaseTimer(Callback):
         self._before = run.progress.seconds_train
 
     def on_progress(self, run: RunState) -> None:
-        """Count the wall time from the end of compilation on as evaluation; `close` later subtracts the training."""
+        """Count all wall time after compilation as evaluation time; `close` later subtracts the training time."""
         self._clock.enter("evaluating")
         self._training = run.progress.seconds_train - self._before
 

@@ -17,7 +17,7 @@ def load_baseline(path: str, planned: Sequence[tuple[Target, Case]]) -> list[dic
 
     Args:
       path: file that `--save` or `--output` wrote in a benchmark with `--target`.
-      planned: pairs of target accelerators and workload that will be compared with the saved results.
+      planned: the `(target, workload)` pairs whose predicted costs will be compared with the saved results.
 
     Raises:
       InputError: the file does not exist, is not a saved benchmark, or has none of the `planned` pairs.

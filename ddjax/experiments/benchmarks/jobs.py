@@ -27,7 +27,7 @@ def measurement_jobs(settings: BenchmarkSettings, execution: Settings, cases: It
 
 
 def planning_jobs(planned: Iterable[tuple[Target, Case]]) -> list[Job]:
-    """Return one job per pair of target accelerators and workload; the job compiles the workload without running it."""
+    """Return one job per `(target, workload)` pair; the job compiles the workload for the target without running it."""
     return [(case, partial(plan_row, target, case)) for target, case in planned]
 
 

@@ -158,7 +158,7 @@ def measure_peak_rates() -> tuple[float, float]:
 
 
 def peak_memory() -> int:
-    """Return the peak memory so far in bytes: of the accelerators' arrays or, on a CPU backend, of this process."""
+    """Return the accelerators' peak memory use so far in bytes; on a CPU backend, return that of this process."""
     on_accelerators = [device.memory_stats() for device in jax.local_devices()]
     if all(on_accelerators):
         return sum(stats["peak_bytes_in_use"] for stats in on_accelerators)

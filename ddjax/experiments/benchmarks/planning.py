@@ -32,7 +32,7 @@ _READ = (
 
 
 def problem_shapes(case: Case, network: Network) -> Problem:
-    """Return the array shapes of `workloads.random_problem`, in a problem whose graph is `network`."""
+    """Return a problem like `workloads.random_problem`, with shapes instead of data and with the graph `network`."""
 
     def shape(*dimensions: int, dtype: Any = jnp.float32) -> Any:
         return jax.ShapeDtypeStruct(dimensions, dtype)

@@ -158,9 +158,9 @@ def reference_passes(population: Population, reference_batch_size: int) -> Algor
 def build_algorithm(work: str, case: Case) -> Algorithm:
     """Build the algorithm that a benchmark times.
 
-    `work` is a name in `WORK`, or `reference_pass` for only the forward and backward pass over the reference minibatch.
-    For `evaluation`, the algorithm is local training, because prediction is the same in all algorithms. Execution
-    strategies are chosen for the mesh that is currently set in JAX.
+    `work` is a name in `WORK`, or `reference_pass` to time only the forward and backward pass over the reference
+    minibatch. For `evaluation`, the algorithm is local training, because prediction is the same in all algorithms.
+    Execution strategies are chosen for the mesh that is currently set in JAX.
     """
     groups = []
     for name, size in case.groups:

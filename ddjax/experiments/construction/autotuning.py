@@ -181,7 +181,7 @@ class _Search(Generic[E]):
         return max_over_processes(math.inf if self._options.interrupted() else time.monotonic() - self._start)
 
     def challenge(self, **changes: Any) -> bool:
-        """Time the best strategies with `changes` applied; at a speedup of 2 % or more, keep them and return true."""
+        """Apply `changes` to the best strategies so far; if that is at least 2 % faster, keep them and return true."""
         changes = {name: value for name, value in changes.items() if name in self._names}
         strategies = {**self.strategies, **changes}
         if not changes or strategies in self._tried:

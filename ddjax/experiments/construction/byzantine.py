@@ -46,7 +46,8 @@ class ThreatModel(NamedTuple):
     def poison(self, problem: Problem, classes: int) -> Problem:
         """If the attack poisons data, return the problem with the examples of the Byzantine devices changed.
 
-        A backdoor also adds `Problem.triggered_test`: the test examples of all but the first class, with the trigger.
+        A backdoor also adds `Problem.triggered_test`: the test examples that are not in the first class, with the
+        backdoor trigger applied.
 
         Raises:
           InputError: the attack changes labels, but the task is regression.
@@ -104,7 +105,10 @@ def count_byzantine_devices(settings: Settings) -> int:
 
 
 def draw_byzantine_devices(settings: Settings, seed: Any) -> ThreatModel:
-    """Choose the Byzantine devices at random; with the same seed, a larger fraction only adds devices."""
+    """Choose the Byzantine devices at random.
+
+    For a given seed, the devices chosen at a smaller Byzantine fraction are also chosen at every larger fraction.
+    """
     if not (count := count_byzantine_devices(settings)):
         return ALL_HONEST
     drawn = draw_without_replacement(jax.random.key(seed), settings.devices, count)

@@ -30,9 +30,9 @@ _SMALLER_ROUND = "a smaller --device_chunk or --micro_batch, fewer devices, a sm
 def check_and_describe_memory(simulation: Simulation) -> str:
     """Describe a run's memory needs in one line; raise `InputError` if the run does not fit at its peak.
 
-    Call this before the run's state is allocated. The peak is first estimated from array shapes, which is too rough to
-    reject a run. If that estimate comes near the available memory, the run is compiled, and the compiler's memory
-    analysis decides.
+    Call this before the run's state is allocated. The peak is first estimated from array shapes, but this estimate is
+    too rough to justify rejecting a run. If that estimate comes near the available memory, the run is compiled, and the
+    compiler's memory analysis decides.
     """
     (least, peak), free = memory.estimate_run_memory(simulation), _available_memory(simulation)
     place = "free on this machine" if jax.default_backend() == "cpu" else "free on an accelerator"

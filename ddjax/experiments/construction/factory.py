@@ -315,7 +315,7 @@ def drop_last_layer(
 def weight_metadata(
     resolved: ResolvedSettings, problem: Problem, outputs: int, values: Hyperparameters
 ) -> dict[str, Any]:
-    """For each model with a weights file, list the parameters that the file lacks and the file's unused weights."""
+    """For each model with a weights file, list the parameters missing from the file and the file's unused weights."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
     groups = [DeviceGroup(name, 1) for name in values["weights"]]
     devices = build_population(plain, problem, outputs, groups, values)

@@ -266,7 +266,7 @@ def file_digests(settings: Settings) -> dict[str, str]:
 
 
 def auxiliary_files(flags: Mapping[str, Any]) -> list[str]:
-    """List the files that `--clock`, `--weights`, `--extra_test` and `--partition` name in `flags`."""
+    """List the files given in `flags` for `--clock`, `--weights`, `--extra_test` and `--partition`."""
     single_files = filter(None, [*filter(_is_path, [flags["extra_test"]]), index_file(flags["partition"])])
     return [*profile_files(flags["clock"]), *weight_files(flags).values(), *single_files]
 

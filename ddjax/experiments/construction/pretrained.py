@@ -1,4 +1,4 @@
-"""What a run records about pretrained models, so that it predicts and resumes with the same ones."""
+"""Records of a run's pretrained models, which ensure that the same models are used to predict and to resume the run."""
 
 import contextlib
 import contextvars

@@ -1,4 +1,4 @@
-"""What settings add to a server: clipping, client-level privacy, deadlines and over-selection."""
+"""Optional features of a server: clipping, client-level privacy, deadlines and over-selection."""
 
 import math
 from collections.abc import Callable
@@ -14,13 +14,13 @@ from ddjax.types import Algorithm
 
 
 def count_clients(settings: Settings) -> tuple[int, int]:
-    """Return how many answers a server awaits in a round, and how many devices it draws to get them."""
+    """Return how many client updates a server waits for in a round, and how many devices it samples to get them."""
     awaited = count_from_fraction(settings.client_fraction, settings.devices)
     return awaited, min(math.ceil(awaited * (1 + settings.builtin("over_selection")) - 1e-9), settings.devices)
 
 
 def drawn_fraction(settings: Settings) -> float:
-    """Return the fraction of the devices that a server draws, including those of over-selection."""
+    """Return the fraction of the devices that a server samples, including the extra devices for over-selection."""
     return (
         count_clients(settings)[1] / settings.devices
         if settings.builtin("over_selection")
@@ -29,7 +29,7 @@ def drawn_fraction(settings: Settings) -> float:
 
 
 def client_noise_multiplier(settings: Settings) -> float | None:
-    """Return the noise that `--client_epsilon` needs, relative to the clipping norm; `None` without that setting."""
+    """Return the noise multiplier (noise relative to the clipping norm) for `--client_epsilon`; `None` if unset."""
     if not (epsilon := settings.builtin("client_epsilon")):
         return None
     return calibrate_client_noise(
@@ -44,6 +44,6 @@ def build_clipping(settings: Settings) -> Callable[..., Any] | None:
 
 
 def add_deadline(algorithm: Algorithm, population: Population, settings: Settings) -> Algorithm:
-    """Let a server ignore late devices, as `--deadline` and `--over_selection` say."""
+    """Wrap an algorithm so that its server ignores stragglers, according to `--deadline` and `--over_selection`."""
     awaited, drawn = count_clients(settings)
     return with_deadline(algorithm, population, drawn, awaited, settings.builtin("deadline") or math.inf)

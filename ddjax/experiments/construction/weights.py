@@ -12,7 +12,7 @@ from ddjax.errors import InputError
 
 
 def describe_schema(facts: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what the inputs and outputs of a run's models mean: names of inputs, their scaling, and the classes."""
+    """Return the schema of a run's models: the names of the input features, their scaling, and the output classes."""
     inputs = []
     for column in facts["columns"]:
         inputs += [f"{column['name']}={category}" for category in column["categories"]]

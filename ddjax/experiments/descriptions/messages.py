@@ -123,7 +123,7 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
 
 
 def compare_with_model_size(count: int, model: int) -> str:
-    """Compare in words a message of `count` bytes with the largest model, of `model` bytes."""
+    """Describe the size of a message (`count` bytes) relative to the size of the largest model (`model` bytes)."""
     ratio = float(f"{count / model:.2g}")
     if ratio == 1:
         return f"as large as the largest model, {format_bytes(model)}"

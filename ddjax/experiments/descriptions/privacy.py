@@ -65,7 +65,7 @@ def _rounded_range(values: np.ndarray) -> list[float]:
 
 
 def list_unprotected(experiment: Experiment) -> list[str]:
-    """List what the run computes from private examples outside DP-SGD, so that the guarantee does not cover it."""
+    """List what the privacy guarantee does not cover: quantities computed from private examples outside DP-SGD."""
     metadata, entry = experiment.facts, experiment.resolved.entry
     # Pixels are scaled by the reference set, which is public.
     by_column = metadata["columns"] or any(scaling["how"] == "columns" for scaling in metadata["standardized"].values())
@@ -85,7 +85,7 @@ def list_unprotected(experiment: Experiment) -> list[str]:
 
 
 def privacy_lines(experiment: Experiment) -> list[str]:
-    """Describe the privacy guarantees for the console; return no lines without any."""
+    """Describe the privacy guarantees for the console; return an empty list if the run has no guarantee."""
     lines = []
     if clients := describe_client_privacy(experiment):
         lines = [

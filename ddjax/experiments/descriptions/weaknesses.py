@@ -1,4 +1,4 @@
-"""Warnings about settings that defeat the chosen algorithm, so that no baseline is weak without notice."""
+"""Warnings about settings that handicap the chosen algorithm, so that users do not unknowingly run a weak baseline."""
 
 from collections.abc import Iterator
 

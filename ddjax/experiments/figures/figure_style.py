@@ -1,6 +1,7 @@
 """Style of all figures, which depends neither on a display, nor on TeX, nor on the user's Matplotlib configuration.
 
-Other modules import Matplotlib from this one, which can load it even if the user's configuration is broken.
+Other modules import Matplotlib through this module, so that the import works even if the user's configuration is
+broken.
 """
 
 import contextlib
@@ -81,9 +82,9 @@ FONTS = (
 def choose_looks(curves: Sequence[tuple[str, str]]) -> list[int]:
     """Choose a colour, a marker and a line style for each curve of a figure, encoded as one integer, its "look".
 
-    Look `k` has the colour and the marker `k % 7`, and the line style `k // 7`. No colour is used twice before all are
-    used, and no two of up to 56 curves have both the same marker and the same line style. Common algorithms get their
-    usual colour if it is free.
+    In look `k`, the colour and the marker have the index `k % 7`, and the line style has the index `k // 7`. Colours
+    repeat only after all have been used. With up to 56 curves, each curve has its own combination of marker and line
+    style. Common algorithms get their usual colour if it is free.
 
     Args:
       curves: the algorithm of each curve, and a description of its settings, which is empty for the defaults.
@@ -109,8 +110,8 @@ _DRAWING = threading.RLock()  # Matplotlib's settings are global
 def default_style(changes: Mapping[Any, Any] | None = None) -> Iterator[None]:
     """Use Matplotlib's own defaults while figures are made and saved; restore the user's style afterwards.
 
-    Characters that Matplotlib's own font lacks come from one of `FONTS`. If no installed font has them, one warning is
-    logged for all of them.
+    Characters that Matplotlib's own font lacks come from one of `FONTS`. If some characters are in no installed font, a
+    single warning is logged.
 
     Args:
       changes: parameters of Matplotlib that differ from the defaults.

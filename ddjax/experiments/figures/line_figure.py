@@ -134,7 +134,7 @@ class _PaperFigure(Figure):
 
 
 def parse_width(width: str | float) -> float:
-    """Return the inches of a figure's width, which is `column`, `page` or a number; raise `InputError` otherwise."""
+    """Convert a figure's width (`column`, `page` or a number) to inches; raise `InputError` if it is invalid."""
     with contextlib.suppress(TypeError, ValueError):
         if 2 <= (inches := float(_WIDTHS.get(str(width), width))) <= 20:
             return inches
@@ -197,7 +197,7 @@ def _add_legend(fig: Figure, handles: Mapping[str, Line2D]) -> None:
 def draw_panel(
     panel: Panel, names: Sequence[str], looks: Sequence[int] | None = None, width: str | float = "column"
 ) -> Drawing:
-    """Draw a figure for a page and as files; the same input gives the same bytes.
+    """Draw a figure as SVG for a web page, and as PDF and PNG files; the same input gives the same bytes.
 
     Args:
       panel: what to draw.

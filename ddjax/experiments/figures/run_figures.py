@@ -338,7 +338,7 @@ def plot_confusion(figure: Path, run: Path) -> None:
 
 
 def plot_timeline(figure: Path, run: Path) -> None:
-    """Draw who computed, sent and waited when, at the beginning of an asynchronous run or a run with a deadline.
+    """Draw when each device computed, sent and waited at the start of an asynchronous run or a run with a deadline.
 
     Args:
       figure: file to write; its extension determines the format.

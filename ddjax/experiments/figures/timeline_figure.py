@@ -1,4 +1,4 @@
-"""The figure of who computed, sent and waited when, in a run in which simulated time decides what is learned."""
+"""Timeline figure that shows when each device computed, sent and waited, in an asynchronous run or with a deadline."""
 
 import io
 from pathlib import Path
@@ -13,7 +13,7 @@ _STAGES = {"receiving": COLORS[5], "computing": COLORS[0], "sending": COLORS[4]}
 
 
 def render_timeline(table: Path, title: str, extension: str) -> bytes:
-    """Draw the first jobs in a `timeline.csv`, with a row per device; a device waits wherever its row is empty.
+    """Draw the first jobs in a `timeline.csv`, with a row per device; gaps in a row show when the device waits.
 
     Raises:
       InputError: the file is missing or damaged.

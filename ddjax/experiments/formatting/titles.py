@@ -1,4 +1,4 @@
-"""The names under which papers list algorithms, datasets and conditions."""
+"""Display names of algorithms, datasets and experimental conditions, as they are written in papers."""
 
 from pathlib import PurePath
 
@@ -42,7 +42,7 @@ _SYMBOLS = {"dirichlet_alpha": "α", "epsilon": "ε", "client_epsilon": "ε", "d
 
 
 def algorithm_title(spec: str) -> str:
-    """Return the name of an algorithm in papers, such as `FedAvg`; a user's algorithm may have its own title."""
+    """Return an algorithm's name as written in papers, such as `FedAvg`; a user's algorithm may set its own title."""
     name, _, arguments = spec.partition(":")
     title = ALGORITHMS[name].title if name in ALGORITHMS else ""
     if not title and name in ALGORITHMS.own:
@@ -51,13 +51,16 @@ def algorithm_title(spec: str) -> str:
 
 
 def label_title(label: str) -> str:
-    """Give the algorithm at the start of a curve's label, as in `fedavg, ring`, the name that it has in papers."""
+    """Replace the algorithm's name in a curve label with its name in papers: `fedavg, ring` becomes `FedAvg, ring`."""
     algorithm, comma, rest = label.partition(", ")
     return algorithm_title(algorithm) + comma + rest if algorithm.partition(":")[0] in ALGORITHMS else label
 
 
 def value_title(name: str, value: str, flag: str = "") -> str:
-    """Write the value of the setting `name` as a heading, such as `CIFAR-10` or `α = 0.1`; `flag` replaces `name`."""
+    """Format the value of the setting `name` as a heading, such as `CIFAR-10` or `α = 0.1`.
+
+    If `flag` is given, it is shown wherever the heading would otherwise show `name`.
+    """
     if name == "algorithm":
         return algorithm_title(value)
     if name == "dataset":

@@ -1,4 +1,4 @@
-"""Hashes of users' classes, functions and modules, by which a stored run notices that its code has changed."""
+"""Hashes of users' classes, functions and modules, used to detect that the code of a stored run has changed."""
 
 import contextlib
 import dataclasses
@@ -22,19 +22,20 @@ _LIBRARIES = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]) + "/"
 
 
 def digest_code(value: Any) -> str:
-    """Compute a digest of a class, a function or a module that changes if its code, arguments or weights change.
+    """Hash a class, a function or a module; the digest changes if the code, the arguments or the weights change.
 
     The digest also covers the classes, functions and constants that the code uses from its own Python module. It is
-    computed from bytecode, because a class from a notebook has no source file. The names of the runs of stored sweeps
-    depend on it, so it must not change; `fingerprint_code` covers more.
+    computed from bytecode, because a class from a notebook has no source file. The run names in stored sweeps depend on
+    this digest, so the way it is computed must not change. `fingerprint_code` computes a digest that covers more.
     """
     return _Walk().digest(value)
 
 
 def fingerprint_code(value: Any) -> str:
-    """Compute a digest like `digest_code`, which also covers the user's other modules and configuration objects.
+    """Compute a digest as `digest_code` does, but also cover the user's other modules and configuration objects.
 
-    Of an object such as `args`, only the attributes that the code names count, so `args.rounds` may change.
+    For a configuration object such as `args`, only the attributes that appear in the code are hashed. If the code never
+    mentions `rounds`, for example, changing `args.rounds` does not change the digest.
     """
     walk = _WideWalk()
     while True:  # an attribute can lead to further code, which names further attributes

@@ -31,7 +31,7 @@ class _Included(NamedTuple):
 
 
 class PinnedFile(str):
-    """Path of an included file whose components a run holds, so that later edits of the file do not affect the run.
+    """Path of an included file; a run keeps the components as imported, so later edits of the file do not affect it.
 
     Attributes:
       digest: digest of the source that was executed.
@@ -51,8 +51,9 @@ def include_files(paths: Iterable[str]) -> None:
     """Import users' Python files, so that settings can name the components that they register.
 
     A model that such a file defines is registered under the name of its class or function. The file can import other
-    modules from its own folder. It is executed once, and again whenever it or one of these modules has been edited.
-    Its components take the place of those that other files registered under the same names in earlier calls.
+    modules from its own folder. The file is executed once, and again only after the file or one of these modules has
+    been edited. If an earlier call registered a component of the same name from another file, the new component
+    replaces it.
 
     Raises:
       InputError: a file does not exist, or its import fails. A failed import leaves no registrations behind.
@@ -81,7 +82,7 @@ def pin_files(paths: Iterable[str]) -> tuple[PinnedFile, ...]:
 
 
 def is_included(entry: Entry) -> bool:
-    """Return whether an included file has registered an entry."""
+    """Return whether `entry` was registered by an included file."""
     return any(named.entry is entry for file in _included.values() for named in file.components)
 
 

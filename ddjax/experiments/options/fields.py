@@ -70,8 +70,9 @@ class Field:
       sweep: whether a sweep accepts a list of values for the setting, a single value, or no value.
       alters: what the setting changes, as a key of `ALTERED`, such as `messages` for Byzantine attacks. Such a change
         can invalidate post-training measurements. Empty for most settings.
-      yields: whether a user's setting of the same name replaces this one. This holds for every setting that is newer
-        than `add_setting`, so that existing programs keep working; ddjax reads it with `Settings.builtin`.
+      yields: whether a user's setting of the same name replaces this one. This holds for every built-in setting that
+        was introduced after the function `add_setting`, so that existing programs keep working. ddjax reads these
+        built-in settings with `Settings.builtin`.
     """
 
     name: str
@@ -111,7 +112,7 @@ class Field:
             raise InputError(f"--{self.name} takes {names.get(self.kind, 'a text')}, got {text!r}") from None
 
     def cast(self, value: Any) -> Any:
-        """Give a value the field's type; a specification keeps the components that it carries."""
+        """Convert a value to the field's type; a `BoundSpec` string keeps the components that are attached to it."""
         return as_spec(value) if self.kind is str else self.kind(value)
 
     def check(self, value: Any) -> None:

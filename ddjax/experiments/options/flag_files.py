@@ -68,8 +68,9 @@ def names_in_files(arguments: Sequence[str]) -> frozenset[str]:
 def inherited_flags(arguments: Sequence[str]) -> frozenset[str]:
     """Return the names of the flags from flag files that are allowed to have no effect.
 
-    If the command line and a flag file set the same flag, the result has every flag that only flag files set; otherwise
-    it is empty. For example, a user who overrides a file's algorithm no longer wants the settings of that algorithm.
+    If the command line overrides any flag of a flag file, the result contains all flags that are set only in flag
+    files. Otherwise, the result is empty. For example, a user who overrides a file's algorithm no longer wants the
+    settings of that algorithm.
     """
     line_names = _count_flags(arguments)
     replaced = (_count_flags(expand_flag_files(arguments)) - line_names).keys() & line_names.keys()

@@ -23,7 +23,7 @@ _SCHEDULED = ("learning_rate", "consensus_step_size")
 
 
 def include_named_files(keywords: Mapping[str, Any]) -> None:
-    """Include the files that the keyword `include` names or, without that keyword, those of the flag file."""
+    """Import the Python files in the keyword `include` or, if it is not given, the `--include` files of `flagfile`."""
     if (files := keywords.get("include")) is not None:
         include_files(map(os.fspath, files if isinstance(files, list | tuple) else [files]))
     elif keywords.get("flagfile"):
@@ -41,8 +41,9 @@ def convert_keywords(
       listed: names of the settings for which a sweep takes a list of values; each of these gets a list.
 
     Returns:
-      The values of the settings that are given or that the objects imply, by their stored names; and the names of the
-        settings from the flag file that are allowed to have no effect (see `GivenSettings.inherited`).
+      A pair. The first item maps stored names to values, for the settings that are given or are implied by the objects.
+        The second item names the settings from the flag file that are allowed to have no effect (see
+        `GivenSettings.inherited`).
 
     Raises:
       InputError: a setting is given twice, it does not take such an object, or the flag file cannot be read.

@@ -1,4 +1,4 @@
-"""Python objects as values of settings: each gets a name, in a `BoundSpec` that carries the object."""
+"""Python objects as values of settings: each object is replaced by a `BoundSpec`, a name with the object attached."""
 
 import dataclasses
 import functools
@@ -31,7 +31,7 @@ from ddjax.types import Mixer
 
 
 def bind_components(settings: Any) -> Any:
-    """Include the files of `settings.include`, and return settings that carry the users' components that they name.
+    """Import the files in `settings.include`, and return the settings with the selected user components attached.
 
     Later changes of the registries or of the files do not affect a run with the returned settings.
 
@@ -48,7 +48,7 @@ def bind_components(settings: Any) -> Any:
 
 
 def bind_registered(spec: str, registry: Registry) -> str:
-    """Bind the names in `spec` that stand for components that users have registered; other names stay as they are."""
+    """Attach to `spec` each user-registered component whose name appears in it; other names stay as they are."""
     objects = {named.entry.name: named for named in bound_objects(spec)}
     for entry in registry.additions():
         if entry.name not in objects and entry.name in re.split("[:+]", spec):
@@ -65,7 +65,7 @@ def object_digests(values: Mapping[str, Any]) -> str:
 
 
 def code_fingerprints(values: Mapping[str, Any]) -> dict[str, str]:
-    """Return `NamedObject.fingerprint` of the components that settings carry, by a name such as `model Net`."""
+    """Map each component attached to the settings, named as in `model Net`, to its `NamedObject.fingerprint`."""
     objects = bound_objects(*values.values())
     return {f"{named.registry.kind} {named.entry.name}": named.fingerprint for named in objects if named.fingerprint}
 
@@ -114,7 +114,10 @@ class ObjectNames:
         return self._specs[key]
 
     def name_models(self, models: Any, devices: int) -> str:
-        """Return the setting `models` for a model, a mapping model → count, or a list that splits `devices` evenly."""
+        """Convert a model, a mapping model → device count, or a list of models to a value of the setting `models`.
+
+        With a list, the `devices` are divided evenly among the models.
+        """
         if isinstance(models, Mapping):
             return BoundSpec("+".join(f"{self.name('models', m)}:{count}" for m, count in models.items()), self.objects)
         if not isinstance(models, list | tuple):

@@ -43,7 +43,7 @@ _DISPLACED = {
 
 
 def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, Any]:
-    """Return the values that `--recommended` sets; the user has given the settings `present`, which stay."""
+    """Return the values that `--recommended` sets; settings that the user gave (`present`) are not overridden."""
     if not settings.builtin("recommended"):
         return {}
     entry = ALGORITHMS.parse(settings.algorithm).entry
@@ -53,7 +53,7 @@ def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, 
 
 
 def apply_recommended(settings: Settings, present: Collection[str] | None = None) -> Settings:
-    """Replace `--recommended` by the values for which it stands, so that a stored run does not depend on them.
+    """Expand `--recommended` into explicit values, so that a stored run is unaffected if the recommendations change.
 
     By default, `present` names the settings that differ from their defaults.
     """

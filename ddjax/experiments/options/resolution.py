@@ -106,7 +106,7 @@ def required_datasets(settings: Settings) -> list[str]:
 
 
 def is_timed(entry: AlgorithmEntry, settings: Settings) -> bool:
-    """Return whether simulated time decides what a run learns, as with an asynchronous algorithm or a deadline."""
+    """Return whether the devices' speeds affect the training itself, as with asynchronous algorithms or deadlines."""
     impatient = 0 < settings.builtin("deadline") < math.inf or settings.builtin("over_selection") > 0
     return "asynchronous" in entry.traits or ("deadline" in entry.names and impatient)
 
@@ -162,7 +162,7 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
 
 
 def pin_added_settings(settings: Settings) -> Settings:
-    """Return the settings with explicit values for the user-added settings that are used or differ from their default.
+    """Return the settings with the value of each used or non-default user-added setting stored explicitly.
 
     All other user-added settings are dropped. A stored run thus keeps its values even if a default changes later, and
     does not depend on unused settings.
@@ -188,7 +188,7 @@ def needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
 
 
 def describe_replaced_zeros(settings: Settings, present: Collection[str]) -> Iterator[str]:
-    """Yield a warning for each of the given settings `present` whose value 0 stands for another number in this run."""
+    """Yield a warning for each setting that the user gave (`present`) as 0 but for which the run uses another value."""
     entry, effective, used = resolve_settings(settings)
     automatic: dict[str, Any] = dict.fromkeys(("learning_rate", "consensus_step_size"), "an automatic value")
     automatic |= MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {})
@@ -206,7 +206,7 @@ def unused_settings(settings: Settings, names: Collection[str]) -> list[str]:
 
 
 def drop_unused_settings(settings: Settings, names: Collection[str]) -> Settings:
-    """Reset those of the settings `names` that make no difference to a run to their defaults."""
+    """Reset each setting in `names` to its default if it has no effect on the run."""
     fields = setting_fields(Settings)
     return dataclasses.replace(settings, **{name: fields[name].default for name in unused_settings(settings, names)})
 

@@ -80,11 +80,11 @@ def _accept_keywords_of_train(cls: Any) -> Any:
 class Settings:
     """Settings of one experiment; each is a keyword of `ddjax.train` and a flag of `ddjax train`.
 
-    The constructor takes the same objects as `ddjax.train`, and `flagfile`. A setting then holds a name that carries
-    the object. `None` selects the default. For some settings, the default is an empty string or 0, which means that the
-    value is derived from other settings; their help text says so.
-    `experiments.build` calls `check`, which rejects invalid values. Settings that users define with `add_setting`
-    are keywords and attributes, too.
+    The constructor takes the same objects as `ddjax.train`, and `flagfile`. A setting that is given as an object is
+    stored as a name with the object attached. `None` selects the default. For some settings, the default is an empty
+    string or 0, which means that the value is derived from other settings; their help text says so. `experiments.build`
+    calls `check`, which rejects invalid values. Settings that users define with `add_setting` are keywords and
+    attributes, too.
     """
 
     algorithm: str = _run("distillation", "Algorithm to run.", registry=ALGORITHMS)
@@ -905,7 +905,7 @@ class Settings:
             return values[name]
 
     def builtin(self, name: str) -> Any:
-        """Return the value of a setting of ddjax; its default if a user's setting of the same name has replaced it."""
+        """Return a built-in setting's value, or its default if a user has added a setting with the same name."""
         return getattr(Settings if name in ADDED_SETTINGS else self, name)
 
     def check(self) -> None:

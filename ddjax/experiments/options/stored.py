@@ -20,8 +20,8 @@ def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     version number. Settings that were introduced after the flags were stored are not added, because their defaults
     reproduce the older behaviour.
 
-    A stored `learning_rate` of 0.05, the old default, is not changed to the current default, 0, which may select a
-    smaller rate for regression.
+    A stored `learning_rate` of 0.05, the old default, is kept. The current default, 0, means that the rate is chosen
+    automatically, and for regression the automatic rate may be below 0.05.
 
     Args:
       flags: setting → value, as stored in `config.json`, in `sweep.json` or in a row of `results.csv`; `None` or an
@@ -45,11 +45,11 @@ def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def has_legacy_inputs(settings: Settings) -> bool:
-    """Return whether a run is resumed that began with commit 0fe83f4 or earlier.
+    """Return whether the settings resume a run that was started with commit 0fe83f4 or earlier.
 
-    Such a run keeps its inputs: its held-out examples may be all of a client's, the indices of a partition file count
-    the examples that a drawn test set leaves, and inputs are standardized whatever the model. It may also apply a
-    robust aggregation rule to too few messages.
+    Such a run prepares its data as that version did. The validation and reference sets may take all examples of a
+    client. If ddjax draws the test set, the indices in a partition file refer to the remaining examples. Inputs are
+    standardized regardless of the model. The run may also apply a robust aggregation rule to too few messages.
     """
     if not (settings.resume and settings.output_dir):
         return False

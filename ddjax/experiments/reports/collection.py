@@ -78,19 +78,20 @@ class Report:
         """Make the main table of a paper, whose cells give the mean ± the spread over seeds.
 
         Args:
-          rows: settings that tell rows apart; by default, the algorithm. Any other setting in which the runs of a cell
-            would differ is added.
-          columns: settings that tell columns apart; by default, those of the data and of privacy, and the numeric
-            setting `x`.
-          metric: a column of the results, such as `accuracy_private_mean`, after the last round; by default, the mean
-            accuracy or squared error. `rounds`, `bytes` and `time` give the cost of reaching `target`.
-          target: a mean accuracy; by default, the highest `target_accuracy`. Without any, costs are those of whole
-            runs.
+          rows: settings whose values define the rows; by default, the algorithm. If the runs in one cell would differ
+            in another setting, that setting is added to `rows`.
+          columns: settings whose values define the columns. The default is the data and privacy settings that vary
+            between runs, and the numeric setting `x`.
+          metric: column of the results, such as `accuracy_private_mean`, whose value after the last round is shown. The
+            default is the mean accuracy or the mean squared error. `rounds`, `bytes` and `time` give the cost of
+            reaching `target`.
+          target: mean accuracy to reach; by default, the highest `target_accuracy`. If there is no target, the table
+            gives the costs of whole runs.
           spread: `std` for the standard deviation, or `ci` for the half-width of the 95 % t-interval.
           decimals: number of decimals; by default, one for percentages, and otherwise three significant digits.
-          numbers: whether to return a row per cell with numbers in place of texts: `row`, `column`, `mean`, `spread`,
-            `seeds`, `diverged`, `failed` and `best`. A cell is best if it beats every other in its column, in a t-test
-            paired by seed at the level 0.05.
+          numbers: whether to return numbers instead of formatted strings. The result then has one row per table cell,
+            with the columns `row`, `column`, `mean`, `spread`, `seeds`, `diverged`, `failed` and `best`. A cell is best
+            if it beats every other in its column, in a t-test paired by seed at the level 0.05.
 
         Raises:
           InputError: a setting or the metric is unknown, or the target does not suit the metric.
@@ -102,11 +103,17 @@ class Report:
         return comparison.texts
 
     def latex(self, *arguments: Any, **options: Any) -> str:
-        """Write what `table` returns for the same arguments as a LaTeX float, with a caption and the best in bold."""
+        """Format the result of `table` as a LaTeX float, with a caption and the best cells in bold.
+
+        The arguments are those of `table`, except `numbers`.
+        """
         return self._compare(*arguments, **options).latex()
 
     def markdown(self, *arguments: Any, **options: Any) -> str:
-        """Write what `table` returns for the same arguments as Markdown, with a caption and the best in bold."""
+        """Format the result of `table` as Markdown, with a caption and the best cells in bold.
+
+        The arguments are those of `table`, except `numbers`.
+        """
         return self._compare(*arguments, **options).markdown()
 
     def _compare(self, *arguments: Any, **options: Any) -> Comparison:
@@ -125,7 +132,7 @@ class Report:
 
     @functools.cached_property
     def figures(self) -> dict[str, Figure]:
-        """All figures by the names of their files, each as wide as one column of a two-column page."""
+        """All figures, keyed by file name; each is as wide as one column of a two-column page."""
         return {panel.name: draw_figure({"": (panel, self._curves.labels)}, self._looks) for panel in self._panels}
 
     @property

@@ -183,7 +183,7 @@ def _common_metric(metrics: Iterable[str]) -> str:
 def read_sweeps(folders: Sequence[Any]) -> Sweep:
     """Read several sweeps as one; a run that is in several sweeps counts once.
 
-    Besides the folder of a sweep, an item may be the folder of a run, or what `ddjax.sweep` or `ddjax.train` returned.
+    Each item of `folders` is the folder of a sweep or of a run, or the result of `ddjax.sweep` or `ddjax.train`.
 
     Raises:
       InputError: a file is missing or damaged, no run has finished, or runs have different metrics.

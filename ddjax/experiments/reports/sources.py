@@ -1,4 +1,4 @@
-"""Presents single runs, and results that are in memory, as the files of a sweep, which is what a report reads."""
+"""Converts single runs and in-memory results to the file format of a sweep, because reports read only that format."""
 
 import dataclasses
 import hashlib
@@ -31,7 +31,10 @@ def attach_sweep_files(results: pd.DataFrame, folder: Path, permanent: bool) -> 
 
 
 def as_sweep_files(source: Any) -> tuple[Path, dict[str, str]]:
-    """Return the folder of a source of results, and file name → content unless the folder itself holds a sweep."""
+    """Return the folder of `source`, and its results in the format of a sweep's files, as file name → content.
+
+    The mapping is empty if `source` is the folder of a sweep, which already holds these files.
+    """
     if isinstance(source, str | os.PathLike):
         folder = Path(source).expanduser()
         if not (folder / "config.json").exists():

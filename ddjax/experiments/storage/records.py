@@ -196,7 +196,10 @@ def measurement_tables(experiment: Experiment, last: Evaluation) -> dict[str, st
 
 
 def timeline_rows(state: Any) -> list[dict[str, Any]]:
-    """Return the rows of `timeline.csv`, the first jobs of a run; empty unless time decides what the run learns."""
+    """Return the rows of `timeline.csv`, which lists the first jobs of a run.
+
+    The list is empty unless the devices' speeds affect the training, as with asynchronous algorithms or deadlines.
+    """
     if not isinstance(activity := getattr(state, "activity", None), Activity):
         return []
     columns = "device", "start", "receiving", "computing", "sending", "used"

@@ -184,7 +184,10 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
 
 
 def find_moved_files(settings: Settings, config: Mapping[str, Any]) -> dict[str, str]:
-    """Return setting → saved value for each changed setting that may only name a moved file; contents are not read."""
+    """Return setting → saved value for each setting that may have changed only because a file has moved.
+
+    The contents of the files are not read.
+    """
     data, saved = config.get("data", {}), config["flags"]
     files = ("dataset", "reference_dataset", "extra_test")
     names = [name for name in files if saved[name] in data.get("files", ())]
@@ -262,7 +265,7 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
 
 
 def check_files(settings: Settings, config: Mapping[str, Any]) -> None:
-    """Raise `InputError` if the data of a complete run have been replaced; files that are gone do not matter."""
+    """Raise `InputError` if the data of a finished run have changed; missing files are not an error."""
     saved = config.get("data", {})
     try:
         changed = [path for path, digest in file_digests(settings).items() if digest not in saved["files"].values()]

@@ -88,8 +88,8 @@ class RunFolder:
         """Return whether the run to resume is complete and has no checkpoint from which to continue.
 
         Raises:
-          InputError: the run ended without a checkpoint, and either a different number of rounds is requested or the
-            run was killed during the measurements after its last round; or its data have changed.
+          InputError: the run ended without a checkpoint, and one of the following holds: a different number of rounds
+            is requested, the run was killed during the measurements after its last round, or its data have changed.
         """
         if not ((self.path / "summary.json").exists() and self.checkpoints.latest() is None):
             return False

@@ -88,7 +88,7 @@ def mixes_plainly(settings: Settings) -> bool:
 
 
 def step_sizes(settings: Settings, name: str, rounds: np.ndarray) -> np.ndarray:
-    """Return the factors by which a step size's schedule scales its initial value in the given `[T]` rounds.
+    """Return a scheduled step size in each of the `[T]` given rounds, as a multiple of its initial value.
 
     `name` selects the step size: `learning_rate` or `consensus_step_size`.
     """

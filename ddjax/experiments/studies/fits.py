@@ -34,7 +34,7 @@ def mask_rounding_noise(curve: Curve, name: str) -> np.ndarray:
 
 
 def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
-    """Fit the convergence rate of each quantity but `objective`, over the rounds `window[0]` to `window[1]`.
+    """Fit the convergence rate of each quantity except `objective`, over the rounds `window[0]` to `window[1]`.
 
     The key `of_devices` holds the rates of the squared gradient norm for each seed and device.
     """

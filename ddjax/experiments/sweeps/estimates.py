@@ -34,7 +34,7 @@ class Estimate(NamedTuple):
       files: path → digest, for each file from which the run's data or graph is read.
       lines: description of the data, for the console.
       tuning: execution strategies that `autotune` picked; `None` if `autotune` is off.
-      warnings: warnings about settings that defeat the algorithm.
+      warnings: warnings about settings that handicap the algorithm.
     """
 
     operations: float
@@ -47,7 +47,7 @@ class Estimate(NamedTuple):
 
 
 def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None] = lambda text: None) -> Estimate:
-    """Build the experiment of a run for an accelerator, and estimate its operations and the memory that it needs there.
+    """Build a run's experiment on `accelerator`, and estimate the run's FLOPs, compilation time and peak memory.
 
     With `autotune`, the estimate is for the fastest execution strategies, and `say` gets the progress of the search.
 

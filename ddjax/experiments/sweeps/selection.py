@@ -91,8 +91,8 @@ def choose_best_settings(
 
     The score of a configuration is the value of the metric `column` at the last evaluation within the communication
     budget, averaged over seeds. A configuration cannot be selected if one of its runs diverged or failed, or exceeded
-    the budget before the first evaluation after round 0. Among configurations with the same cost to a target, such as
-    those that all miss it, the most accurate one is selected.
+    the budget before the first evaluation after round 0. If `column` is the cost of reaching a target accuracy, such as
+    `rounds_to_target`, ties are broken by accuracy. Configurations tie, for example, if they all miss the target.
 
     Raises:
       InputError: no configuration of any algorithm ran to its end, or the column was not measured.
@@ -144,7 +144,7 @@ def choose_best_settings(
 
 
 def restore_audit(choices: list[Choice], cells: Iterable[SweepRun]) -> list[Choice]:
-    """Re-enable `audit` (a membership-inference attack), which trials skip, in `choices` if the sweep asks for it."""
+    """Re-enable `audit` in `choices` if the sweep asks for it; the trials skip this membership-inference attack."""
     if not any(run.settings.audit for run in cells):
         return choices
     pairs = [(choice, dataclasses.replace(choice.cell.settings, audit=True)) for choice in choices]
@@ -235,7 +235,7 @@ def describe_uneven_trials(choices: Sequence[Choice]) -> str:
 
 
 def describe_edge_choices(choices: Sequence[Choice], trials: Sequence[SweepRun]) -> str:
-    """Return a note on the selected hyperparameter values at an end of their search range; empty if there are none.
+    """Return a note on selected hyperparameter values that lie at the edge of their search range; empty if none do.
 
     Only non-zero values that were selected for unlimited traffic, from at least three tried values, are listed.
     """

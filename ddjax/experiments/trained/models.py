@@ -129,7 +129,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     def label(self, device: str | int) -> str | int:
         """Return the label by which tables identify `device`, which is normally `device` itself.
 
-        If the number is ambiguous, as for device 3 when user `3` is on device 5, the name of device 3's owner is used.
+        If the device's number is ambiguous, the label is the name of the device's data owner. For example, the number 3
+        is ambiguous if a user named `3` is on device 5.
         """
         if isinstance(device, str) or self._numbers.get(str(device), device) == device:
             return device

@@ -97,7 +97,8 @@ class Selection(NamedTuple):
 def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Selection:
     """Select the devices whose models are saved: all of them, or every k-th device.
 
-    Every k-th device is selected if all models together exceed `--model_megabytes`, and none if a single model does.
+    If all models together exceed `--model_megabytes`, every k-th device is selected. If even a single model exceeds
+    this limit, no device is selected.
 
     Args:
       experiment: the experiment.
