@@ -1,4 +1,4 @@
-"""Assembly of a dataset from the splits that a file reader returns: choosing a test set and fitting preprocessing."""
+"""Assembly of a dataset from a file reader's splits, which includes choosing a test set and fitting preprocessing."""
 
 from functools import partial
 from typing import Any

@@ -33,7 +33,7 @@ class Column(NamedTuple):
 
 
 class Raw(NamedTuple):
-    """Texts or audio before their conversion to token ids or spectrograms, for use as inputs of pretrained models.
+    """Original texts or audio (not yet token ids or spectrograms), which are kept as inputs for pretrained models.
 
     Attributes:
       train: `M` training texts, or audio clips `[M, S]`.
@@ -58,8 +58,8 @@ class Dataset(NamedTuple):
       y_test: test targets, in the same form as `y_train`.
       outputs: number `K` of classes, or of numbers to predict.
       owner: owner of each training example `[M]`, such as its writer or speaker, for the partition `natural`. Each
-        value is an index into `owners`. If `owners` is empty, it is the number of the device for which the example was
-        generated. `None` if the owners are unknown.
+        value is an index into `owners`. If `owners` is empty, each value is instead the index of the device for which
+        the example was generated. `None` if the owners are unknown.
       tokens: whether integer inputs are token ids, which stay integers.
       scaled: whether floating-point numbers already have their intended scale, so that ddjax leaves them unchanged.
       classes: names of the labels 0 to K − 1; empty if the labels have no names.
@@ -70,8 +70,9 @@ class Dataset(NamedTuple):
         replaced by column medians. `None` if no value is missing.
       source: JSON-serializable details of how texts, audio or LIBSVM columns were converted to inputs.
       raw: texts or audio from which the inputs were made; `None` for other kinds of input.
-      rows: `[M + T]` position in the user's data of each training example, and then of each test example. It is set
-        only if ddjax has drawn the test set for the partition `indices:FILE`, whose indices are such positions.
+      rows: original row numbers `[M + T]` of the examples in the user's data, with the training examples first and the
+        test examples last. The file of the partition `indices:FILE` refers to these row numbers, so they are set only
+        if that partition is used and ddjax has drawn the test set.
       test_owner: owner of each test example `[T]`, as in `owner`, or −1 for no owner; `None` unless the owners have
         their own test sets.
     """
@@ -101,13 +102,18 @@ class Dataset(NamedTuple):
 
 
 def unlabeled_dataset(x: np.ndarray, **attributes: Any) -> Dataset:
-    """Make a dataset from inputs `[M, …]` alone, for a reference set. All targets are 0, and the test set is empty."""
+    """Make a dataset from unlabeled inputs `[M, …]`, for use as a reference set.
+
+    All targets are 0, and the test set is empty.
+    """
     y = np.zeros(len(x), np.int32)
     return Dataset(x, y, x[:0], y[:0], outputs=1, **attributes)
 
 
 def draw_test_split(rows: int, seed: int, source: str) -> tuple[np.ndarray, np.ndarray, tuple[str]]:
-    """Draw a random fifth of a dataset's `rows` examples as its test set; `source` names the dataset in errors.
+    """Draw a random fifth of a dataset's examples as its test set.
+
+    `rows` is the number of examples, and `source` is the name of the dataset in error messages.
 
     Returns:
       The training row numbers, the test row numbers, and a message that tells the user about this split.

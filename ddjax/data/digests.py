@@ -14,9 +14,9 @@ def digest_dataset(dataset: Dataset, reference: Dataset | None = None) -> str:
     """Compute the digest of a dataset that is not yet standardized.
 
     Args:
-      dataset: dataset; its inputs, targets and owners enter the digest.
-      reference: dataset from which the reference set is drawn; its training inputs enter the digest. `None` if there
-        is no such dataset.
+      dataset: dataset whose inputs, targets and owners are hashed.
+      reference: dataset from which the reference set is drawn; its training inputs are hashed too. `None` if there is
+        no such dataset.
 
     Returns:
       16 hexadecimal digits, as in `digest_arrays`.

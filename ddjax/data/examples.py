@@ -1,4 +1,4 @@
-"""The types that every dataset reader returns: splits, each a table or arrays, before any preprocessing."""
+"""Types in which dataset readers return their splits: each split is a table or arrays, not yet preprocessed."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -46,7 +46,7 @@ class Examples(NamedTuple):
     notes: tuple[str, ...] = ()
 
     def select(self, rows: Any) -> "Examples":
-        """Return the examples with these row numbers, or in this slice."""
+        """Return the examples that `rows` selects; `rows` is an array of row numbers or a slice."""
         y, owner = (None if array is None else array[rows] for array in (self.y, self.owner))
         return self._replace(x=self.x[rows], y=y, owner=owner, files=())
 
@@ -56,12 +56,12 @@ class Splits(NamedTuple):
 
     Attributes:
       path: source of the dataset, for use in error messages.
-      readers: name of each split → function that reads it.
+      readers: mapping from the name of each split to the function that reads the split.
       notes: messages to the user, such as the names of files that belong to no split.
       clients: names of the clients, if the training split consists of one dataset per client; otherwise empty.
-      test_owner: `[T]` index in `clients` of the client that holds each test example, or −1 for no client; `None`
-        unless clients have their own test sets.
-      target: name of the target column, if the form of the data determines it; otherwise empty.
+      test_owner: client of each test example `[T]`, as an index into `clients`, or −1 for no client; `None` unless
+        clients have their own test sets.
+      target: name of the target column, if the format of the data determines it; otherwise empty.
     """
 
     path: str

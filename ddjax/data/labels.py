@@ -39,11 +39,11 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
 
     If no task is set, the targets are taken as classes if they are texts, Boolean values, integers or one-hot rows.
     Floating-point targets are classes only if they are whole numbers and each value occurs at least five times on
-    average. In addition, they must either take exactly two values, or cover a range 0 to K − 1 or 1 to K with K at most
-    20. All other floating-point targets are regression targets. (By contrast, scikit-learn's `type_of_target` treats
-    all whole numbers as classes.) A message in the result's `notes` tells the user if one-hot rows or floating-point
-    numbers are taken for classes by these rules. Classes are numbered in sorted order, so the labels in the data may
-    start at any number and have gaps.
+    average. In addition, these targets must either take exactly two values, or cover a range 0 to K − 1 or 1 to K with
+    K at most 20. All other floating-point targets are regression targets. (By contrast, scikit-learn's `type_of_target`
+    treats all whole numbers as classes.) A message in the result's `notes` tells the user if one-hot rows or
+    floating-point numbers are treated as classes by these rules. Classes are numbered in sorted order, so the labels in
+    the data may start at any number and have gaps.
 
     Args:
       train: training targets `[M]`, `[M, 1]` or `[M, K]`: texts, Boolean values, integers or floating-point numbers.

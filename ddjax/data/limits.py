@@ -12,7 +12,7 @@ _SIZES = Path("/proc/self/statm")
 
 
 def check_memory(path: str, size: int) -> None:
-    """Raise `InputError` if the `size` bytes that the dataset in `path` needs do not fit into memory."""
+    """Raise `InputError` if the dataset in `path`, which needs `size` bytes, does not fit into memory."""
     if (free := min([host.available_host_memory(), *_free_address_space()])) < size:
         raise InputError(
             f"{path} needs at least {size / 1e9:.3g} GB of memory, but only {free / 1e9:.3g} GB are free; {_REMEDY}"

@@ -96,9 +96,9 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
     """Load the dataset that `spec` names, or make one from a table or from arrays.
 
     Args:
-      spec: name in `DATASETS` with its arguments, such as `digits` or `synthetic_classification:4:60:0.5`; a path, such
-        as `mine.npz`; a pandas `DataFrame`; arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`; any other
-        object that `ddjax.train` takes as its dataset; or a `Dataset`.
+      spec: the data, in one of these forms: a name in `DATASETS` with its arguments (such as `digits` or
+        `synthetic_classification:4:60:0.5`), a path (such as `mine.npz`), a pandas `DataFrame`, arrays `(x, y)` or
+        `(x_train, y_train, x_test, y_test)`, a `Dataset`, or any other object that `ddjax.train` takes as its dataset.
       **attributes: values for attributes of `ReadOptions`, such as `task="regression"`.
 
     Raises:

@@ -21,14 +21,14 @@ class Inputs(TypedDict):
       shape: shape of one input, as the models take it.
       dtype: dtype of the inputs before scaling.
       tokens: whether the inputs are token ids.
-      tokenizer: names of the pretrained models whose tokenizers made the ids, joined by `+`. An empty name means that
-        the ids are hashes of words.
+      tokenizer: names of the pretrained models whose tokenizers made the token ids. Several names are joined by `+`. An
+        empty name means that the ids are hashes of words.
       next_token: present if the target of an example is the token that follows it.
       vocabulary_size: number of possible token ids, if the data came as token ids.
       sample_rate: sample rate of audio, in Hz.
       samples: number of samples to which an audio clip is cut or padded.
       full_scale: largest possible amplitude of an audio sample.
-      first_column: number of the first column in a LIBSVM file, 0 or 1.
+      first_column: index (0 or 1) at which the column numbers of a LIBSVM file start.
       names: names of the columns of a DataFrame that was given as the array `x`.
       feature_extractor: fields of the `FeatureExtractor` with which `ddjax features` computed the inputs.
     """
@@ -65,7 +65,7 @@ class ExampleCounts(TypedDict):
 
 
 class ReferenceSet(TypedDict):
-    """Source of the reference set, the number of its examples that each device holds, and its size in bytes."""
+    """Metadata of the reference set: its source, how many of its examples each device holds, and its size in bytes."""
 
     source: str
     known: int
@@ -82,8 +82,8 @@ class Owners(TypedDict):
       devices: owners of each device, as a text.
       new_devices: owners of each new device (a device that joins after training, to be tested), as a text.
       shared: number of owners with examples both on a device that trains and on a new device.
-      whole: whether the partition was asked to keep the owners on new devices disjoint from those on training devices
-        (`whole_owners` in `SplitOptions`).
+      whole: whether the partition was required to ensure that no owner has examples on both a new device and a training
+        device (`whole_owners` in `SplitOptions`).
     """
 
     count: int
@@ -103,7 +103,7 @@ class Metadata(TypedDict):
       classes: names of the classes; `None` for regression.
       outputs: number of classes, or of numbers to predict.
       inputs: shape, dtype and encoding of the inputs.
-      columns: for each column of a table except the target, its `Column` as a dictionary.
+      columns: one dictionary with the fields of `Column` for each column of a table, except the target column.
       standardized: the `Scaling` of the inputs and of the targets, as dictionaries under the keys `inputs` and
         `targets`.
       examples: numbers of examples.
@@ -113,11 +113,11 @@ class Metadata(TypedDict):
       owners: owners of each device's examples, if the partition is by owner and the owners have names.
       digest: digest of the data and the graph. This entry and the entries below it are added when an experiment is
         built.
-      files: path → digest of each file that the run reads.
+      files: digest of each file that the run reads, by path.
       legacy_models: whether the run was started by an older version of ddjax, which did not record which pretrained
         models a run uses.
-      pretrained: name → origin of each pretrained model.
-      frozen: name → digest of the frozen parameters of each model that has frozen parameters.
+      pretrained: origin of each pretrained model, by model name.
+      frozen: digest of each model's frozen parameters, by model name. Models without frozen parameters have no entry.
       weights: mismatches between each model and the `--weights` file, by model name: the parameters that the file
         lacks, and the weights in the file that the model does not use.
     """
@@ -211,15 +211,16 @@ def describe_inputs(dataset: Dataset) -> Inputs:
 def describe_owners(
     dataset: Dataset, parts: Sequence[np.ndarray], new: tuple[np.ndarray, np.ndarray], whole_owners: bool
 ) -> Owners:
-    """Describe which owners' examples each device holds, for a dataset that names the owners of its examples.
+    """List the owners of the examples on each device; the dataset must have names for its owners.
 
     Args:
       dataset: the dataset.
       parts: for each device, the rows of its examples.
-      new: two arrays `[P]` for the new devices, which join after training: the row numbers of their examples, and the
-        device that holds each example. Both are sorted by device.
-      whole_owners: whether the partition was asked to keep the owners on new devices disjoint from those on training
-        devices.
+      new: two arrays `[P]` that describe the examples on the new devices (devices that join after training). The first
+        holds the row number of each example, and the second holds the device of each example. Both are sorted by
+        device.
+      whole_owners: whether the partition was required to ensure that no owner has examples on both a new device and a
+        training device.
     """
     owner, (rows, holders) = np.asarray(dataset.owner), new
     of_devices = [np.unique(owner[part]) for part in parts]

@@ -28,8 +28,9 @@ class NewExamples(NamedTuple):
       x: inputs `[M, …]`, as the models of the run take them.
       names: names of the files that hold the examples; empty unless each example is a file.
       notes: messages to the user about anything that may be unexpected.
-      identifiers: columns of strings `[M]` that identify the examples, by column name. They are the columns of a table
-        that are neither inputs nor the target, and the column `file` if the examples come from several files.
+      identifiers: columns of strings `[M]` that identify the examples, by column name. They include the columns of a
+        table that are neither inputs nor the target. If the examples come from several files, there is also a column
+        `file`.
     """
 
     x: np.ndarray
@@ -123,8 +124,8 @@ def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions
 def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     """Read the training inputs of the dataset `spec`, as the source of the reference set for `dataset`.
 
-    Tables, audio, and examples that need a feature extractor are encoded with the preprocessing that was fitted to
-    `dataset`. Other inputs need no fitted encoding before they are scaled, so `load_dataset` reads them.
+    The preprocessing that was fitted to `dataset` is used to encode tables, audio, and examples that need a feature
+    extractor. All other inputs are read with `load_dataset`, because scaling is the only fitted step that they need.
 
     Args:
       spec: name or path of the other dataset.

@@ -100,22 +100,24 @@ def make_problem(
         examples and the reference set are taken, as far as possible, from examples that the file does not list.
       dirichlet_alpha: concentration of the partitions `dirichlet`, `class_shares` and `quantity`.
       examples_per_device: mean number of private examples per device. With the partitions `natural` and `indices`, it
-        is the maximum instead. Use 0 to divide all training examples that are not used for the reference set or for
-        validation.
+        is the maximum number per device instead. Use 0 to divide all training examples that are not used for the
+        reference set or for validation.
       reference_size: number `R` of examples in the reference set (the public dataset). With 0, it is a quarter of the
-        training data, but at most 2,000. This default never exceeds the number of available examples: the training
-        examples of `reference_dataset` or, with `indices:FILE`, the examples that the file does not list.
+        training data, but at most 2,000. This default is further limited to the number of available examples. If
+        `reference_dataset` is given, its training examples are available; otherwise, with `indices:FILE`, only the
+        examples that the file does not list are available.
       eval_examples: number of test examples, drawn at random; 0 for all.
       standardize: way to scale inputs: `columns`, `whole`, `pixels` or `none` (see `scaling.Scaling`); empty to decide
         from the data.
       seed: seed of all random draws.
-      feature_shift: feature shift from `shifts.SHIFTS`, such as `rotation:30`, which changes the inputs of each device
-        differently; empty for no shift. Each reference and test example gets the shift of a randomly drawn device.
+      feature_shift: name of a feature shift in `shifts.SHIFTS` with its arguments, such as `rotation:30`; empty for no
+        shift. A feature shift changes the inputs of each device in a different way. Each reference and test example
+        gets the shift of a randomly drawn device.
       reference_source: where the reference set comes from. Leave it empty for the training data, or use `noise` for
-        random inputs or `none` for no reference set. If `reference_dataset` is given, error messages call that dataset
-        by this name.
-      reference_dataset: dataset whose training inputs supply the reference set; with `None`, `reference_source`
-        decides.
+        random inputs or `none` for no reference set. If `reference_dataset` is given, this string serves as the name of
+        that dataset in error messages.
+      reference_dataset: dataset whose training inputs supply the reference set; if it is `None`, `reference_source`
+        determines the source.
       reference_classes: names of the classes from which the reference set is drawn; empty for all classes.
       reference_alpha: concentration of the Dirichlet distribution from which the class shares of the reference set are
         drawn; 0 to use the class shares of the training data.
@@ -130,18 +132,18 @@ def make_problem(
         needed (see `rows.LazyRows`).
       private_test: share of each device's examples that is held out as its local test set.
       new_devices: number of additional devices that do not train, as a fraction of the training devices. They get their
-        examples from the same partition as the training devices. Nothing is fitted to these examples, not even the
-        scaling or the imputation of missing values.
+        examples from the same partition as the training devices. The examples of these additional devices are not used
+        to fit anything, not even the scaling or the imputation of missing values.
       audit: whether each example is assigned to the local test set by an independent random draw, as a
         membership-inference attack requires.
       whole_owners: if true, no owner of examples (such as a writer in FEMNIST) has examples both on a training device
-        and on one of the `new_devices`. False only serves to resume runs that began with commit de43cb1.
+        and on one of the `new_devices`. Set it to false only to resume runs that began with commit de43cb1.
       extra_test: a second test set, which is read, scaled and labelled like the first: arrays `(x, y)`, a pandas
         `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. This set is not used with
         `evaluate_on="validation"`.
       reading: settings with which the dataset was read; a path in `extra_test` is read with the same settings.
-      keep_clients: if true, the validation examples and the reference set leave an example to each owner that gets a
-        device of its own. False only serves to resume runs of commit 0fe83f4 and earlier.
+      keep_clients: if true, each owner that gets a device of its own keeps at least one example when the validation
+        examples and the reference set are drawn. Set it to false only to resume runs of commit 0fe83f4 and earlier.
 
     Raises:
       InputError: an argument is invalid or does not suit the dataset (see `prepare_problem`).

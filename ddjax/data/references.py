@@ -96,7 +96,9 @@ def draw_external_reference(
 
 
 def known_by_device(devices: int, size: int, share: float, rng: np.random.Generator) -> jax.Array | None:
-    """Draw the reference examples that each device knows, `[N, R]` bool; return `None` if every device knows all.
+    """Draw a Boolean mask `[N, R]` of the reference examples that each device knows.
+
+    The result is `None` if every device knows all reference examples.
 
     Raises:
       InputError: `share` is outside (0, 1], or `share · size` rounds to 0 examples.
@@ -116,7 +118,7 @@ def check_reference_source(dataset: Dataset, source: Dataset, size: int, name: s
     """Check that a reference set of `size` examples for `dataset` can be drawn from the dataset `source`.
 
     Raise `InputError` if `source` is too small, or if its inputs do not match those of `dataset` in columns, shape or
-    dtype. The error message calls `source` by `name`.
+    dtype. `name` is the name of `source` in the error message.
     """
     inputs, candidates = dataset.x_train, source.x_train
     if not 0 < size <= len(candidates):

@@ -29,13 +29,15 @@ class ReadOptions(NamedTuple):
       comment: prefix of the lines that are skipped in a table.
       data_dir: folder with local copies of standard datasets, or with the prepared datasets of TensorFlow Datasets.
       sample_rate: sample rate of audio, in Hz.
-      unlabeled: whether only the training inputs are needed, without targets, as when a reference set is drawn from
-        them.
-      streamed: whether large training inputs may be streamed from disk (see `rows.Streamed`) instead of loaded.
+      unlabeled: whether only the training inputs are needed, and no targets. This is the case when the dataset supplies
+        a reference set.
+      streamed: whether large training inputs may be streamed from disk (see `rows.Streamed`) instead of being loaded
+        into memory.
       paths: whether to return the paths of images instead of their pixels, so that the images may differ in size.
       new: whether the examples are read for an already trained model; if so, no accompanying test file is read.
-      partition: partition that will divide the examples. A test set that ddjax draws leaves each owner an example for
-        `natural`, and avoids the listed examples for `indices:FILE`.
+      partition: partition that will divide the examples. It affects how ddjax draws a test set: with `natural`, each
+        owner keeps at least one training example, and with `indices:FILE`, the draw avoids the examples that the file
+        lists.
     """
 
     seed: int = 0
@@ -78,13 +80,13 @@ class DatasetEntry(Entry):
       suffixes: extensions of files in this format, in lower case and without a compression suffix such as `.gz`.
       recognize: function that returns whether an existing path has this format; it is used for paths without one of the
         `suffixes`.
-      beside: function that maps a path to a second file that is read along with it, such as a test file, or to `None`
-        if there is no such file.
+      beside: function that takes the path of a file and returns the path of an accompanying file that is also read,
+        such as a test file. The function returns `None` if there is no such file.
       generated: whether the dataset is generated, with as many training examples as `ReadOptions.train` says.
       yields_to_path: whether a readable file or folder with the same name takes precedence over the named dataset.
       read: function that takes the same parameters as `build` and returns the splits before any preprocessing. It is
-        used to read examples for prediction. If it is `None`, these examples are taken from the test set that `build`
-        returns.
+        used to read examples for prediction. If `read` is `None`, the examples for prediction are taken from the test
+        set that `build` returns.
     """
 
     form: str = ""

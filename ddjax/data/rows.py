@@ -36,7 +36,10 @@ class Streamed:
 
 
 def map_blocks(x: Any, change: Callable[[np.ndarray], np.ndarray]) -> Any:
-    """Apply `change`, which treats each example separately, to a whole array or to each block of a `Streamed`."""
+    """Apply the function `change` to a whole array, or to each block of a `Streamed`.
+
+    `change` must treat each example separately.
+    """
     if not isinstance(x, Streamed):
         return change(x)
     sample = change(np.zeros((1, *x.shape[1:]), x.dtype))

@@ -69,7 +69,7 @@ def decode_utf8(values: np.ndarray, name: str) -> np.ndarray:
     """Decode an array of UTF-8 bytes; return other arrays unchanged.
 
     Raises:
-      InputError: the bytes are not UTF-8; the error message calls the array `name`.
+      InputError: the bytes are not UTF-8; the error message refers to the array as `name`.
     """
     try:
         return np.char.decode(values, "utf-8") if values.dtype.kind == "S" else values
@@ -101,8 +101,8 @@ def read_numbers(texts: Sequence[str], decimal: str = "") -> Numbers:
     Args:
       texts: texts `[M]`.
       decimal: decimal separator, a point or a comma; empty to choose the separator with which more texts can be parsed.
-        If both parse equally many, ambiguous texts with a comma, such as `1,234`, count as unparsable (see
-        `Numbers.strange`).
+        If both separators parse equally many texts, then ambiguous texts with a comma, such as `1,234`, count as
+        unparsable (see `Numbers.strange`).
     """
     if (plain := None if decimal == "," else _parse_plain_numbers(texts)) is not None:
         return Numbers(plain, np.zeros(len(texts), bool), [], 0, "" if _has_thousands_separators(texts) else ".")

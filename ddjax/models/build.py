@@ -39,8 +39,9 @@ def build_model(
     """Return a function that constructs models with the architecture `name`.
 
     Args:
-      name: name of a model in `MODELS`, a PyTorch or Flax NNX class, or a function that constructs a module. It may
-        also be a constructed PyTorch module, whose parameters then initialize all devices.
+      name: name of a model in `MODELS`. Instead of a name, you can pass a PyTorch or Flax NNX class, a function that
+        constructs a module, or an already constructed PyTorch module. In the last case, all devices start from the
+        parameters of that module.
       input_shape: shape of one example, without a batch axis.
       outputs: number `K` of classes, or of numbers to predict.
       activation: name in `ACTIVATIONS`; GELU by default, because the convergence proof needs smooth models.

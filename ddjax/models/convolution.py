@@ -41,10 +41,10 @@ def convolve_any_layout(
     padding: str | Sequence[tuple[int, int]],
     options: Mapping[str, Any],
 ) -> jax.Array:
-    """Check the shapes of a convolution, and compute it with `convolve` if that can, or else with XLA.
+    """Check a convolution's shapes, and compute it with the function `convolve` if possible, or else with XLA.
 
-    `convolve` gets images and a kernel that pass `check_layout`, explicit padding, and all options. A sequence with its
-    channels last becomes an image with one row.
+    `convolve` is called with the images, the kernel, the strides, explicit padding and all options, and only if
+    `check_layout` accepts the layout. A channels-last sequence is first reshaped to an image with one row.
 
     Raises:
       InputError: the inputs do not have the channels that the kernel expects.

@@ -45,18 +45,19 @@ _record_norms.defvjp(lambda outputs, x, squares: (outputs, x), _record_norms_bac
 class Dense(nnx.Module):
     """Dense layer, `x [B, in] → [B, out]`.
 
-    DP-SGD has a fast path, which clips per-example gradients about ten times as fast. It requires that `Dense` layers
-    hold all parameters of a model, and that each layer is applied exactly once to each example. By setting the class
-    attribute `applies_dense_once = True`, a module declares that it calls each of its submodules exactly once, on one
-    row per example, and uses their parameters in no other way. All modules of the model must set the attribute. The
-    declaration is not inherited, because a subclass may use the layers differently, and wrong norms would void the
-    privacy guarantee.
+    DP-SGD has a fast path, which clips per-example gradients about ten times as fast. This path requires that all
+    parameters of a model belong to `Dense` layers, and that each layer is applied exactly once to each example. A
+    module declares this by setting the class attribute `applies_dense_once = True`. The attribute promises that the
+    module calls each of its submodules exactly once, on an input with one row per example, and does not use the
+    submodules' parameters in any other way. All modules of the model must set the attribute. The declaration is not
+    inherited, because a subclass may use the layers differently, and wrong norms would void the privacy guarantee.
 
     Attributes:
       kernel: weights `[out, in]`.
       bias: biases `[out]`.
-      squares: `[B]` zeros that serve only to obtain per-example gradient norms; `None` if these are not needed. If the
-        loss is a sum over examples, its gradient with respect to `squares` holds each example's squared gradient norm.
+      squares: dummy array `[B]` of zeros, which is used only to obtain per-example gradient norms; `None` if these
+        norms are not needed. If the loss is a sum over examples, the gradient of the loss with respect to `squares`
+        holds each example's squared gradient norm.
     """
 
     applies_dense_once = True

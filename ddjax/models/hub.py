@@ -93,10 +93,10 @@ def load_language_model(name: str) -> Any:
 class Pretrained:
     """Pretrained model that computes features of texts, images or audio in the way that its authors recommend.
 
-    - Texts: tokens are pooled as the sentence-transformers configuration specifies, or else averaged. Each text gets
-      the prompt prefix that the model expects.
-    - Images: the features are the model's pooled output if it has one, and otherwise the last hidden state of its first
-      token.
+    - Texts: token embeddings are pooled as the model's sentence-transformers configuration specifies; without such a
+      configuration, they are averaged. Each text gets the prompt prefix that the model expects.
+    - Images: the features are the model's pooled output if it has one, and otherwise the first token's hidden state in
+      the last layer.
     - Audio: the encoder's outputs are averaged over the duration of the clip. A model with a limited window, such as
       Whisper, processes a longer audio clip window by window.
 
@@ -112,8 +112,8 @@ class Pretrained:
       origin: location, revision and hashes of the files that were loaded.
 
     Raises:
-      InputError: the model cannot be loaded, does not accept this `kind` of example, or its files differ from those
-        that an enclosing `hub_files.pin_origins` block records.
+      InputError: the model cannot be loaded, the model does not accept this `kind` of example, or its files differ from
+        those recorded in an enclosing `hub_files.pin_origins` block.
     """
 
     def __init__(self, name: str, kind: str = ""):

@@ -20,8 +20,8 @@ class Origin(NamedTuple):
       digests: `(file name, hash)` pairs for the files of the model's configuration, tokenizer and preprocessing; empty
         if the hashes are not known.
       prefix: text that precedes each input text; `None` to use the model's default prefix.
-      legacy: whether the run was started by an older ddjax version, which did not record this information. To
-        match that run, fine-tuning then normalizes colors with only the image processor's mean and standard deviation.
+      legacy: whether the run was started by an older ddjax version, which did not record this information. If so,
+        fine-tuning normalizes colors as that version did, using only the image processor's mean and standard deviation.
     """
 
     place: str
@@ -120,7 +120,8 @@ class ModelFiles:
     def verify(self, files: Iterable[str]) -> tuple[tuple[str, str], ...]:
         """Check that the model's files are unchanged, and return their `(file name, hash)` pairs.
 
-        The check covers `files` and the files read so far. It is skipped for a recorded commit, which cannot change.
+        The check covers `files` and the files read so far. The check is skipped if the model's `Origin` records a Hub
+        commit, because the files of a commit cannot change.
 
         Raises:
           InputError: a file was changed, added or removed since the model's `Origin` recorded the hashes.

@@ -153,7 +153,7 @@ def normalize_groups(
 
 
 class GroupNorm(nnx.GroupNorm):
-    """Flax's GroupNorm, changed to sum over the whole image before it sums over the channels of a group."""
+    """Variant of Flax's GroupNorm that sums over the pixels first, and then over the channels of a group."""
 
     scale: nnx.Param
     bias: nnx.Param

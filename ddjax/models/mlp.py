@@ -65,7 +65,10 @@ class DeepMLP(nnx.Module):
 
 @functools.cache
 def mlp_entry(name: str) -> ModelEntry | None:
-    """Make the registry entry for an MLP named after 1 to 5 hidden widths, as in `mlp_32_16`; otherwise `None`."""
+    """Make the registry entry for an MLP whose name lists the widths of its hidden layers, such as `mlp_32_16`.
+
+    The name may list 1 to 5 widths. For any other name, the result is `None`.
+    """
     if not re.fullmatch(r"mlp(_[1-9]\d{0,4}){1,5}", name):
         return None
     widths = tuple(map(int, name.split("_")[1:]))

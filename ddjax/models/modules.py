@@ -212,11 +212,12 @@ def module_entry(source: Any, name: str = "", causal: Callable | None = None) ->
     """Make the model registry entry for a model that a user wrote.
 
     Args:
-      source: a PyTorch or Flax NNX module class, a function that returns such a module, or a PyTorch module whose
-        parameters initialize all devices. ddjax fills in these constructor arguments if they exist: the number of
-        classes (`num_classes`, `n_classes`), the number of input channels (`in_channels`, `in_chans`, `num_channels`,
-        `n_channels`) and random keys (`rngs`). All other arguments need defaults. If `num_channels` or `n_channels`
-        turns out to set the width of a hidden layer and not the number of input channels, it keeps its default.
+      source: a PyTorch or Flax NNX module class, a function that returns such a module, or an already constructed
+        PyTorch module. In the last case, all devices start from the parameters of that module. ddjax fills in these
+        constructor arguments if they exist: the number of classes (`num_classes`, `n_classes`), the number of input
+        channels (`in_channels`, `in_chans`, `num_channels`, `n_channels`) and random keys (`rngs`). All other arguments
+        need defaults. If `num_channels` or `n_channels` turns out to set the width of a hidden layer and not the number
+        of input channels, it keeps its default.
       name: name of the model; by default that of the class or function.
       causal: constructor for next-token prediction (see `ModelEntry.causal`). By default, `source` is used, and its
         module must map token ids `[B, L]` to logits `[B, L, K]`.
@@ -275,7 +276,8 @@ MODELS.find = _find_unregistered_entry
 def add_networks(module: ModuleType) -> None:
     """Register the models that the Python module `module` defines.
 
-    Models are the public PyTorch or Flax NNX module classes, and the public functions without `required_arguments`.
+    Every public PyTorch or Flax NNX module class counts as a model. So does every public function whose arguments all
+    have defaults or can be filled in by ddjax (see `required_arguments`).
     """
     for name, value in [*vars(module).items()]:
         if getattr(value, "__module__", None) != module.__name__ or name.startswith("_"):
@@ -298,8 +300,8 @@ def module_features(
     Args:
       name: name of the model in `MODELS`.
       kind: type of the examples: `texts`, `images`, `sounds`, `token ids` or `rows of numbers`.
-      input_shape: shape of one example, from which the constructor gets the number of channels.
-      outputs: number of classes, which the constructor gets if it has such an argument.
+      input_shape: shape of one example; it determines the number of channels that is passed to the constructor.
+      outputs: number of classes; it is passed to the constructor if the constructor has an argument for it.
 
     Raises:
       InputError: the name is unknown or does not denote a user's PyTorch model, or the model fails.
@@ -357,7 +359,7 @@ def check_embeddings(name: str, largest: int, length: int, outputs: int, adapter
       largest: largest token id of the data.
       length: number `L` of tokens of an example.
       outputs: number `K` of outputs.
-      adapters: which adapters, such as LoRA, to add to the model, as in `build_model`.
+      adapters: specification of the adapters (such as LoRA) to add to the model, as in `build_model`.
       causal: whether the model predicts next tokens.
     """
     entry = MODELS[name]
@@ -373,7 +375,7 @@ class ModelTraits(NamedTuple):
     Attributes:
       convolutional: whether the model has convolutions.
       embedding_rows: number of rows of its largest embedding; 0 if it has none.
-      has_trained_weights: whether it brings weights other than PyTorch's random initialization.
+      has_trained_weights: whether the model comes with weights that are not PyTorch's random initialization.
     """
 
     convolutional: bool = False

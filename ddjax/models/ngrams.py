@@ -14,7 +14,7 @@ BUCKETS = 4096
 
 
 def hashed_ngrams(x: jax.Array) -> jax.Array:
-    """Count the hashed tokens and hashed pairs of adjacent tokens in each example (Weinberger et al., ICML 2009).
+    """Count the hashed unigrams and bigrams of the tokens in each example (Weinberger et al., ICML 2009).
 
     Args:
       x: token ids `[B, L]`; the id 0 is padding.

@@ -1,4 +1,4 @@
-"""Batch normalization that weights the examples of a minibatch as the loss does."""
+"""Batch normalization that gives the examples of a minibatch the same weights as they have in the loss."""
 
 import math
 from collections.abc import Iterator
@@ -59,8 +59,8 @@ def batch_norm(
         number.
       epsilon: number that is added to the variance of the minibatch.
       correction: degrees-of-freedom correction for the running variance: 1 in PyTorch, 0 in Flax. If the minibatch has
-        at most `correction` values for a channel, that channel's running variance is not updated. If it has none, the
-        running mean is not updated either.
+        at most `correction` values for a channel, that channel's running variance is not updated. If the minibatch has
+        no values for the channel, the running mean is not updated either.
       where: additional weights that broadcast to `x`; they multiply the example weights that an enclosing
         `weighted_examples` block has set.
 

@@ -20,7 +20,7 @@ def by_name(params: PyTree) -> dict[str, Any]:
 
     `params` may belong to one device, or to several devices stacked along the first axis. A name is the path of the
     parameter in its model, joined by dots, as in `blocks.0.first.kernel`. For a model that was converted from PyTorch,
-    it is the name in `state_dict`.
+    the names are the keys of its `state_dict`.
 
     Examples:
       >>> from ddjax.models import by_name
@@ -49,7 +49,7 @@ def load_weights(path: str) -> dict[str, np.ndarray]:
     """Read a `.safetensors` file into a dict that maps the name of each weight to its array.
 
     PyTorch's counts of minibatches (`num_batches_tracked`) are left out, because no prediction depends on them. The
-    file may also hold the server model that a ddjax run has saved. A tied weight, which
+    function also accepts a file in which a ddjax run has saved its server model. A tied weight, which
     `safetensors.torch.save_model` stores only once, is returned under each of its names.
 
     Raises:

@@ -25,9 +25,9 @@ class ModelEntry(Entry):
       convolutional: whether the model has convolutions; ddjax takes this into account when it chooses how to execute
         the model.
       tokens: whether the model takes integer token ids instead of numbers.
-      on_tokens: function that replaces `build` if the inputs are token ids, for a model that takes both token ids and
-        numbers; `None` for other models.
-      causal: function that replaces `build` if the model predicts next tokens. The module then also has the method
+      on_tokens: constructor that is used instead of `build` if the inputs are token ids. It is set only for a model
+        that takes both token ids and numbers, and is `None` for other models.
+      causal: constructor that is used instead of `build` for next-token prediction. The module then also has the method
         `at_each_token`, `[B, L] → [B, L, K]`, which predicts the next token at each position. `None` for a model that
         cannot predict next tokens.
     """

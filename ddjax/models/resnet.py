@@ -63,9 +63,10 @@ class _Block(nnx.Module):
 class ResNet(nnx.Module):
     """Residual network: a 3×3 convolution, stages of blocks, mean pooling and a dense layer.
 
-    Each stage after the first halves the height and width of the feature maps. With `blocks` blocks in each of three
-    stages, the depth is 2 + 6 · `blocks`; the paper on distributed distillation uses a depth of 14. `resnet18` has four
-    stages and is the usual variant for 32×32 images, which omits the initial 7×7 convolution and max pooling.
+    Each stage after the first halves the height and width of the feature maps. The argument `blocks` is the number of
+    blocks per stage. With three stages, the depth is 2 + 6 · `blocks`; the paper on distributed distillation uses a
+    depth of 14. `resnet18` has four stages and is the usual variant for 32×32 images, which omits the initial 7×7
+    convolution and max pooling.
     """
 
     def __init__(

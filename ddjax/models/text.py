@@ -34,7 +34,8 @@ class EmbeddingBag(nnx.Module):
     """Bag-of-tokens model: a linear layer applied to pooled token embeddings.
 
     Pooling sums the embeddings of a text, and divides the sum by the square root of the number of tokens. The order of
-    the tokens does not matter, as in the model of Joulin et al. (EACL 2017), which uses the mean of the embeddings.
+    the tokens does not matter. This is also true of the model of Joulin et al. (EACL 2017), which instead pools by
+    taking the mean of the embeddings.
     """
 
     def __init__(self, input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs):
@@ -48,7 +49,7 @@ class EmbeddingBag(nnx.Module):
 
 
 class Transformer(nnx.Module):
-    """One pre-norm block of a transformer (Vaswani et al. 2017), mean pooling over tokens, and a linear layer.
+    """Transformer (Vaswani et al. 2017) with one pre-norm block, mean pooling over tokens, and a linear layer.
 
     The block has 64 features and 4 heads.
     """

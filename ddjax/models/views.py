@@ -24,7 +24,7 @@ class OnView(nnx.Module):
 
 
 def view_range(input_shape: tuple[int, ...], number: int, views: int) -> tuple[int, int]:
-    """Return the start and the exclusive end of the range of input columns that forms the view `number`.
+    """Return the range of input columns in the view with the index `number`, as a start and an exclusive end.
 
     A view is the part of the input that a model sees. The columns are split into `views` disjoint views, numbered from
     0, which together cover all columns. The widths of any two views differ by at most one column.

@@ -1,1 +1,1 @@
-"""Division of a dataset among devices, local test sets, validation examples and the reference set."""
+"""Division of a dataset into private examples, local test sets, validation examples and the reference set."""

@@ -1,4 +1,4 @@
-"""Draws of test, validation and reference examples that respect a given assignment of examples to clients."""
+"""Sampling of test, validation and reference examples when the examples are already assigned to clients."""
 
 from typing import NamedTuple
 
@@ -31,9 +31,10 @@ class Draw(NamedTuple):
 
 
 def draw_test_rows(count: int, source: str, options: ReadOptions, owner: np.ndarray | None = None) -> Draw:
-    """Draw a fifth of a dataset's `count` examples for testing, in a way that suits `options.partition`.
+    """Draw a fifth of a dataset's examples for testing, taking into account the partition `options.partition`.
 
-    `source` names the dataset in errors, and `owner` `[count]` has the owner of each example, if there are owners.
+    `count` is the number of examples, and `source` is the name of the dataset in error messages. If the examples have
+    owners, `owner` is an array `[count]` with the owner of each example.
 
     Raises:
       InputError: there are too few examples, or the file of the partition `indices:FILE` cannot be read.
@@ -65,12 +66,15 @@ def draw_test_rows(count: int, source: str, options: ReadOptions, owner: np.ndar
 
 
 def keeps_owners_apart(partition: str, owner: np.ndarray, devices: int) -> bool:
-    """Return whether a partition gives each of the owners in `owner` `[M]` at least one device of its own."""
+    """Return whether a partition gives each owner at least one device of its own.
+
+    `owner` is an array `[M]` with the owner of each example.
+    """
     return bool(partition) and PARTITIONS.parse(partition).entry.by_owner and len(np.unique(owner)) <= devices
 
 
 def spare_last_examples(order: np.ndarray, count: int, owner: np.ndarray) -> np.ndarray:
-    """Reorder examples so that the first `count` of them leave an example to each owner, if that is possible.
+    """Reorder examples so that, if possible, each owner keeps an example when the first `count` are removed.
 
     `order` `[M]` is a permutation of the examples, and `owner` `[M]` has the owner of each example. An order that needs
     no change is returned as it is.
@@ -91,13 +95,14 @@ def check_owners_remain(dataset: Dataset, owners: np.ndarray, private: np.ndarra
 
 
 def apply_index_file(path: str, dataset: Dataset, devices: int) -> tuple[Dataset, list[np.ndarray], tuple[str, ...]]:
-    """Look up the examples that a partition file lists, and move those that it lists for testing into the test set.
+    """Look up the examples that a partition file lists, and move the file's test examples into the test set.
 
-    The indices count the rows of the user's data (see `Dataset.rows`). A file that also lists test examples counts the
-    training and the test set together, as FL-bench does.
+    The indices in the file are row numbers in the user's data (see `Dataset.rows`). If the file also lists test
+    examples, its indices refer to the concatenation of the training set and the test set, as in FL-bench.
 
     Returns:
-      The dataset; for each of the `devices`, the positions of its examples in `x_train`; and messages to the user.
+      A tuple of three items: the dataset, the positions in `x_train` of each device's examples, and messages to the
+      user.
 
     Raises:
       InputError: the file cannot be read, or does not suit the dataset or the number of devices.
@@ -134,10 +139,11 @@ def apply_index_file(path: str, dataset: Dataset, devices: int) -> tuple[Dataset
 
 
 def find_local_tests(dataset: Dataset, parts: list[np.ndarray], by_owner: bool) -> tuple[np.ndarray, np.ndarray] | None:
-    """Return the rows `[P]` of the test examples that belong to a device, and their devices `[P]`.
+    """Find the test examples that belong to any device; return their row numbers `[P]` and their devices `[P]`.
 
-    `parts` has the training rows of each device. If `by_owner` is false, `dataset.test_owner` holds the numbers of
-    devices. The result is `None` if the owners have no test sets, or if an owner is spread over several devices.
+    `parts` has the training rows of each device. If `by_owner` is false, `dataset.test_owner` holds device indices
+    instead of owner indices. The result is `None` if the owners have no test sets, or if an owner is spread over
+    several devices.
     """
     if (holders := dataset.test_owner) is None:
         return None

@@ -34,9 +34,10 @@ def partition_examples(
 ) -> tuple[Sequence[np.ndarray], np.ndarray, np.ndarray]:
     """Partition the training examples among the devices that train and the new devices, which join after training.
 
-    If examples are partitioned by owner (such as the writer), the new devices are drawn at random, because owners
-    differ from each other. In other partitions, the new devices are the last devices. The numbers of examples then do
-    not depend on the seed, which matters because JAX recompiles whenever these numbers change.
+    The partition makes one part for each training device and each new device. If examples are partitioned by owner
+    (such as the writer), the parts for the new devices are chosen at random, because owners differ from each other. In
+    other partitions, the new devices get the last parts, so that the numbers of examples do not depend on the seed.
+    This matters because JAX recompiles whenever these numbers change.
 
     Args:
       dataset: dataset with `M` training examples.
@@ -121,8 +122,9 @@ def index_partition(parts: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray
     """Concatenate the devices' row numbers `parts`, so that only these dataset rows are copied to the accelerator.
 
     Returns:
-      The concatenated row numbers; each device's positions in that array, `[N, n_max]`, padded with zeros; and the
-      number of examples of each device, `[N]`.
+      A tuple of three arrays. The first holds the concatenated row numbers. The second, `[N, n_max]`, holds the
+      positions of each device's examples in the first array, padded with zeros. The third, `[N]`, holds the number of
+      examples of each device.
     """
     rows = np.concatenate(parts)
     sizes = np.array([len(part) for part in parts], np.int32)

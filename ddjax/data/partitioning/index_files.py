@@ -1,4 +1,4 @@
-"""Partitions that a file prescribes, by listing for each device the indices of its training examples."""
+"""Partitions read from a file that lists the indices of each device's training examples."""
 
 import io
 import json
@@ -26,7 +26,7 @@ def read_index_file(path: str, examples: int, devices: int) -> list[np.ndarray]:
 def read_client_indices(
     path: str, examples: int, devices: int, with_tests: int = 0
 ) -> tuple[list[np.ndarray], list[np.ndarray]]:
-    """Read the indices of each device's training and test examples, which count from 0.
+    """Read the indices of each device's training and test examples; indices start at 0.
 
     A `.json`, `.pkl` or `.npy` file holds a list with the indices of each device, or a dict from devices to indices. A
     `.npz` file has one array per device, and any other file is read as text with one line per device. Named devices are
@@ -36,16 +36,19 @@ def read_client_indices(
 
     Args:
       path: path of the file.
-      examples: number `M` of examples that the indices count.
-      devices: number of devices of the run, which tells a single list of devices from the indices of a single device.
-      with_tests: number of examples that the indices count if the file has such dicts; 0 for `examples`.
+      examples: number `M` of examples to which the indices refer.
+      devices: number of devices of the run. If the file holds only one list, this number determines whether the list
+        gives the device of each example or the indices of a single device.
+      with_tests: number of examples to which the indices refer if the file also lists test examples; 0 to use
+        `examples`.
 
     Returns:
-      The training indices of each device; and the test indices of each device, followed by those of the clients that
-        have no training examples. The second list is empty if the file lists no test example.
+      Two lists. The first holds the training indices of each device. The second holds the test indices of each device,
+        followed by the test indices of the clients that have no training examples. The second list is empty if the file
+        lists no test example.
 
     Raises:
-      InputError: the file cannot be read, leaves a device without examples, or has an index that no example has.
+      InputError: the file cannot be read, leaves a device without examples, or has an index that is out of range.
     """
     content = _load_file(path)
     if isinstance(content, np.ndarray) and content.dtype == object:
@@ -152,7 +155,7 @@ def _group_by_device(path: str, holders: Any, examples: int) -> dict[str, Any]:
 
 
 def put_unlisted_first(order: np.ndarray, parts: Sequence[np.ndarray]) -> tuple[np.ndarray, int]:
-    """Move the examples that a partition file assigns to no device to the front of `order`; also return their number.
+    """Reorder `order` so that the examples that a partition file does not list come first; also return their number.
 
     `order` is a permutation `[M]` of the training examples, and `parts` holds the indices that the file lists for each
     device. Validation examples and the reference set are taken from the start of the order, so devices lose examples
@@ -173,7 +176,7 @@ def select_listed(
       indices: indices `[P]` of the examples that are neither validation nor reference examples.
 
     Returns:
-      For each device, the positions of its examples in `indices`; and messages to the user about anything unexpected.
+      A pair: the positions in `indices` of each device's examples, and messages to the user about anything unexpected.
 
     Raises:
       InputError: a device has no example left.

@@ -3,9 +3,9 @@
 A partition function takes the labels `[M]` of the examples; a partition that ignores labels also accepts regression
 targets. A partition by owner, such as `natural`, takes the owner (such as the writer) of each example instead. The
 function returns one array per device: the row numbers of the examples that the device holds. The arrays of the `N`
-devices are disjoint and not empty. Together they contain as many rows as the argument `total` says. Partitions by owner
-have no such argument, and `pathological` returns fewer rows if it leaves classes out. The partition `indices`, which is
-read from a file, is in the module `index_files`.
+devices are disjoint and not empty. The total number of rows in these arrays equals the argument `total`. There are two
+exceptions: partitions by owner have no argument `total`, and `pathological` returns fewer rows if it leaves classes
+out. The partition `indices`, which is read from a file, is in the module `index_files`.
 """
 
 from collections.abc import Callable
@@ -31,7 +31,7 @@ def iid(labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, 
 
 
 def quantity_skew(labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, alpha: float) -> Parts:
-    """Draw the devices' shares of the examples from Dirichlet(alpha), regardless of labels (Li et al., ICDE 2022)."""
+    """Draw each device's share of the examples from Dirichlet(alpha), regardless of labels (Li et al., ICDE 2022)."""
     shares = rng.dirichlet(np.full(devices, alpha))
     cuts = np.cumsum(_round_sizes(shares, total))[:-1]
     return np.split(rng.permutation(len(labels))[:total], cuts)
@@ -115,9 +115,9 @@ def pathological(
 ) -> Parts:
     """Give each device exactly `classes_per_device` random classes; devices that share a class split it equally.
 
-    This is `#C = k` of NIID-Bench (Li et al., ICDE 2022), and the "pathological" partition of PFLlib and Flower. The
-    numbers of devices per class differ by at most one, unless a class has too few examples for that. If
-    `classes_per_device · devices` is below the number of classes, some classes are left out.
+    This is the partition `#C = k` of NIID-Bench (Li et al., ICDE 2022), and the "pathological" partition of PFLlib and
+    Flower. The number of devices that hold a class varies by at most one between classes, unless a class has too few
+    examples for that. If `classes_per_device · devices` is below the number of classes, some classes are left out.
 
     Raises:
       InputError: there are too few classes or examples.
@@ -166,10 +166,10 @@ def natural(
       devices: number of devices `N`.
       rng: source of all randomness.
       most: largest number of examples per device; 0 for no limit.
-      named: whether the dataset names its owners; otherwise, the owner of an example is the device for which the
-        example was generated.
-      key: `KEY` in the specification `natural:KEY` (see `owner_key`); unused here, because `owner` already contains the
-        owners.
+      named: whether the dataset has names for its owners. If it has none, the owner of an example is the device for
+        which the example was generated.
+      key: `KEY` in the specification `natural:KEY` (see `owner_key`); unused here, because the owners are already given
+        in the argument `owner`.
 
     Raises:
       InputError: a device gets no example.

@@ -53,14 +53,15 @@ def _device_position(n: int, devices: int) -> float:
 def apply_shift(spec: str, dataset: Dataset, problem: Problem, tests: int, rng: np.random.Generator) -> None:
     """Apply device-specific feature shifts to the scaled inputs of a problem, in place.
 
-    Private and local test examples get the shift of the device that holds them. Each reference example, test example
-    and new device gets the shift of a random training device. An extra test set is not shifted.
+    Private and local test examples get the shift of the device that holds them. Each reference example, each test
+    example and each new device gets the shift of a random training device. An extra test set is not shifted.
 
     Args:
       spec: name of a feature shift in `SHIFTS`, with its arguments.
       dataset: dataset from which the inputs come.
       problem: problem whose inputs are NumPy arrays.
-      tests: number of random devices to draw for the test set. Test example `i` gets the shift of draw `i % tests`.
+      tests: length of a random sequence of devices that is drawn for the test set. Test example `i` gets the shift of
+        the device at position `i % tests` in this sequence.
       rng: source of randomness.
 
     Raises:

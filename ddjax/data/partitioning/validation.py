@@ -24,8 +24,8 @@ def split_validation(
       evaluate_on: `test`, or `validation` to use the validation examples as the test set of the returned dataset.
 
     Returns:
-      The dataset without the validation examples in its training data, and the random order of the remaining training
-      examples.
+      A pair: the dataset after the validation examples have been removed from its training data, and the random order
+      of the remaining training examples.
 
     Raises:
       InputError: `evaluate_on` is unknown, `evaluate_on` is `validation` but there are no validation examples, or no

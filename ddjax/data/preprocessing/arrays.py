@@ -22,7 +22,7 @@ _LARGEST = 2**34  # bytes of a sparse array after it has become dense
 
 
 def as_array(array: Any) -> np.ndarray:
-    """Convert an array of any library, which may be sparse, to a NumPy array."""
+    """Convert a dense or sparse array from any library to a NumPy array."""
     refuse_masks(array)
     if scipy.sparse.issparse(array):
         if (size := math.prod(array.shape) * array.dtype.itemsize) > _LARGEST:
@@ -48,8 +48,8 @@ def as_array(array: Any) -> np.ndarray:
 def convert_inputs(path: str, dataset: Dataset, kind: str, source: Mapping[str, Any]) -> Dataset:
     """Convert a dataset's texts, audio or numbers to the inputs that models take.
 
-    `kind` and `source` are the attributes of the `Examples` that were read: the type of the inputs, and metadata such
-    as the sample rate.
+    `kind` is the type of the inputs, and `source` holds metadata such as the sample rate. Both are attributes of the
+    `Examples` that were read.
     """
     train, test, notes = dataset.x_train, dataset.x_test, dataset.notes
     if train.dtype.kind in "UST":
@@ -90,7 +90,10 @@ def as_token_ids(x: np.ndarray, vocabulary_size: int, place: str) -> np.ndarray:
 
 
 def compact_inputs(numbers: np.ndarray) -> np.ndarray:
-    """Save memory: cast floats to the dtype used for training, and wide integers to uint8 if all are in 0 to 255."""
+    """Cast inputs to a smaller dtype to save memory.
+
+    Floats get the dtype used for training. Integers of more than 16 bits become uint8 if all are between 0 and 255.
+    """
     if numbers.dtype.kind == "f":
         with np.errstate(over="ignore"):  # infinite numbers are refused later
             return numbers.astype(working_dtype(), copy=False)

@@ -28,8 +28,8 @@ def log_mel(clips: np.ndarray, sample_rate: int, training: np.ndarray | None = N
 
     Args:
       clips: audio clips `[M, S]`: floating-point numbers from −1 to 1, or integers. 8-bit and 16-bit integers are
-        assumed to use the full range of their dtype. Wider integers are assumed to use the smallest of the 16-bit,
-        24-bit and 32-bit ranges that can hold the training clips.
+        assumed to use the full range of their dtype. Wider integers are assumed to be 16-bit, 24-bit or 32-bit audio;
+        the smallest of these bit depths that can hold the training clips is chosen.
       sample_rate: sample rate in Hz.
       training: training clips `[M, S]`; `None` if `clips` are the training clips.
 
@@ -72,7 +72,7 @@ def log_mel(clips: np.ndarray, sample_rate: int, training: np.ndarray | None = N
 
 
 def audio_attributes(train: np.ndarray, test: np.ndarray, sample_rate: int) -> dict[str, Any]:
-    """Convert training and test clips to log-mel spectrograms, and return them in keyword arguments for `Dataset`."""
+    """Convert training and test clips to log-mel spectrograms, and return them as keyword arguments for `Dataset`."""
     x_train, x_test = log_mel(train, sample_rate), log_mel(test, sample_rate, train)
     raw = Raw(train, test, sample_rate)
     return {"x_train": x_train, "x_test": x_test, "source": describe_audio(train, sample_rate), "raw": raw}

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 def decode_images(files: Sequence[Any], path: str, mode: str = "") -> tuple[np.ndarray, tuple[str, ...]]:
     """Decode images into one uint8 array, `[M, height, width]` or `[M, height, width, 3]`.
 
-    Also return notes for the user. A photo is turned upright by its EXIF orientation. Transparent parts become white.
+    Also return notes for the user. Photos are rotated upright according to their EXIF orientation. Transparent parts
+    become white.
 
     Args:
       files: `M` paths or open files.

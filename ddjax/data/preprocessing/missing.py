@@ -9,7 +9,9 @@ from ddjax.errors import InputError
 
 
 def impute_median(dataset: Dataset, rows: np.ndarray) -> Dataset:
-    """Replace missing values by column medians, computed over only the training examples with the indices `rows`.
+    """Replace missing values by column medians.
+
+    The medians are computed only from the training examples whose indices are in `rows`.
 
     Raises:
       InputError: a column has no value in these examples.
@@ -41,7 +43,7 @@ def impute_median(dataset: Dataset, rows: np.ndarray) -> Dataset:
 
 
 def fill_missing(x: np.ndarray, missing: np.ndarray, columns: Sequence[Column]) -> np.ndarray:
-    """Replace the inputs `[M, P]` that `missing` marks by the medians of the training examples."""
+    """Fill in the training medians wherever the mask `missing` marks a value of the inputs `x` `[M, P]`."""
     medians = [column.filled or 0.0 for column in columns for _ in range(_column_width(column))]
     return np.where(missing, medians, x)
 

@@ -70,10 +70,10 @@ def _chunk_texts(texts: Sequence[str]) -> tuple[list[str], np.ndarray]:
 
 
 def truncate_evaluation_texts(problem: Problem, seed: int) -> Problem:
-    """Replace the evaluation and reference texts by random prefixes, each with the token after it as its target.
+    """Replace the evaluation and reference texts by random prefixes; the target of a prefix is its next token.
 
-    Every token except the first of a text is equally likely to become a target, so a text may yield several prefixes or
-    none. The number of examples does not change, in total or on any device.
+    All tokens are equally likely to become a target, except that the first token of a text never does. A text may
+    therefore yield several prefixes or none. The number of examples does not change, in total or on any device.
     """
     rng = np.random.default_rng([seed, 3])  # independent of the draws of the problem
 

@@ -27,9 +27,9 @@ class RawExamples(NamedTuple):
       kind: `texts`, `images`, `sounds` (audio), `token ids` or `rows of numbers`.
       train: training examples as the dataset holds them.
       test: test examples as the dataset holds them.
-      read: function that converts a batch of these examples to the input format of a pretrained model. It returns
-        strings, uint8 images `[height, width, channels]`, audio clips `[S]` with values from −1 to 1, or rows of
-        numbers.
+      read: function that converts a batch of these examples to the input format of a pretrained model. The function
+        returns strings, uint8 images `[height, width, channels]`, audio clips `[S]` with values from −1 to 1, or rows
+        of numbers.
       sample_rate: sample rate of the audio, in Hz.
       scale: value of a white pixel, or the largest amplitude that the audio format can store; 0 if the examples are
         neither pixel arrays nor audio.
@@ -83,7 +83,7 @@ def read_raw(kind: str, scale: float, x: Any) -> list[Any]:
 
 
 class FeatureExtractor(NamedTuple):
-    """Record of how `ddjax features` computed a dataset's features, so that it can be repeated for new examples.
+    """Record of how `ddjax features` computed a dataset's features, used to compute those of new examples.
 
     Attributes:
       model: name of a pretrained model, or of a PyTorch model in a Python file that was passed with `--include`.
@@ -132,7 +132,7 @@ def _load_pinned(name: str, kind: str, origin: Origin) -> Pretrained:
 def compute_features(
     model: Callable[[Sequence[Any]], np.ndarray], kind: str, scale: float, x: Any, on_progress: Callable[[int], Any]
 ) -> np.ndarray:
-    """Compute the features `[M, D]` of raw examples; `on_progress` gets the size of each finished batch."""
+    """Compute the features `[M, D]` of raw examples; `on_progress` is called with the size of each finished batch."""
     features = np.zeros((0, 0), np.float32)
     for rows, batch in iterate_batches(x, kind):
         values = model(read_raw(kind, scale, batch))

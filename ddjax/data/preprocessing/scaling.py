@@ -29,7 +29,7 @@ class Scaling(NamedTuple):
     Attributes:
       how: method of scaling: `none`, `whole` (one offset and one scale for all numbers), `pixels` (from 0 for black to
         1 for white) or `columns` (one offset and one scale per column).
-      offset: number `[]` to subtract, or `[P]` numbers, one per column.
+      offset: value to subtract: a scalar, or an array `[P]` with one value per column.
       scale: positive divisor or divisors, in the same shape as `offset`.
       kinds: for each column, `deviation` if its scale is its standard deviation, or `range` if its scale is the largest
         distance of a value from the offset. Empty unless `how` is `columns`.
@@ -102,8 +102,8 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
       standardize: one of `STANDARDIZE`; empty to decide from the inputs.
 
     Raises:
-      InputError: `standardize` is unknown, `standardize` is `columns` but the inputs have no columns, or the scale must
-        come from a constant reference set although the training inputs vary.
+      InputError: `standardize` is unknown; `standardize` is `columns`, but the inputs have no columns; or the scale
+        must be computed from the reference set, but that set is constant while the training inputs are not.
     """
     if standardize and standardize not in STANDARDIZE:
         raise unknown_name_error("standardize", standardize, STANDARDIZE)
@@ -216,9 +216,9 @@ def scale_notes(train: np.ndarray, test: np.ndarray) -> list[str]:
 def by_column(x: np.ndarray) -> Scaling:
     """Make the scaling that standardizes each column of `x` `[M, P]` by its mean and its standard deviation.
 
-    There are two exceptions. A binary column is mapped to 0 and 1. If one value fills more than 90 % of a column, that
-    value becomes 0 and the others are scaled into [−1, 1], because division by the standard deviation would make rare
-    values enormous.
+    There are two exceptions. A binary column is mapped to 0 and 1. If more than 90 % of a column's entries have the
+    same value, that value becomes 0 and the other values are scaled into [−1, 1], because division by the standard
+    deviation would make rare values enormous.
     """
     offset, scale, kinds = np.zeros(x.shape[1]), np.ones(x.shape[1]), []
     for number in range(x.shape[1]):

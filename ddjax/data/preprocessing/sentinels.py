@@ -35,8 +35,8 @@ def sentinel_notes(place: str, values: Any, remedy: str) -> list[str]:
     """Return a warning for each sentinel value: a number, such as −999, that seems to mark missing data.
 
     A sentinel is the lowest or the highest number in its column, occurs several times, and lies far from all other
-    numbers. A smaller distance suffices for codes such as 99 or 999, and for an integer that is the only negative value
-    in its column.
+    numbers. The required distance is smaller for typical codes such as 99 or 999, and for an integer that is the only
+    negative value in its column.
 
     Args:
       place: how the warning refers to `values`, such as `column 'size'`.

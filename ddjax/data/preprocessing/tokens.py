@@ -23,7 +23,7 @@ def tokenize(train: Sequence[str], test: Sequence[str]) -> tuple[np.ndarray, np.
 
     A text is converted to lower case and split into words and punctuation marks, which count as words. The id of a word
     is the CRC-32 of the word, modulo 4,095, plus 1 (hashing as in Weinberger et al., ICML 2009). Different words may
-    collide on one id. Words that occur in no training text get their ids in the same way. The length `L` is that of the
+    collide on one id. Words that occur in no training text get their ids in the same way. `L` is the length of the
     longest training text, but at most 64 words; shorter texts are padded with the id 0, and longer texts are cut.
 
     Args:
@@ -57,8 +57,8 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
 
     Args:
       dataset: dataset whose inputs were texts.
-      models: names of the models. The token ids for all models are concatenated along axis 1, in blocks of equal width.
-        For an empty name, words are hashed to ids as in `tokenize`.
+      models: names of the models. Each model's token ids form one block; the blocks are padded to equal width and
+        concatenated along axis 1. For an empty name, words are hashed to ids as in `tokenize`.
     """
     raw: Any = dataset.raw
     parts = [load_pretrained(m).token_ids(raw.train, _LONGEST) if m else dataset.x_train for m in models]
@@ -76,7 +76,7 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
 
 
 def build_vocabulary(texts: Sequence[str]) -> tuple[str, ...]:
-    """Return a name for each token id from 1 to 4,095: the most frequent word in `texts` that hashes to this id."""
+    """Name each token id from 1 to 4,095 after the most frequent word in `texts` that hashes to this id."""
     names = [f"(id {number})" for number in range(1, VOCABULARY)]
     for word, _ in reversed(Counter(word for text in _split_words(texts) for word in text).most_common()):
         names[_hash_word(word) - 1] = word
@@ -93,7 +93,7 @@ def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
       names: names of all tokens; the class label of a token is its id minus 1.
 
     Raises:
-      InputError: the training set or the test set has no text with at least two tokens.
+      InputError: all training texts, or all test texts, have fewer than two tokens.
     """
     raw: Any = dataset.raw
     lengths = [(x > 0).sum(1) for x in (dataset.x_train, dataset.x_test)]
@@ -121,8 +121,8 @@ def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
 def token_ids(texts: Sequence[str], length: int, tokenizer: str = "", ends: bool = False) -> np.ndarray:
     """Convert `M` texts to token ids `[M, length]`.
 
-    If `tokenizer` is empty, words are hashed as in `tokenize`. Otherwise, it holds model names joined by `+`, as in
-    `apply_tokenizers`. Long texts keep their first tokens, or their last tokens if `ends` is true.
+    If `tokenizer` is empty, words are hashed as in `tokenize`. Otherwise, `tokenizer` holds model names joined by `+`,
+    as in `apply_tokenizers`. Long texts keep their first tokens, or their last tokens if `ends` is true.
     """
     parts, models = [], tokenizer.split("+")
     for model in models:
@@ -166,7 +166,10 @@ def _hash_word(word: str) -> int:
 
 
 def ids_reader(dataset: Dataset, standardize: str) -> Callable[[np.ndarray, np.ndarray], np.ndarray]:
-    """Return a function `(x, rows) → x[rows]` as int32; raise `InputError` for invalid ids or any scaling."""
+    """Return a function `(x, rows) → x[rows]` that selects rows of token ids and casts them to int32.
+
+    Raise `InputError` if the dataset's token ids are invalid, or if `standardize` asks for any scaling.
+    """
     _check_tokens(dataset)
     if standardize not in ("", "none"):
         raise InputError(f"token ids are not standardized; leave out --standardize={standardize}")

@@ -94,7 +94,7 @@ class Preprocessing(NamedTuple):
         )
 
     def read_options(self, options: ReadOptions) -> ReadOptions:
-        """Fill the unset fields of `options` with the values that the command `ddjax features` used to read its input.
+        """Fill the unset fields of `options` with the values that `ddjax features` used to read the raw examples.
 
         Without a feature extractor, `options` is returned unchanged.
         """
@@ -126,7 +126,7 @@ class Preprocessing(NamedTuple):
         return x, (*encoded.notes, *(self._outlier_notes(x[:_SAMPLE]) if self.input_scaling.how != "none" else ()))
 
     def encode_targets(self, y: np.ndarray, name: str) -> np.ndarray:
-        """Encode or scale targets `[M, …]` like the training targets; error messages call them `name`.
+        """Encode or scale targets `[M, …]` like the training targets; error messages refer to them as `name`.
 
         Raises:
           InputError: a class is unknown, or the targets have the wrong shape or are not finite.

@@ -1,1 +1,1 @@
-"""Dataset readers. Each converts one file format, or in-memory objects, to a table or to arrays for each split."""
+"""Dataset readers, which convert the splits of files or of in-memory objects to tables or arrays."""

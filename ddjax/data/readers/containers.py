@@ -1,4 +1,4 @@
-"""The containers in which users hold data in memory: lists and dictionaries of clients and of splits."""
+"""Containers of in-memory data: lists and dictionaries that hold one dataset per client or per split."""
 
 import os
 import sys
@@ -31,7 +31,7 @@ class Piece(NamedTuple):
     Attributes:
       split: name of the split, such as `train` or `test`.
       client: key or position of the client that holds the dataset; `None` if it belongs to no client.
-      data: a dataset whose `kind_of` is in `DATASET_KINDS`.
+      data: the dataset; `kind_of(data)` must be in `DATASET_KINDS`.
     """
 
     split: str
@@ -45,7 +45,7 @@ def is_instance(value: Any, module: str, name: str) -> bool:
 
 
 def kind_of(data: Any) -> str:
-    """Return the item of `DATASET_KINDS` that describes a single dataset; for anything else, the name of its type."""
+    """Return the kind of `data`: an item of `DATASET_KINDS` if it is a single dataset, or else its type's name."""
     if is_instance(data, "pandas", "DataFrame"):
         return "dataframe"
     if is_instance(data, "datasets", "Dataset"):
@@ -72,7 +72,7 @@ def flatten_container(data: Any, split: str = "", client: Any = None) -> Iterato
     """Yield the datasets in a container. Splits can contain clients, and clients can contain splits.
 
     Raises:
-      InputError: a part of the container is no dataset.
+      InputError: a part of the container is not a dataset.
     """
     if isinstance(data, Dataset):
         data = data[:4]

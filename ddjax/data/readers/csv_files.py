@@ -24,7 +24,7 @@ _OTHERS = {"<!doctype": "a web page", "<html": "a web page", "@relation": "an AR
 
 
 def read_table(path: str, encoding: str = "", comment: str = "", ignore_columns: str = "") -> Table:
-    """Read the table in a file, which may be compressed, as columns of texts; an empty cell is null.
+    """Read a table from a file, which may be compressed; cells are read as strings, and empty cells become null.
 
     The separator is inferred from the first rows: a separator is preferred if it splits every row into the same number
     of fields, and if some of these fields are numbers. Leading rows with fewer non-empty fields than the header are
@@ -34,7 +34,7 @@ def read_table(path: str, encoding: str = "", comment: str = "", ignore_columns:
       path: path of the file.
       encoding: encoding of the file; empty to use the file's byte-order mark, or else UTF-8.
       comment: prefix of the lines that are skipped; empty to skip no line.
-      ignore_columns: names of unused columns, joined by `+`; any other name must be unique in the header.
+      ignore_columns: names of unused columns, joined by `+`; all other column names must be unique in the header.
 
     Raises:
       InputError: the file is missing or cannot be read, or the header or a row is malformed.

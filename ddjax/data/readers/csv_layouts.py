@@ -60,7 +60,8 @@ def has_columns(text: str) -> bool:
 def read_rows(text: str, separator: str, empty: dict[int, int] | None = None) -> Iterator[tuple[int, list[str]]]:
     """Yield `(line number, fields)` for each row that is not blank.
 
-    If the dictionary `empty` is given, the number of fields of each blank row is stored in it under the line number.
+    If the dictionary `empty` is given, each blank row adds an entry to it that maps the row's line number to its number
+    of fields.
     """
     begin = 1
     reader = csv.reader(

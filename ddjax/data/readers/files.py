@@ -34,8 +34,8 @@ class DataFile(NamedTuple):
       split: name of its split, such as `train`, `test` or `validation_matched`.
       device: name of the device that holds its examples; empty if the split is not divided among devices.
       name: path relative to the folder of the dataset; empty if the dataset consists of this file alone.
-      constants: columns that have the same value in all rows of the file, as name → value. They come from parent
-        folders named `column=value` (the Hive partitioning of Spark and pandas).
+      constants: columns that have the same value in all rows of the file, as a mapping from column name to value. These
+        columns come from parent folders named `column=value` (the Hive partitioning of Spark and pandas).
     """
 
     path: Path
@@ -46,7 +46,7 @@ class DataFile(NamedTuple):
 
 
 def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[list[DataFile], list[str]]:
-    """Find the files of a dataset, with the split and the device of each.
+    """Find the files of a dataset, and determine the split and the device to which each file belongs.
 
     A word such as `train` or `test` in the name of a folder or a file gives the split; without such a word, the split
     is `train`. Within a split, each file (or each folder of files) holds the examples of one device. Files that are

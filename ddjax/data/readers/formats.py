@@ -40,7 +40,7 @@ def split_suffix(name: str) -> tuple[str, str]:
 
 
 def walk(root: Path, ancestors: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
-    """Yield the path below `root` of each file that is not hidden, in sorted order; links are followed."""
+    """Yield the paths, relative to `root`, of all files that are not hidden, in sorted order; links are followed."""
     if (real := os.path.realpath(root)) in ancestors:
         return
     with os.scandir(root) as listing:
@@ -124,12 +124,12 @@ def _has_tables_and_figures(files: dict[str, list[tuple[str, ...]]]) -> bool:
 
 
 def is_saved_dataset(folder: Path) -> bool:
-    """Return whether `save_to_disk` of the package `datasets` wrote a folder."""
+    """Return whether `folder` was written by `save_to_disk` of the package `datasets`."""
     return all((folder / name).exists() for name in ("state.json", "dataset_info.json"))
 
 
 def is_leaf(file: Path) -> bool:
-    """Return whether a file begins like the JSON of LEAF."""
+    """Return whether the beginning of a file matches LEAF's JSON format."""
     return first_characters(file).startswith(_LEAF_STARTS)
 
 

@@ -42,13 +42,14 @@ def read_idx(path: str) -> np.ndarray:
 def read_idx_folder(request: ReadOptions, path: str) -> Dataset:
     """Read a folder of IDX files: training images, training labels, test images and test labels.
 
-    The name of a file shows what the file contains: `train` or `t10k` (or `test`), and `images` or `labels`. If there
-    is no test set, a fifth of the examples is drawn for testing. Each file may be in a subfolder of its own. A file may
-    also be present both compressed and uncompressed, as is common after a download.
+    Two words in each file name identify the content: `train` or `t10k` (or `test`) gives the split, and `images` or
+    `labels` gives the type of data. If there is no test set, a fifth of the examples is drawn for testing. Each file
+    may be in a subfolder of its own. A file may also be present both compressed and uncompressed, as is common after a
+    download.
 
     Raises:
-      InputError: a file is missing or malformed, two files that should hold the same data (such as the training images)
-        differ, or images and labels do not match.
+      InputError: a file is missing or malformed, two copies of the same data (such as the training images) differ, or
+        images and labels do not match.
     """
     request = request._replace(unlabeled=False)  # a reference set is drawn from the training examples
     splits = _open_idx(request, path)

@@ -1,4 +1,4 @@
-"""Datasets that compute their examples one by one, as those of PyTorch do, and the DataLoaders around them."""
+"""Reading of datasets that produce one example at a time, such as PyTorch datasets, and of their DataLoaders."""
 
 import contextlib
 import itertools
@@ -17,7 +17,7 @@ _MOST_CHANNELS = 4
 
 
 def to_numpy(value: Any, batched: bool = False) -> np.ndarray:
-    """Convert an array of any library to NumPy; the channels of images in PyTorch tensors move to the last axis."""
+    """Convert an array from any library to NumPy; for a PyTorch tensor of images, move the channels to the end."""
     if not is_instance(value, "torch", "Tensor"):
         return as_array(value)
     array = tensor_to_numpy(value)
@@ -28,15 +28,15 @@ def to_numpy(value: Any, batched: bool = False) -> np.ndarray:
 
 
 def tensor_to_numpy(tensor: Any) -> np.ndarray:
-    """Convert a PyTorch tensor to NumPy, which has neither sparse arrays nor dtypes such as bfloat16."""
+    """Convert a PyTorch tensor to a dense NumPy array; dtypes that NumPy lacks, such as bfloat16, become float32."""
     narrow = tensor.is_floating_point() and tensor.element_size() < 4 and str(tensor.dtype) != "torch.float16"
     return (tensor.float() if narrow else tensor).to_dense().numpy(force=True)
 
 
 def read_items(data: Any) -> list[np.ndarray] | dict[str, np.ndarray]:
-    """Read all examples of a dataset, of a list or of a DataLoader, and stack each of their fields.
+    """Read all examples of a dataset, a list or a DataLoader, and stack them into one array per field.
 
-    A DataLoader contributes the examples that its sampler selects, after its `collate_fn`.
+    From a DataLoader, only the examples that its sampler selects are read, and its `collate_fn` is applied to them.
 
     Returns:
       A list of arrays if the examples are tuples or single arrays, and a dictionary if they are dictionaries.

@@ -28,7 +28,7 @@ _OTHER_BYTES = bytes(set(range(256)) - set(b"[{]}"))
 
 
 def read_json_content(file: Path) -> bytes:
-    """Return the content of a JSON file, which may be compressed, in UTF-8.
+    """Return the content of a JSON file as UTF-8 bytes; the file may be compressed.
 
     Raises:
       InputError: the file cannot be read, is too large, or is nested too deeply.

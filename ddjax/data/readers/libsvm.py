@@ -23,9 +23,10 @@ _LARGEST = 2**34  # largest size of the dense array, in bytes; sparse data can h
 def read_libsvm(path: str, seed: int, task: str = "") -> Dataset:
     """Read a file with one line `target column:value …` per example; the value of an omitted column is 0.
 
-    The test set is a file in the same folder whose name has an additional `.t` (`a9a.t` for `a9a`; `a.t.libsvm` or
-    `a.libsvm.t` for `a.libsvm`). If there is no such file, a fifth of the examples is drawn for testing. Both files may
-    be compressed. Columns are numbered from 1, or from 0 if one of the files has a column 0.
+    The test set is read from a file in the same folder that has the same name with an additional `.t`. For example, the
+    test file of `a9a` is `a9a.t`, and the test file of `a.libsvm` is `a.t.libsvm` or `a.libsvm.t`. If there is no such
+    file, a fifth of the examples is drawn for testing. Both files may be compressed. Columns are numbered from 1, or
+    from 0 if one of the files has a column 0.
 
     Args:
       path: path of the file.

@@ -48,8 +48,8 @@ def wrap_dataset(data: Any, choose_name: Callable[[str], str]) -> WrappedDataset
 
     Args:
       data: the data; `ddjax.train` lists the accepted types.
-      choose_name: function that returns the name of the entry, given the type of the data, such as `arrays` or
-        `dataframe`.
+      choose_name: function that takes the type of the data, such as `arrays` or `dataframe`, and returns the name of
+        the entry.
 
     Raises:
       InputError: the data have an unsupported type, or mix incompatible types, such as arrays and DataFrames.

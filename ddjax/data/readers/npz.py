@@ -41,13 +41,13 @@ def read_npz(
     the channels are moved to the last axis, and a note tells the user so. Texts become token ids (see
     `tokens.tokenize`). Audio clips `[M, samples]` become log-mel spectrograms (see `audio.log_mel`) if the archive or
     the caller gives a `sample_rate`. An optional array `owner` `[M]` contains the owner of each training example, as a
-    number or a name. If the archive has an array `vocabulary_size`, integer inputs `[M, L]` are token ids below that
-    number.
+    number or a name. If the archive has an array `vocabulary_size`, integer inputs `[M, L]` are token ids, which must
+    be smaller than `vocabulary_size`.
 
     Args:
-      path: path of the file, or of a folder in PFLlib's layout, with an archive of `x` and `y` for each device. It may
-        also be the arrays `(x_train, y_train, x_test, y_test)` or `(x, y)`; given `(x, y)`, a fifth of the examples is
-        drawn for testing. These arrays may be sparse arrays of SciPy, or lists.
+      path: path of the file, or of a folder in PFLlib's layout, which has one archive with the arrays `x` and `y` for
+        each device. Instead of a path, you can pass the arrays `(x_train, y_train, x_test, y_test)` or `(x, y)`. Given
+        `(x, y)`, a fifth of the examples is drawn for testing. The arrays may also be SciPy sparse arrays or lists.
       task: `classification` or `regression`; if empty, it is inferred from the targets.
       sample_rate: sample rate of audio, in Hz; 0 to use the array `sample_rate` of the archive, if there is one.
       owner_key: name of the array of owners; empty for `owner`.

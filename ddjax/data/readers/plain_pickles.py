@@ -50,7 +50,7 @@ def load_plain_pickle(stream: IO[bytes], source: str) -> Any:
     """Load a pickle of Python 2 or 3 from a stream; `source` names the file in error messages.
 
     Raises:
-      InputError: the pickle is damaged, or it holds other objects than NumPy arrays and plain containers.
+      InputError: the pickle is damaged, or it holds objects other than NumPy arrays and plain containers.
     """
     try:
         return _PlainUnpickler(stream, encoding="latin-1").load()

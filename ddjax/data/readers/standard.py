@@ -1,4 +1,4 @@
-"""Standard datasets by name, from a local copy or from the Hugging Face Hub."""
+"""Standard datasets, which are selected by name and read from a local copy or from the Hugging Face Hub."""
 
 import contextlib
 import io
@@ -182,9 +182,9 @@ def read_shakespeare(request: ReadOptions, roles: int = 0) -> Dataset:
     The task is to predict the next character from the previous 80 characters.
 
     Inputs are token ids `[M, 80]`: the id of a character is its class label plus 1, because models use the id 0 for
-    padding. Consecutive examples overlap in 79 characters, so a random split would test on the training text. As in
-    LEAF, the test set is therefore the last fifth of each role's examples, minus the 79 examples that overlap the
-    training text. A role that has no test example is left out.
+    padding. Consecutive examples overlap in 79 characters, so a random split would leak the training text into the test
+    set. As in LEAF, the test set is therefore the last fifth of each role's examples, minus the 79 examples that
+    overlap the training text. A role that has no test example is left out.
 
     Args:
       request: options for reading the dataset.

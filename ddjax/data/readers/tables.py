@@ -41,11 +41,11 @@ def read_csv(
     of texts is one-hot encoded, with one input for each distinct text in the training rows; a missing text is encoded
     as all zeros. Texts that differ only in leading, trailing or doubled spaces count as the same text.
 
-    A column without a name, such as that of the row numbers that pandas writes, is ignored.
+    A column without a name, such as the index column that pandas writes, is ignored.
 
     Args:
       path: path of the file, or of a folder with one table for training and one for testing, such as `train.csv` and
-        `test.csv`; or a pandas `DataFrame`, whose index is ignored.
+        `test.csv`. Instead of a path, you can pass a pandas `DataFrame`; its index is ignored.
       target_column: name of the column with the targets.
       seed: seed of the random split into training and test rows.
       task: `classification` or `regression`; empty to decide from the targets.
@@ -76,7 +76,7 @@ def read_csv(
 
 
 def read_tables(options: ReadOptions, path: Any) -> Dataset:
-    """Make a dataset of a table, or of a folder of tables, in any format; see `read_csv` and `assign_roles`."""
+    """Make a dataset from a table or a folder of tables, in any format; see `read_csv` and `assign_roles`."""
     try:
         return assemble_dataset(open_tables(options, path), options)
     except InputError as error:

@@ -45,11 +45,12 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
 
     `request.input_key` and `request.target_key` name the input and target features; by default, the dataset's
     `supervised_keys` are used. If `input_key` joins several numeric features by `+`, they become the columns of a
-    table. The test set is the first of the splits `test`, `validation`, `val` and `dev` whose labels are not hidden
-    (−1). If there is no such split, a fifth of `train` is drawn for testing.
+    table. The splits `test`, `validation`, `val` and `dev` are tried in this order, and the first one whose labels are
+    not hidden (set to −1) becomes the test set. If there is no such split, a fifth of `train` is drawn for testing.
 
     All images must have the same size. Texts become token ids (see `tokens.tokenize`). Audio clips are cut or padded to
-    the length that 95 % of the training clips do not exceed, and become log-mel spectrograms (see `audio.log_mel`).
+    the 95th percentile of the lengths of the training clips, and then become log-mel spectrograms (see
+    `audio.log_mel`).
 
     Args:
       request: options for reading the dataset; `data_dir` is the folder of prepared datasets, by default

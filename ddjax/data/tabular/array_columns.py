@@ -1,4 +1,4 @@
-"""Conversion of a table to arrays, if its input is one column of images, audio or lists of numbers."""
+"""Conversion to arrays for tables whose input is a single column of images, audio or lists of numbers."""
 
 import io
 from pathlib import Path

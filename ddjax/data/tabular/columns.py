@@ -39,10 +39,10 @@ class ParsedColumn(NamedTuple):
       numbers: the numbers; dates are days since 1970-01-01.
       missing: whether each value is missing, `[M]` bool.
       note: remark for the user about how the column was parsed; empty if there is nothing unusual.
-      unsure: `(row number, description of both readings)` for a date whose day and month could be swapped; `None` if no
-        date is ambiguous.
+      unsure: a date whose day and month could be swapped, given as its row number and a text that states both
+        interpretations; `None` if no date is ambiguous.
       form: format of the values, if they are not plain numbers. For dates, it is a `strptime` format or `ISO8601`. For
-        times and numbers with a unit, it is a sample value with every digit replaced by 0, such as `00 kg`.
+        times, and for numbers with a unit, it is a sample value with every digit replaced by 0, such as `00 kg`.
     """
 
     kind: str
@@ -54,12 +54,12 @@ class ParsedColumn(NamedTuple):
 
 
 def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[str, ParsedColumn]:
-    """Decide for each of these columns whether it holds numbers, dates or other texts.
+    """Decide for each column in `names` whether it holds numbers, dates or other texts.
 
-    If the file format stores types, as Parquet does, numeric columns stay numbers, while categorical columns and
-    strings of digits (such as postcodes) are categories if they have few distinct values. Other texts are parsed as
-    dates or as numbers with units where possible. If the decimal separator of a column is ambiguous, it is inferred
-    from the other columns. For example, `1.234` is 1234 in a table that also contains `2,5`.
+    If the file format stores types, as Parquet does, numeric columns stay numbers. In such a format, categorical
+    columns and columns of digit strings (such as postcodes) are treated as categories if they have few distinct values.
+    Other texts are parsed as dates or as numbers with units where possible. If the decimal separator of a column is
+    ambiguous, it is inferred from the other columns. For example, `1.234` is 1234 in a table that also contains `2,5`.
 
     Args:
       table: the table.

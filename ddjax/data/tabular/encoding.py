@@ -24,7 +24,7 @@ _IDENTIFIER = re.compile(r"(.*[\W_])?(?i:id)|.*[a-z](Id|ID)")  # names such as p
 def fit_columns(
     table: Table, parsed: Mapping[str, ParsedColumn], roles: Roles, train: np.ndarray
 ) -> tuple[tuple[Column, ...], list[str]]:
-    """Decide from the training rows `train` how each column except the target is encoded.
+    """Choose an encoding for each column except the target, based on the training rows `train`.
 
     Return the encoding of each column, and notes for the user.
 
@@ -83,7 +83,7 @@ def encode_columns(
       table: training rows, test rows or new rows.
       parsed: each input column, parsed as numbers, dates or texts.
       columns: encoding of the columns, from `fit_columns`.
-      rows: how warnings about unknown categories refer to the rows, such as `test rows`.
+      rows: name for the rows, such as `test rows`, that is used in warnings about unknown categories.
 
     Raises:
       InputError: a numeric column holds a text that is not a number.
@@ -202,7 +202,7 @@ def read_target(table: Table, name: str, column: ParsedColumn) -> np.ndarray:
 
 
 def read_owners(table: Table, name: str) -> tuple[np.ndarray | None, tuple[str, ...]]:
-    """Read from the column `name` who owns each row, such as a user or a hospital.
+    """Read the owner of each row, such as a user or a hospital, from the column `name`.
 
     Return the index of each row's owner, `[M]`, and the names of the owners. If all names are numbers, they are sorted
     numerically.

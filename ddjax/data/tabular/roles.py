@@ -9,7 +9,7 @@ from ddjax.errors import InputError
 
 
 class Roles(NamedTuple):
-    """Names of columns by their use; a name is empty if there is no such column.
+    """Names of a table's columns, grouped by role; a name is empty if no column has that role.
 
     Attributes:
       input: column that is the only input: texts, images, audio or lists of numbers. If this name is empty, all
@@ -17,8 +17,8 @@ class Roles(NamedTuple):
       target: column to predict.
       owner: column with the owner of each row.
       remaining: columns that have no other role, and that the user did not leave out.
-      ignored: maps each column that is neither an input nor the target to the reason why it is ignored (see
-        `Column.why`).
+      ignored: reason why each ignored column is ignored, by column name (see `Column.why`). A column counts as ignored
+        if it is neither an input nor the target.
     """
 
     input: str
@@ -36,10 +36,10 @@ class Roles(NamedTuple):
 def assign_roles(table: Table, options: ReadOptions) -> Roles:
     """Determine the role of each column.
 
-    The input is `options.input_key` or, by default, the only column of images, audio or lists of numbers (for
-    next-token prediction, of sentences). A text column is the input if the only other column is a `ClassLabel` target.
-    The target is `options.target_column`. If that is empty, the target is the only `ClassLabel` column, or else the
-    only column besides the input.
+    The input is the column `options.input_key`. If that is empty, the input is the only column of images, audio or
+    lists of numbers; for next-token prediction, it is the only column of sentences. If a table has just a text column
+    and a target of the type `ClassLabel`, the text column is the input. The target is `options.target_column`. If that
+    is empty, the target is the only `ClassLabel` column, or else the only column besides the input.
 
     Raises:
       InputError: a column named in `options` is missing or has two roles, or the input or the target is unclear.

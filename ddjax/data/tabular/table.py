@@ -49,7 +49,7 @@ class Table(NamedTuple):
       untyped: names of the columns that come from a text format, such as CSV; their types are inferred from their
         values.
       unnamed: names that ddjax or pandas gave to columns without a name.
-      classes: maps each column of the Hugging Face type `ClassLabel` to the class names of its labels 0, 1, ….
+      classes: names of the labels 0, 1, … for each column that has the Hugging Face type `ClassLabel`.
       notes: remarks for the user about how the files were read.
     """
 
@@ -80,7 +80,7 @@ class Table(NamedTuple):
         return f"{part.unit} {part.lines[row]}" + (f" of {part.path}" if part.path != self.path else "")
 
     def by_row(self, field: str) -> list[str]:
-        """Return for each row the name of its device (if `field` is `device`) or of its file (if `field` is `file`).
+        """Return the device name or the file name of each row, depending on whether `field` is `device` or `file`.
 
         Rows that have no such name are left out of the list.
         """
@@ -198,7 +198,8 @@ def concatenate_tables(path: str, tables: Sequence[Table]) -> Table:
     The result has all columns and all class names that occur in any table. A column whose type differs between tables
     is converted to a common type.
 
-    A column is empty in the rows of a table that lacks it; `Table.check_columns` tells whether this happened.
+    If one of the tables lacks a column, that column is empty in this table's rows. `Table.check_columns` detects such
+    columns.
     """
     import pyarrow as pa
 
@@ -278,17 +279,17 @@ def parse_column_names(names: str, columns: Collection[str]) -> list[str]:
 
 
 def match_ignoring_case(name: str, columns: Collection[str]) -> str:
-    """Return the column name that equals `name` if letter case is ignored; `name` itself if none or several do."""
+    """Return the column name that matches `name`, ignoring letter case; return `name` if none or several match."""
     folded = clean_text(name).casefold()
     names = {column for column in columns if column.casefold() == folded}
     return names.pop() if len(names) == 1 else name
 
 
 def find_column(kind: str, name: str, columns: Collection[str]) -> str:
-    """Find a column by its name; letter case counts only if it tells two columns apart.
+    """Find a column by its name; letter case is ignored unless two column names differ only in case.
 
     Raises:
-      InputError: there is no such column; the error calls it an unknown `kind`, such as `owner column`.
+      InputError: there is no such column. The message describes the missing column as `kind`, such as `owner column`.
     """
     if (column := match_ignoring_case(name, columns)) not in columns:
         raise unknown_name_error(kind, name, columns)

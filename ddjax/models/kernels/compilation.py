@@ -29,7 +29,8 @@ def load_kernels() -> str:
     The compiler is `$CXX`, or else `c++`.
 
     Returns:
-      An empty string on success; otherwise the reason for the failure, worded to follow "because".
+      An empty string on success; otherwise the reason for the failure, as a clause that can follow the word "because"
+      in a message.
     """
     try:
         with tempfile.TemporaryDirectory(dir=(cache := cache_folder())) as work:

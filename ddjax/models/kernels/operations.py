@@ -30,7 +30,10 @@ def allow_kernels(allowed: bool) -> Iterator[None]:
 
 
 def explain_unavailable() -> str:
-    """Return why the C++ CPU kernels cannot be used, worded to follow "because"; an empty string if they can."""
+    """Return the reason why the C++ CPU kernels cannot be used, or an empty string if they can be used.
+
+    The reason is a clause that can follow the word "because" in a message.
+    """
     if sharding.mesh_platform() != "cpu" or working_dtype() != jnp.float32:
         return "the kernels are for float32 on CPUs"
     return load_kernels()
@@ -69,7 +72,8 @@ def conv_general_dilated(
 ) -> jax.Array:
     """Convolve as `lax.conv_general_dilated` does, with the CPU kernels if they accept the arrays.
 
-    Other arrays go to `models.convolution.conv_general_dilated`, and other layouts to XLA.
+    If the kernels do not accept the arrays, `models.convolution.conv_general_dilated` is used instead. Layouts that
+    neither of them supports are left to XLA.
 
     Raises:
       InputError: the inputs do not have the channels that the kernel expects.

@@ -1,6 +1,7 @@
 """The JAX primitive that calls a CPU kernel, with its rules for differentiation and for `vmap`.
 
-Every derivative of a kernel is again made of kernels, so derivatives of any order are as fast as the first.
+The derivatives of a kernel are themselves computed with kernels, so higher-order derivatives are as fast as first-order
+ones.
 """
 
 import contextlib
@@ -58,7 +59,8 @@ class Geometry(NamedTuple):
       batch: number of images.
       inputs: number of input channels.
       outputs: number of output channels.
-      steps: distances in memory between the weights of successive taps, inputs and outputs.
+      steps: memory strides of the weights between successive positions in the window (taps), successive input channels,
+        and successive output channels.
       weights: shape of the weights.
     """
 
@@ -90,9 +92,10 @@ class Geometry(NamedTuple):
 
 
 def call_kernel(name: str, geometry: Geometry, *operands: jax.Array) -> jax.Array:
-    """Apply a kernel of `kernels.cc`, or `moments_gradient`, to operands whose last four axes fit the geometry.
+    """Apply the kernel `name` to operands whose last four axes match `geometry`.
 
-    Axes before the last four are mapped, and an operand may have the size 1 along them.
+    `name` is either `moments_gradient` or the name of a kernel in `kernels.cc`. Any axes before the last four are batch
+    axes, as in `vmap`; an operand of size 1 along such an axis is broadcast.
     """
     varying = [jax.typeof(operand).manual_axis_type.varying for operand in operands]  # within `shard_map`
     missing = [tuple(frozenset().union(*varying) - axes) for axes in varying]

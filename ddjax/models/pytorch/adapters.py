@@ -29,10 +29,10 @@ def with_lora(
     """Add low-rank matrices to the pretrained layers of a model, as the package `peft` does.
 
     LoRA (Hu et al., ICLR 2022) adds `8 / rank · B A x` to the output of a linear layer. Adapters are added to the
-    layers that `peft` selects by default for this architecture. If `peft` has no default for it, they are added to
-    every linear layer, every convolution and every projection of an `nn.MultiheadAttention`. Layers that share a weight
-    share its adapter. Layers that the constructor initializes at random, such as the last one, have no pretrained
-    values and are trained in full.
+    layers that `peft` selects by default for this architecture. If `peft` has no default for the architecture, adapters
+    are added to every linear layer, every convolution and every projection of an `nn.MultiheadAttention`. Layers with a
+    tied weight also share one adapter for that weight. Layers that the constructor initializes at random, such as the
+    last one, have no pretrained values and are trained in full.
 
     Args:
       module: the model; it is not modified.
@@ -158,7 +158,8 @@ def merge_lora(module: nn.Module, trained: Mapping[str, torch.Tensor]) -> dict[s
       The merged tensors, keyed by their names in `module`.
 
     Raises:
-      InputError: an adapted weight is computed instead of stored, or has a `legacy` adapter and is grouped or tied.
+      InputError: an adapted weight is computed instead of being stored as a parameter, or a `legacy` adapter belongs to
+        a grouped convolution or to a tied weight.
     """
     parameters, merged = dict(module.named_parameters(remove_duplicate=False)), dict(trained)
     holders = _find_holders(module)

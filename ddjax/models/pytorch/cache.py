@@ -1,6 +1,7 @@
 """Disk cache of PyTorch modules that have been converted to JAX and verified.
 
-The files are kept in the folder of JAX's compilation cache. As with JAX's own files there, their content is trusted.
+The files are kept in the folder of JAX's compilation cache. Their content is trusted, just like that of JAX's own files
+in this folder.
 """
 
 import contextlib

@@ -74,7 +74,7 @@ def convert_module(
       tokens: whether an example consists of token ids.
       adapt: function that adds adapters to the module, as `adapters.with_lora` does; `None` to add no adapters.
       causal: whether the module predicts the next token at each position, with outputs `[B, L, K]` instead of `[B, K]`.
-      image: whether examples with several axes are images, which ddjax holds with their channels last.
+      image: whether examples with several axes are images; ddjax stores images with their channels last.
 
     Raises:
       ShapeError: the module fails on inputs of this shape, or returns the wrong output shape; the message names the

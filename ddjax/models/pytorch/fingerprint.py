@@ -1,11 +1,12 @@
 """Fingerprints: hashes that identify the computation of a PyTorch module.
 
-Source files cannot identify a module, which may also depend on arguments, global variables, files and the environment.
-A fingerprint is therefore computed from an actual forward pass. It covers each PyTorch function that is called, the
-arguments of that function and which earlier calls produced them, and the values of all tensors other than parameters.
-The module may behave differently for other batch sizes, so the fingerprint also covers arithmetic and comparisons on
-sizes, the bytecode of the calling functions, and the plain values (such as numbers and strings) among their global
-variables and the layers' attributes.
+Source files are not enough to identify a module, because its computation may also depend on arguments, global
+variables, files and the environment. A fingerprint is therefore computed from an actual forward pass. The fingerprint
+covers each PyTorch function that is called, the arguments of each call, and the earlier calls that produced these
+arguments. It also covers the values of all tensors other than parameters. Because the module may behave differently for
+other batch sizes, the fingerprint includes three more things: the arithmetic and comparisons on tensor sizes, the
+bytecode of the functions that call PyTorch, and the plain values (such as numbers and strings) stored in the global
+variables of these functions or in the layers' attributes.
 """
 
 import hashlib

@@ -26,13 +26,13 @@ class Graph(NamedTuple):
     Every value in the computation (input, parameter, constant or intermediate result) is identified by a number.
 
     Attributes:
-      names: maps the number of each parameter or running statistic to its name in PyTorch's `state_dict`.
-      constants: maps the number of each constant to its array.
-      input: number of the value that holds the examples.
+      names: name in PyTorch's `state_dict` of each parameter or running statistic, keyed by the number of its value.
+      constants: array of each constant, keyed by the number of its value.
+      input: number that identifies the input batch.
       steps: the operations, in order.
       output: reference to the value that the graph returns.
-      updates: maps the name of each running statistic to a reference to its updated value.
-      position: index of the output among everything that the module returns.
+      updates: reference to the updated value of each running statistic, keyed by the statistic's name.
+      position: index of the graph's output among all the outputs that the PyTorch module returns.
       batch_sizes: the batch sizes for which this graph is valid.
       layers: names of the submodules that the forward pass calls.
     """
@@ -55,7 +55,7 @@ class Graph(NamedTuple):
         }
 
     def compute_values(self, state: Mapping[str, jax.Array], x: Any, tools: Tools) -> dict[int, Any]:
-        """Run the graph, and return a dict from the number of each input or intermediate result to its value."""
+        """Run the graph, and return all inputs and intermediate results in a dict that is keyed by their numbers."""
         values: dict[int, Any] = {number: state[name] for number, name in self.names.items()}
         values |= {number: to_working_dtype(constant) for number, constant in self.constants.items()}
         values[self.input] = x
@@ -107,7 +107,10 @@ class Network:
         return x if x.ndim < 3 else ChannelsLast(x[..., None] if x.ndim == 3 else x)
 
     def run(self, trains: bool, state: Mapping[str, jax.Array], x: jax.Array, tools: Tools) -> tuple:
-        """Return the output and the updated running statistics, in training mode if `trains`, else evaluation mode."""
+        """Run the model, and return its output and the updated running statistics.
+
+        The model runs in training mode if `trains` is true, and in evaluation mode otherwise.
+        """
         graph = self.select_graph(trains, len(x))
         return graph.run({**state, **_shared_frozen_parameters(self, working_dtype())}, self.arrange_inputs(x), tools)
 

@@ -223,7 +223,7 @@ def _current_batch_norm(value, weight, bias, training: bool, momentum: float, ep
 
 
 def standardize_weights(value: Any, scale: Any, bias: Any, training: bool, momentum: float, epsilon: float) -> tuple:
-    """Apply BatchNorm without running statistics to a tensor without a batch axis, such as a kernel of NFNet."""
+    """Apply BatchNorm, without running statistics, to a tensor that has no batch axis, such as a kernel of NFNet."""
     x = channels_last(value)
     axes = tuple(range(x.ndim - 1))
     return (

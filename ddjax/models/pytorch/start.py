@@ -22,7 +22,7 @@ class Start:
     Attributes:
       sizes: number of elements in each storage (the memory behind a PyTorch tensor), keyed by the storage's id.
       steps: the operations whose results depend on random numbers, in order.
-      tensors: maps the name of each tensor to its `Region`, which is its location in a storage. A tensor that is not
+      tensors: location of each tensor in a storage, as a `Region`, keyed by the tensor's name. A tensor that is not
         random, such as a pretrained weight, is given as an array instead.
     """
 

@@ -11,9 +11,10 @@ _LOCK, _THREAD = threading.RLock(), threading.local()
 
 @contextlib.contextmanager
 def torch_state() -> Iterator[None]:
-    """Use PyTorch in one thread at a time, with gradients enabled, and leave its random generator as it was.
+    """Give this thread exclusive access to PyTorch for the duration of a `with` block.
 
-    The context does not import PyTorch.
+    Gradients are enabled inside the block, and the state of PyTorch's random generator is restored afterwards. The
+    context manager does not import PyTorch.
     """
     with getattr(_THREAD, "lock", _LOCK), contextlib.ExitStack() as stack:
         if torch := sys.modules.get("torch"):
@@ -24,7 +25,7 @@ def torch_state() -> Iterator[None]:
 
 
 def call_in_new_thread(function: Callable[[], None]) -> None:
-    """Call a function in a new thread, and lend that thread the access to PyTorch while this thread waits for it."""
+    """Call a function in a new thread and wait for it; meanwhile, the new thread has exclusive access to PyTorch."""
     with (
         torch_state(),
         ThreadPoolExecutor(1, initializer=setattr, initargs=(_THREAD, "lock", threading.RLock())) as pool,

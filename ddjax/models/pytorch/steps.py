@@ -14,7 +14,7 @@ from ddjax.models.pytorch.values import ChannelsLast, to_torch_order
 
 
 class Value(NamedTuple):
-    """Reference to an input or intermediate result of a `Graph`, by the number that the graph assigns to it."""
+    """Reference to an input or intermediate result of a `Graph`; the graph identifies each of these by a number."""
 
     number: int
 
@@ -44,8 +44,8 @@ class Region(NamedTuple):
 class Step(NamedTuple):
     """One recorded PyTorch operation, which JAX can replay.
 
-    Its tensor arguments are stored as references (`Value` or `Region`). `line` is the line of the user's code or, for
-    an operation recorded from a constructor, the operation's name.
+    Its tensor arguments are stored as references (`Value` or `Region`). `line` is the line of the user's code that led
+    to the operation. If the operation was recorded from a constructor, `line` is the operation's name instead.
     """
 
     function: Callable
@@ -75,8 +75,9 @@ def with_custom_gradient(
 ) -> Callable:
     """Make a JAX function that applies the custom backward pass of a PyTorch `autograd.Function`.
 
-    The function takes the outputs of the forward pass, its inputs, and the values to which `saved` refers. It returns
-    the outputs unchanged, but its gradient with respect to the inputs is computed by `backward`.
+    The JAX function takes three arguments: the outputs of the forward pass, the inputs of the forward pass, and the
+    values to which `saved` refers. It returns the outputs unchanged, but its gradient with respect to the inputs is
+    computed by `backward`.
 
     Args:
       backward: recorded operations of the backward pass, which compute `gradients`.

@@ -1,8 +1,8 @@
-"""Helpers to call PyTorch modules without side effects, and to trace the features that `torch.export` would lose.
+"""Helpers to call PyTorch modules without side effects, and to trace constructs that `torch.export` would lose.
 
 `torch.export` records only the forward pass. It drops `torch.no_grad()` and the `backward` of an `autograd.Function`,
-and it cannot trace packed sequences, whose shapes depend on the data. `make_traceable` turns all three into operations
-of the graph.
+and it cannot trace packed sequences, whose shapes depend on the data. `make_traceable` turns these three constructs
+into operations of the graph.
 """
 
 import contextlib

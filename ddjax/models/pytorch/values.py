@@ -67,7 +67,7 @@ def register_operation(*names: str) -> Callable[[Callable], Callable]:
 
 
 def in_order(function: Callable) -> Callable:
-    """Wrap a function so that positional `ChannelsLast` arguments reach it as arrays `[B, C, …]`, as in PyTorch."""
+    """Wrap a function so that its positional `ChannelsLast` arguments are first converted to arrays `[B, C, …]`."""
     return functools.wraps(function)(lambda *values, **options: function(*map(to_torch_order, values), **options))
 
 

@@ -1,7 +1,8 @@
 """Comparison of a converted model with the PyTorch module from which it came.
 
-Both run on one small batch in float64, so that neither rounding in a deep model nor the kink of a ReLU looks like a
-mistranslation. Both get the same constants in place of random numbers.
+Both models run on one small batch. They run in float64, so that rounding errors, whether accumulated in a deep model or
+amplified at the kink of a ReLU, are not mistaken for conversion errors. Both models get the same constants in place of
+random numbers.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""PyTorch modules as users hold them: compiled, wrapped for several GPUs, on a GPU, or already trained."""
+"""Handling of PyTorch modules that are compiled, wrapped for several GPUs, on a GPU, or already trained."""
 
 import copy
 import math
@@ -18,9 +18,9 @@ class _Wrapper(torch.nn.Module):
 
 
 def bypass_wrappers(module: torch.nn.Module) -> torch.nn.Module:
-    """Return a module that computes the same without `torch.compile` and `DataParallel`, and on the CPU.
+    """Return an equivalent module that is on the CPU and uses neither `torch.compile` nor `DataParallel`.
 
-    The given module is not modified, and is returned itself if it needs no change.
+    The given module is not modified. If it needs no change, the same object is returned.
     """
     if not all(parameter.is_cpu or parameter.is_meta for parameter in module.parameters()):
         module = copy.deepcopy(module).cpu()
@@ -36,9 +36,10 @@ def bypass_wrappers(module: torch.nn.Module) -> torch.nn.Module:
 
 
 def has_trained_weights(first: torch.nn.Module, second: torch.nn.Module) -> bool:
-    """Return whether two constructions of a model share weights that PyTorch's default initialization does not give.
+    """Return whether a model seems to come with trained weights, given two separately constructed instances.
 
-    That initialization draws the weights of dense and convolutional layers from `±1 / √fan_in`.
+    A dense or convolutional layer counts as trained only if its weights are equal in both instances and exceed the
+    range `±1 / √fan_in`, from which PyTorch's default initialization draws them.
     """
     for layer, twin in zip(first.modules(), second.modules(), strict=False):
         weight = dict(layer.named_parameters(recurse=False)).get("weight")
