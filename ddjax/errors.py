@@ -43,7 +43,7 @@ class DivergedError(FloatingPointError):
 
 
 def missing_file_error(path: str) -> InputError:
-    """Make the error for a path at which there is no file, or only a symbolic link whose target does not exist."""
+    """Make the error for a missing file or a broken symbolic link."""
     full = os.path.expanduser(path)
     if os.path.islink(full):
         return InputError(f"{path!r} is a link to {os.readlink(full)!r}, which does not exist")
@@ -51,7 +51,7 @@ def missing_file_error(path: str) -> InputError:
 
 
 def changed_parameters_message(model: str) -> str:
-    """Return the error message for a model whose frozen parameters are no longer those that were used in training."""
+    """Return the error message for a model whose frozen parameters have changed since the run began."""
     return f"the frozen parameters that model {model!r} loads have changed since the run began; restore the originals"
 
 

@@ -35,7 +35,10 @@ def integer_in_range(minimum: int = 0, maximum: int = 2**31 - 1) -> Parser:
 
 
 def number_in_range(minimum: float = -math.inf, maximum: float = math.inf, *, positive: bool = False) -> Parser:
-    """Make a parser of finite numbers with inclusive bounds; with `positive`, the numbers must also be above 0."""
+    """Make a function that parses a finite number between `minimum` and `maximum`, inclusive.
+
+    If `positive` is true, the number must also be above 0.
+    """
     if positive:
         accepted = "a positive number" if maximum == math.inf else f"a positive number up to {maximum:g}"
     elif maximum < math.inf:
@@ -81,8 +84,8 @@ class Entry:
         depend on the kind of component.
       arguments: the arguments in a specification, in order. If the last argument has `parse=str`, it receives the rest
         of the specification, colons included.
-      uses: names of the experiment settings that matter if this component is chosen. A setting that is listed in
-        any `uses` takes effect only if a chosen component lists it.
+      uses: names of the experiment settings that matter if this component is chosen. If any entry lists a setting here,
+        the setting affects only runs that select an entry that lists it.
     """
 
     name: str
@@ -154,10 +157,10 @@ class NamedObject(NamedTuple):
     Attributes:
       registry: registry of this kind of component, such as that of models or of datasets.
       entry: registry entry that holds the component's name and builds the component.
-      digest: hash of the content or code of an object that was passed as a setting; it tells apart runs that use
-        different objects of the same name. Empty for a registered component.
-      fingerprint: hash that also covers what the code reads from other modules and objects, such as `args.width`. Empty
-        if `digest`, or the hash of an included file, covers everything.
+      digest: hash of the content or code of an object that was passed as a setting. The hash distinguishes runs that
+        use different objects with the same name. Empty for a registered component.
+      fingerprint: hash like `digest` that also covers the values that the component's code reads from other modules and
+        objects, such as `args.width`. Empty if `digest` or the hash of an `--include` file already covers everything.
     """
 
     registry: "Registry"
@@ -167,10 +170,11 @@ class NamedObject(NamedTuple):
 
 
 class BoundSpec(str):
-    """Specification, such as `Net:4+mlp:4`, that carries the components for which its names stand.
+    """Specification string, such as `Net:4+mlp:4`, that also stores the components that it names.
 
-    A registry looks a name up in these components first, so a run keeps its components whatever other runs or threads
-    register. The parts that `split` and `partition` return carry the components, too.
+    When a registry looks up a name, it searches the stored components first. A run therefore keeps its components even
+    if other runs or threads register different ones. The substrings that `split` and `partition` return also store the
+    components.
 
     Attributes:
       objects: the components, by name.
@@ -185,11 +189,11 @@ class BoundSpec(str):
         return spec
 
     def split(self, sep: str | None = None, maxsplit: Any = -1) -> list[str]:
-        """Split the specification as a string."""
+        """Split the specification as `str.split` does; the parts keep their components."""
         return [BoundSpec(part, self.objects.values()) for part in super().split(sep, maxsplit)]
 
     def partition(self, sep: str, /) -> tuple[str, str, str]:
-        """Partition the specification as a string."""
+        """Partition the specification as `str.partition` does; the parts keep their components."""
         name, separator, rest = super().partition(sep)
         return BoundSpec(name, self.objects.values()), separator, BoundSpec(rest, self.objects.values())
 
@@ -218,7 +222,7 @@ def as_spec(value: Any) -> str:
 
 
 def bound_objects(*specs: Any) -> list[NamedObject]:
-    """List the components that the values `specs` of settings carry (see `BoundSpec`)."""
+    """List the components that are stored in `specs`; values that are not a `BoundSpec` are skipped."""
     return [named for spec in specs if isinstance(spec, BoundSpec) for named in spec.objects.values()]
 
 
@@ -228,9 +232,10 @@ _replaceable: list[Entry] = []
 
 @contextlib.contextmanager
 def record_registrations(replaceable: Collection[Entry]) -> Iterator[list[NamedObject]]:
-    """Yield a list that holds, after the `with` block, the components that were registered inside the block.
+    """Record the components that are registered inside a `with` block.
 
-    These components may take the names of the entries in `replaceable`. If the block fails, nothing stays registered.
+    The yielded list is filled with these components when the block ends. They may replace the entries in `replaceable`.
+    If the block raises an exception, its registrations are undone.
     """
     before, added = [dict(registry._entries) for registry in _registries], list[NamedObject]()
     outer = len(_replaceable)
@@ -266,7 +271,7 @@ def mark_as_builtin() -> None:
 
 
 def describe_overridden() -> str:
-    """List the built-in components that a user's components override, as in `mixing 'median'`."""
+    """List the built-in components that the user has overridden, as text such as `mixing 'median'`."""
     return ", ".join(
         f"{registry.kind} {name!r}"
         for registry in _registries
@@ -333,11 +338,11 @@ class Registry(Generic[E]):
         self._entries[entry.name], self._origins[entry.name] = entry, (module, code)
 
     def is_taken(self, name: str) -> bool:
-        """Return whether this name has an entry that a new entry from another module must not replace."""
+        """Return whether `name` is already registered and must not be overridden from another module."""
         return all(self._entries.get(name) is not entry for entry in (None, self.own.get(name), *_replaceable))
 
     def is_builtin(self, name: str) -> bool:
-        """Return whether a name stands for a component of ddjax, rather than for one of a user."""
+        """Return whether `name` refers to a built-in component rather than to a user's component."""
         return name not in self or self[name] is self.own.get(name)
 
     @contextlib.contextmanager
@@ -391,7 +396,7 @@ class Registry(Generic[E]):
         """Parse a component's name and its colon-separated arguments, such as `random_regular:4`.
 
         Raises:
-          InputError: the name is unknown, or arguments are missing, too many or out of bounds.
+          InputError: the name is unknown, the number of arguments is wrong, or an argument is out of bounds.
         """
         name, colon, text = spec.partition(":")
         entry = self[name]

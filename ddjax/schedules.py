@@ -33,14 +33,14 @@ SCHEDULES: Registry[Entry] = Registry("schedule")
 
 
 class CompleteSchedule(Entry):
-    """Registry entry for an Optax schedule of a user, which has its own initial value.
+    """Registry entry for a user's Optax schedule, which sets its own initial step size.
 
-    As in Optax, a schedule of the learning rate counts optimizer steps instead of rounds.
+    When used for the learning rate, the schedule counts optimizer steps instead of rounds, as in Optax.
     """
 
 
 def is_complete_schedule(spec: str) -> bool:
-    """Return whether `spec` stands for an Optax schedule of a user."""
+    """Return whether `spec` names a user's Optax schedule."""
     return spec in SCHEDULES and isinstance(SCHEDULES[spec], CompleteSchedule)
 
 

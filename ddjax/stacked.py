@@ -81,22 +81,25 @@ def _map_present(function: Callable, *trees: PyTree) -> PyTree:
 
 
 def add(x: PyTree, y: PyTree) -> PyTree:
-    """Compute `x + y`. Each is one model or a stack of models, and a leaf that is `None` in either stays `None`."""
+    """Compute `x + y` for single or stacked models; a leaf that is `None` in either operand stays `None`."""
     return _map_present(jnp.add, x, y)
 
 
 def subtract(x: PyTree, y: PyTree) -> PyTree:
-    """Compute `x − y`. Each is one model or a stack of models, and a leaf that is `None` in either stays `None`."""
+    """Compute `x − y` for single or stacked models; a leaf that is `None` in either operand stays `None`."""
     return _map_present(jnp.subtract, x, y)
 
 
 def scale(factors: Any, x: PyTree) -> PyTree:
-    """Multiply `x` by a number, or each model of a stack `x` by its own entry of `factors` `[N]`."""
+    """Multiply `x` by `factors`: either one number, or an array `[N]` with one factor per model in the stack `x`."""
     return jax.tree.map(lambda leaf: expand_like(jnp.asarray(factors), leaf) * leaf, x)
 
 
 def weighted_sum(weights: jax.Array, x: PyTree) -> PyTree:
-    """Sum a stack `x` with `weights` `[N]`, in full precision even if models use a lower precision."""
+    """Compute the sum of the models in the stack `x`, weighted by `weights` `[N]`.
+
+    The sum is computed in full precision, even if the models use a lower precision.
+    """
     return jax.tree.map(lambda leaf: jnp.tensordot(weights, leaf, 1, precision=jax.lax.Precision.HIGHEST), x)
 
 
@@ -126,7 +129,7 @@ def flatten_stacked(x: PyTree) -> jax.Array:
 def unflatten_stacked(flat: jax.Array, x: PyTree) -> PyTree:
     """Undo `flatten_stacked`: split `flat` into a pytree with the structure and shapes of the stack `x`.
 
-    `flat` `[N, P]` gives a stack, and a vector `[P]` gives one model.
+    The result is a stack if `flat` has the shape `[N, P]`, and one model if it has the shape `[P]`.
     """
     leaves, structure = jax.tree.flatten(x)
     sizes = [math.prod(leaf.shape[1:]) for leaf in leaves]

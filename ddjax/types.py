@@ -54,8 +54,8 @@ class Problem(NamedTuple):
       known: `[N, R]` bool, the reference examples that device `n` has; `None` if each device has all examples.
       reference_labels: `[R]` or `[R, K]` targets of the reference examples, for an algorithm that learns from them;
         otherwise `None`, so that no algorithm can see them by mistake.
-      private_test: the local test sets, as inputs `[P, …]`, targets, and the index `[P]` of the device that is tested
-        on each example; `None` if there are no local test sets.
+      private_test: the local test sets of all devices, as a tuple of inputs `[P, …]`, targets and device indices `[P]`.
+        Each index says which device is tested on that example. `None` if there are no local test sets.
       new_devices: the examples of held-out devices, which take no part in training, in the format of `private_test`;
         `None` if there are no such devices.
       extra_test: inputs `[S, …]` and targets of an additional test set, on which every device is tested; `None` if
@@ -64,10 +64,10 @@ class Problem(NamedTuple):
       selected: result of client selection for the current round (see `simulation.selection`): the indices `[m]` of the
         selected devices, and the weights `[N]` of all devices in the server's average. `None` if the server draws
         devices uniformly.
-      timing: speeds of the devices under one hardware profile (`simulation.Timing`), if simulated time decides what is
-        learned, as in asynchronous algorithms; otherwise `None`.
-      triggered_test: test inputs with the trigger of a backdoor, and the labels that the attacker wants for them;
-        `None` without such an attack.
+      timing: speeds of the devices under one hardware profile (`simulation.Timing`). `None` unless the speeds affect
+        the training itself, as they do in asynchronous algorithms.
+      triggered_test: test inputs that contain a backdoor trigger, and the attacker's target labels for them; `None`
+        without a backdoor attack.
     """
 
     x: jax.Array
@@ -175,9 +175,10 @@ class Learner(NamedTuple):
         known.
       features: `(params, x [B, …]) → [B, D]`, the inputs of the last layer in evaluation mode; `None` if that layer is
         not dense.
-      training_outputs: `(params, x [B, …], key) → [B, K]`, the outputs in training mode, which `follow` differentiates.
-      returns_probabilities: `() → bool`, whether a call of the model has shown that it ends with a softmax or a
-        sigmoid, which `outputs` turns back into logits.
+      training_outputs: `(params, x [B, …], key) → [B, K]`, the outputs in training mode. The function `follow` computes
+        its loss from these outputs.
+      returns_probabilities: `() → bool`, whether the model ends with a softmax or a sigmoid; false until the model has
+        been called. For such a model, `outputs` converts the probabilities back into logits.
       training_decisions: `(params, x [B, …], key) → [B, K]`, the soft decisions in training mode.
     """
 
@@ -275,10 +276,11 @@ class Mixer(NamedTuple):
         not matter. A doubly stochastic matrix meets all of these requirements.
       needs: the mixer's requirements, as keys of `NEEDS`, such as `fixed_graph`.
       traits: further properties of the mixer, as keys of `TRAITS`, such as `linear`.
-      among: `(members) → Mixer`, a mixer for only the devices with the indices `members`; `None` if the same mixer
-        serves any subset of the devices.
-      rule: the aggregation rule of `mixing.inboxes.mixer_from_rule`, which a server can apply, too; otherwise `None`.
-      fewest: number of values, its own among them, that each device must combine.
+      among: `(members) → Mixer`, which restricts the mixer to the devices with the indices `members`; `None` if the
+        mixer works unchanged on any subset of the devices.
+      rule: the aggregation rule from which `mixing.inboxes.mixer_from_rule` built this mixer; `None` for other mixers.
+        A server can also apply this rule.
+      fewest: minimum number of values that each device must combine, including its own value.
     """
 
     init: Callable[[PyTree, int], MixerState]
@@ -342,7 +344,8 @@ class Algorithm(NamedTuple):
         - `shared`: names of the state's global fields, such as the server's parameters; `round` need not be listed. All
           other fields are per device, and their leaves must be `[N, …]`. If a device misses a round (see
           `networks.Faulty`), its entries in the per-device fields stay unchanged.
-        - `devices`: `(state) →` the devices' personalized models, as in the field `devices`, if the state lacks it.
+        - `devices`: function that computes the devices' personalized models from the state, in the format of
+          `state.devices`. It is for states that have no field `devices`.
         - ddjax itself sets `average` (the averaged model), `population` (the devices' learners) and `scored` (a mask of
           the devices to evaluate), and uses them for evaluation (see `simulation.metrics` and `simulation.personal`).
     """

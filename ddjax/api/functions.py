@@ -59,13 +59,14 @@ def train(
     Every flag of the command is a keyword argument. The following keywords also accept Python objects:
 
     - `dataset`: arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`, a DataFrame (with `target_column`), a dataset
-      of PyTorch, Hugging Face or ddjax, or a DataLoader. Lists and dictionaries hold one dataset per device, and
-      `{"train": …, "test": …}` holds splits; either may contain the other.
+      of PyTorch, Hugging Face or ddjax, or a DataLoader. To give each device its own dataset, pass a list or a
+      dictionary of datasets. To give splits, pass `{"train": …, "test": …}`. The two forms can be nested in either
+      order.
     - `models`: a PyTorch or Flax NNX class, a function that constructs a model, or a PyTorch module. With a list of
       models, the devices are divided evenly among them, and `{model: count}` gives each model its number of devices.
     - `optimizer` and `server_optimizer`: an Optax optimizer such as `optax.adam(0.01)`, or a function that takes the
       learning rate and returns an optimizer.
-    - `learning_rate`: an Optax schedule, which counts rounds.
+    - `learning_rate`: an Optax schedule, which counts optimizer steps.
     - `topology`: a NetworkX graph, whose nodes in sorted order are the devices.
     - `mixing`: a `Mixer`.
 
@@ -144,12 +145,12 @@ class _Reporter(Reporter):
 def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> "pd.DataFrame":
     """Train with every combination of the listed values of the settings, as the command `ddjax sweep` does.
 
-    The keywords are those of `train`, but a list gives several values to try. A nested list is one value, with the
-    meaning that it has in `train`. For example, `models=["mlp", ["mlp", Net]]` compares a run in which all devices have
-    `mlp` with a run in which the devices are divided between `mlp` and `Net`. Files are written only if you set
-    `output_dir`; repeating the call then resumes the sweep. After an interrupt, the function returns the finished runs
-    with a warning, or re-raises `KeyboardInterrupt` if there are no results yet. Runs that fail or diverge cause a
-    warning, too.
+    The keywords are those of `train`, but a list gives several values to try. An inner list counts as one value, and
+    means the same as that list does in `train`. For example, `models=["mlp", ["mlp", Net]]` compares a run in which all
+    devices have `mlp` with a run in which the devices are divided between `mlp` and `Net`. Files are written only if
+    you set `output_dir`; repeating the call then resumes the sweep. After an interrupt, the function returns the
+    finished runs with a warning, or re-raises `KeyboardInterrupt` if there are no results yet. Runs that fail or
+    diverge cause a warning, too.
 
     Args:
       *positional: not accepted; every setting is a keyword.
@@ -202,11 +203,11 @@ def report(*results: Any, x: str = "", target_accuracy: float | Sequence[float] 
     """Compare runs over their seeds, in tables and figures that are ready for a paper.
 
     Args:
-      *results: tables that `sweep` returned, runs that `train` returned, the folders of either, or lists of these. A
-        run that occurs several times counts once. You may filter the rows of a table first.
+      *results: tables that `sweep` returned, runs that `train` returned, folders of sweeps or runs, or lists of these.
+        A run that occurs several times counts once. You may filter the rows of a table first.
       x: numeric setting whose values become the columns of the table and the panels of a figure; by default, the number
         of devices if it varies, and otherwise the first numeric setting that does.
-      target_accuracy: mean accuracies; the report gives the traffic needed to reach each.
+      target_accuracy: target values of the mean accuracy; the report gives the traffic needed to reach each target.
 
     Returns:
       A `Report`, which a notebook displays. Its methods `table`, `latex`, `markdown` and `figure` return one table or

@@ -1,4 +1,4 @@
-"""Types of the keywords of `ddjax.train` and `ddjax.sweep`; `Settings` and `SweepSettings` have their defaults."""
+"""Types of the keywords of `ddjax.train` and `ddjax.sweep`; the defaults are in `Settings` and `SweepSettings`."""
 
 from collections.abc import Sequence
 from os import PathLike

@@ -65,7 +65,9 @@ def errors_in_keywords() -> Iterator[None]:
 
 
 def read_keywords(keywords: Mapping[str, Any], sweeping: bool) -> GivenSettings:
-    """Convert the keyword arguments of `train` or `sweep` into settings, which carry the Python objects among them.
+    """Convert the keyword arguments of `train` or `sweep` into settings.
+
+    If an argument is a Python object, such as a model class, the setting keeps that object (see `BoundSpec`).
 
     Args:
       keywords: keyword → value; `None` stands for the default.

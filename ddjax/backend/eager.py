@@ -1,4 +1,4 @@
-"""Execution without compilation, in which a user's functions see real arrays."""
+"""Eager execution (without compilation), in which a user's functions receive concrete arrays instead of tracers."""
 
 import contextlib
 import io
@@ -18,7 +18,7 @@ def is_eager() -> bool:
 
 @contextlib.contextmanager
 def mute_debugging() -> Iterator[None]:
-    """Ignore `print` and `breakpoint` inside this `with` block, in which a user's code runs only as a rehearsal."""
+    """Suppress `print` and `breakpoint` inside this `with` block, for extra calls of user code such as shape checks."""
     hook, sys.breakpointhook = sys.breakpointhook, lambda *arguments, **options: None
     try:
         with contextlib.redirect_stdout(io.StringIO()):
@@ -28,7 +28,7 @@ def mute_debugging() -> Iterator[None]:
 
 
 def infer_shapes(function: Callable, *arguments: Any) -> Any:
-    """Return the shapes of a function's results: by tracing it or, without compilation, by calling it."""
+    """Return the shapes of a function's results; the function is traced, or called if compilation is switched off."""
     if not is_eager():
         return jax.eval_shape(function, *tree_shapes(arguments))
     with mute_debugging():
@@ -36,7 +36,11 @@ def infer_shapes(function: Callable, *arguments: Any) -> Any:
 
 
 def call_on_values_first(function: Callable, *arguments: Any) -> Any:
-    """Call a function that is being differentiated; without compilation, let it see its arguments' values first."""
+    """Call a function that is being differentiated, so that a user can still inspect its arguments.
+
+    If compilation is switched off, the function is called twice. The first call receives concrete values, for
+    debugging. The second call is differentiated, and its `print` and `breakpoint` calls are suppressed.
+    """
     if not is_eager():
         return function(*arguments)
     function(*jax.lax.stop_gradient(arguments))

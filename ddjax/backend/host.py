@@ -78,7 +78,10 @@ def cache_folder() -> Path | None:
 
 
 def is_private(status: os.stat_result) -> bool:
-    """Return whether no other user can write to a file or folder; a group that holds only this user is no obstacle."""
+    """Return whether the current user is the only one who can write to a file or folder.
+
+    Write permission for the group is accepted if this user is the group's only member.
+    """
     if not hasattr(os, "geteuid"):  # Windows
         return True
     import grp

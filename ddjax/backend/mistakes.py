@@ -1,4 +1,4 @@
-"""Explanations of the mistakes that users of PyTorch make in code that JAX traces."""
+"""Error messages that explain the typical mistakes of PyTorch users in JAX-traced code."""
 
 import contextlib
 import itertools
@@ -49,7 +49,7 @@ _ADVICE = {
 
 
 def is_users_file(path: str) -> bool:
-    """Return whether code belongs neither to ddjax, nor to Python, nor to an installed package."""
+    """Return whether `path` is a user's file, rather than part of ddjax, Python or an installed package."""
     return not (path.startswith((*_LIBRARIES, "<frozen")) or "site-packages" in path)
 
 
@@ -60,13 +60,13 @@ def locate_function(function: Callable) -> str:
 
 
 def find_users_frames(error: BaseException) -> list[tuple[FrameType, int]]:
-    """List the frames of an error's traceback that run a user's code, each with its line, from the outermost."""
+    """List `(frame, line number)` for each frame of user code in an error's traceback, outermost first."""
     frames = traceback.walk_tb(error.__traceback__)
     return [(frame, line) for frame, line in frames if is_users_file(frame.f_code.co_filename)]
 
 
 def quote_line(path: str, line: int) -> str:
-    """Return the name of a file, the number of a line and its code, for an error message."""
+    """Format a source line for an error message, with its file name, line number and code."""
     code = linecache.getline(path, line).strip()
     return f"{Path(path).name}, line {line}" + (f", `{code}`" if code else "")
 
@@ -75,7 +75,7 @@ def quote_line(path: str, line: int) -> str:
 def explain_mistakes() -> Iterator[None]:
     """Turn an error in a user's code into an `InputError` that names the line, the cause and what to write instead.
 
-    Without compilation, the error keeps its type and traceback, and gets this text as a note.
+    If compilation is switched off, the original error is raised instead, with the explanation added as a note.
     """
     try:
         yield
@@ -114,7 +114,7 @@ def _explain_loop(frames: list[tuple[FrameType, int]]) -> str:
 
 
 def check_repeatable(first: Any, second: Any) -> None:
-    """Raise `InputError` if two traces (closed jaxprs) of one function differ, which shows that it is not pure."""
+    """Raise `InputError` if a function is impure, that is, if two of its traces (closed jaxprs) differ."""
     constants = zip(first.jaxpr.constvars, first.consts, second.consts, strict=False)
     changed = {variable for variable, a, b in constants if not _is_equal(a, b)}
     if (place := _locate_difference(first.jaxpr, second.jaxpr, changed)) is not None:

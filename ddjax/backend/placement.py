@@ -121,7 +121,7 @@ def as_flat_examples(x: Any) -> Examples:
 
 
 def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
-    """Collect the examples of `C` selected devices, each on the shard that will simulate the device.
+    """Gather the examples of each of `C` selected devices onto the shard that will simulate that device.
 
     Only examples that lie on another shard are sent, one device at a time. Few examples move if the devices are in
     ascending order.

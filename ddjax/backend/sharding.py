@@ -72,7 +72,7 @@ def stacked_shardings(mesh: Mesh, tree: PyTree) -> PyTree:
 
 
 def replicate_stacked(tree: PyTree) -> PyTree:
-    """Copy arrays `[N, …]`, which have one row per simulated device, in full to every accelerator of the current mesh.
+    """Replicate stacked arrays `[N, …]` (one row per simulated device) on every accelerator of the current mesh.
 
     This is needed, for example, before a loop over the devices.
     """

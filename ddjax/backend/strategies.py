@@ -20,8 +20,8 @@ class Chip(NamedTuple):
     Attributes:
       flops: floating-point operations per second in matrix multiplications at full float32 precision.
       bandwidth: bytes per second that the memory of the chip reads or writes.
-      gather: cost per neighbour of mixing with the `gather` strategy (a guess). The unit is one pass through memory
-        over the values of all devices.
+      gather: cost of the mixing strategy `gather`, per neighbour (a guess). A cost of 1 is the time for one pass over
+        the values of all devices in memory.
       shift: cost per neighbour of the `shift` strategy, in the same unit. On a TPU, it is 2, because a cyclically
         shifted array consists of two slices, and each slice costs a pass over the whole array.
     """
@@ -77,8 +77,8 @@ def choose_convolution_strategy(platform: str) -> str:
 
     The third strategy, `products`, uses matrix multiplications. On a CPU, `native` takes 10 to 60 times as long as
     `products`. On a GPU, `native` uses cuDNN, as PyTorch does; `products` would move twice as many bytes, and be
-    memory-bound. On a TPU, `products` takes twice as long as `native`, and with 16 or 32 channels, either strategy uses
-    at most a quarter of the matrix unit.
+    memory-bound. On a TPU, `products` takes twice as long as `native`. With 16 or 32 channels, both strategies use at
+    most a quarter of the TPU's matrix unit.
     """
     return "kernels" if platform == "cpu" else "native"
 

@@ -84,7 +84,10 @@ def add_search_defaults(command_line: CommandLine) -> CommandLine:
 
 
 def format_assumed_flags(cells: Sequence[SweepRun], metric: str, limits: Limits, flag_names: frozenset[str]) -> str:
-    """List the assumed values of project flags, such as `--dataset`, that the user did not give in `flag_names`."""
+    """List the values that are assumed for omitted flags that describe the project, such as `--dataset`.
+
+    `flag_names` contains the names of the flags that the user gave.
+    """
     settings = cells[0].settings
     values = {name: getattr(settings, name) for name in _PROJECT if any(run.values[name] for run in cells)}
     values |= {"partition": settings.partition or TASKS[metric].partition}

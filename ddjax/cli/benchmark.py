@@ -6,9 +6,9 @@
 
 The command prints a row for each combination of the comma-separated values and writes all rows as JSON. It measures
 each row in a fresh process, on random data, with the compiled loop of `ddjax train`. Each measurement is repeated, and
-one repeat runs as many rounds as fit into `--seconds`. A *device-step* is one round of one device: one optimizer step
-and, with distillation and D-SGD, the device's share of the mixing. The workload `evaluation` (`--work=evaluation`) does
-not train. It evaluates all devices on `--test_examples` examples and the reference set.
+one repeat runs as many rounds as fit into `--seconds`. A *device-step* is one round of one device. It consists of one
+optimizer step and, for distillation and D-SGD, also of the device's share of the mixing. The workload `evaluation`
+(`--work=evaluation`) does not train. It evaluates all devices on `--test_examples` examples and the reference set.
 
 - `us_per_device_step`: median over the repeats, in microseconds; `us_per_device_step_repeats` lists all repeats.
 - `seconds_compile`: time to trace and compile the loop over rounds. For the workload `evaluation`, it is the time of
@@ -17,8 +17,8 @@ not train. It evaluates all devices on `--test_examples` examples and the refere
   device.
 - `flops_per_second`, `bytes_per_second`: useful FLOPs and minimum memory traffic (see `workloads.device_step_costs`).
 - `peak_flops_per_second`, `peak_bytes_per_second`: rates of a large matrix multiplication and of a large copy (bytes
-  read plus bytes written), measured after the workload, in the same process, on all of JAX's devices. A workload that
-  fits into cache may exceed `peak_bytes_per_second`.
+  read plus bytes written). Both are measured on all of JAX's devices, after the workload and in the same process. A
+  workload that fits into cache may exceed `peak_bytes_per_second`.
 - `peak_memory_bytes`: peak memory of the process up to the first repeat, including libraries and compilation; on a GPU,
   peak memory of the arrays.
 - `ratio_to_parts`: time of a distillation round divided by the total time of its two main computations, timed

@@ -71,8 +71,8 @@ def describe_signal(number: int) -> str:
 def handle_signals(script: str, ends: bool, second_raises: bool = False) -> Iterator[None]:
     """Let a signal end a command cleanly.
 
-    The signal raises `Interrupted` or, if the command polls `pending_signal`, makes that function return the number of
-    the signal.
+    By default, the signal raises `Interrupted`. If the command polls `pending_signal`, that function returns the number
+    of the signal instead.
 
     Ignored signals stay ignored, as under nohup. Outside the main thread, this function changes nothing.
 

@@ -60,7 +60,7 @@ class Pace:
         run.first, run.share = run.first or (moment, share), share
 
     def end(self, name: str, moment: float, ran: bool) -> None:
-        """Record that a run has ended; its duration enters the speed estimate only if it finished (`ran`)."""
+        """Record that a run has ended; its duration enters the speed estimate only if the run completed (`ran`)."""
         run = self._running.pop(name)
         if ran:
             self._measured.append((self._works[name], moment - run.begun))

@@ -102,10 +102,10 @@ def renamed_parameters(**names: str) -> Callable[[Decorated], Decorated]:
 def with_legacy_fields(**names: str) -> Callable[[Decorated], Decorated]:
     """Return a class decorator that keeps the deprecated attributes and fields of a class working.
 
-    They are looked up under the name of the class in `_ATTRIBUTES` and `fields.FORMER`.
+    The deprecated names are looked up under the name of the class in `_ATTRIBUTES` and `fields.FORMER`.
 
     Args:
-      **names: renamed parameters of its constructor, as in `renamed_parameters`.
+      **names: renamed parameters of the class's constructor, as in `renamed_parameters`.
     """
 
     def decorate(cls: Any) -> Any:
@@ -153,7 +153,7 @@ _MAKERS = ("MixerEntry", "ModelEntry")  # whose `build` is the function of 0.1; 
 
 
 def call_entry(entry: Any, *args: Any, **kwargs: Any) -> Any:
-    """Call a registry entry as if it were a function, as it was in ddjax 0.1, and emit a deprecation warning."""
+    """Call a registry entry like a function, with a deprecation warning; in ddjax 0.1, entries were functions."""
     makes = type(entry).__name__ in _MAKERS
     message = f"a {type(entry).__name__} is no function; call `build{'' if makes else '()'}(…)` of {entry.name!r}"
     warnings.warn(message, DeprecationWarning, stacklevel=2)

@@ -1,4 +1,4 @@
-"""Backward compatibility for class fields from earlier releases, which other fields have since replaced."""
+"""Backward compatibility for class fields that have been replaced since earlier releases."""
 
 import functools
 import inspect

@@ -1,4 +1,4 @@
-"""Table that maps the names that functions, classes and constants had in commit 1987c40 to their current names."""
+"""Table from the old names of functions, classes and constants (as of commit 1987c40) to their current names."""
 
 # Module then → name then → name today. A name with a dot lies in another module than `moved.MODULES` says.
 NAMES: dict[str, dict[str, str]] = {

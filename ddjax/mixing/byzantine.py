@@ -21,13 +21,14 @@ class HonestStatistics(NamedTuple):
     """What a Byzantine device knows about the values that the honest devices send in a round.
 
     Attributes:
-      mean: their mean, an array of the shape that one device sends.
+      mean: mean of the honest values, with the shape of one device's message.
       std: their coordinate-wise standard deviation.
       round: `[]` number of earlier rounds in which messages were sent.
       senders: number of devices that send a message, honest or not.
       liars: `[]` number of Byzantine devices among the senders.
       value: what the Byzantine device would send if it were honest.
-      start: the server's parameters from which it has trained; `None` unless the messages are updates of these.
+      start: the server's parameters from which the Byzantine device started its local training; `None` unless the
+        messages are locally trained versions of the server's parameters.
     """
 
     mean: jax.Array
@@ -67,8 +68,9 @@ class AttackEntry(Entry):
         mass then goes to the class with the largest value.
       relabel: `(labels [M], K) → labels`, for a data poisoning attack. The Byzantine devices then follow the algorithm,
         but train on the new labels. For such an attack, `build` returns `None`.
-      trigger: `(x [M, …]) → x`, which stamps the trigger of a backdoor on a NumPy array. The Byzantine devices then
-        stamp every second example of theirs, and label it as the first class. `build` may return `None`.
+      trigger: `(x [M, …]) → x`, which adds a backdoor trigger to a NumPy array of inputs. Each Byzantine device then
+        adds the trigger to every second one of its examples, and labels these examples as the first class. `build` may
+        return `None`.
     """
 
     arguments: tuple[Argument, ...] = (Argument("FRACTION", number_in_range(0, 0.49)),)
@@ -156,9 +158,10 @@ def backdoor_attack(share: float, boost: float = 1.0) -> Attack | None:
 
 
 def stamp_corner(x: np.ndarray) -> np.ndarray:
-    """Set a square in the last corner of each image to the largest value in `x`, as in BadNets (Gu et al. 2017).
+    """Add a backdoor trigger: a square in the bottom right corner of each image, as in BadNets (Gu et al. 2017).
 
-    The square's side is an eighth of the image's, but at least 2 pixels. In vectors, the last 4 features are set.
+    The square's pixels are set to the largest value in `x`. Its side is an eighth of the image's shorter side, but at
+    least 2 pixels. If the inputs are vectors, their last 4 features are set to this value instead.
 
     Raises:
       InputError: the inputs are token ids.
@@ -194,8 +197,8 @@ def apply_attack(
     """Apply the attack `lie` to the messages `x` `[m, …]`; the mask `liars` `[m]` marks the Byzantine senders.
 
     The attack is given the mean and standard deviation of the honest senders' values. If no sender is honest, these
-    statistics are computed from the Byzantine devices' own values. `starts` `[m, …]` holds the parameters from which
-    the senders have trained, if the messages are updates of these.
+    statistics are computed from the Byzantine devices' own values. If the messages are locally trained parameters,
+    `starts` `[m, …]` holds the parameters from which each sender started its training.
 
     Raises:
       InputError: the attack sends a different value to each receiver.

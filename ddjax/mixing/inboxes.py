@@ -1,4 +1,4 @@
-"""Mixers that are defined by an aggregation rule for the inbox of one device: the messages that it receives."""
+"""Mixers that apply an aggregation rule to each device's inbox, that is, to the messages that the device receives."""
 
 from collections.abc import Callable
 from typing import Any

@@ -16,9 +16,9 @@ def krum(byzantine: int = 1, count: int = 1) -> Mixer:
 
     A device has `n` values: its own and those that it receives. The score of a value is the sum of its squared
     distances to the `n − f − 2` nearest other values. The result is the mean of the `m` values with the lowest scores:
-    Krum for `m = 1`, and otherwise Multi-Krum. The paper's guarantee needs `n > 2 f + 2`, so algorithms refuse a
-    graph with fewer neighbours. If lost messages leave `n − f − 2 < 1`, the score is the squared distance to the
-    nearest other value.
+    Krum for `m = 1`, and otherwise Multi-Krum. The paper's guarantee needs `n > 2 f + 2`, so algorithms reject a graph
+    in which a device has too few neighbours for this condition. If so many messages are lost that `n − f − 2 < 1`, the
+    score is the squared distance to the nearest other value.
 
     Args:
       byzantine: `f`, the number of Byzantine senders to tolerate.

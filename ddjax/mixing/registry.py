@@ -15,7 +15,10 @@ FAULTS = ("message_loss", "churn", "participation", "training_rates")
 
 
 def with_link_rates(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Append `link_rates` to `names`, the settings that an algorithm or mixer uses, if they include `topology`."""
+    """Append `link_rates` to `names` if it contains `topology`.
+
+    `names` lists the settings that an algorithm or mixer uses.
+    """
     return (*names, "link_rates") if "topology" in names else names
 
 

@@ -89,9 +89,10 @@ def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Call
     """Make the function that applies an attack and a robust aggregation rule to the messages that a server receives.
 
     The function is stored as `Population.heard`, and has the signature
-    `(key, round, x, reached, senders=slice(None)) → x`. Its argument `x` contains the messages `[m, …]` that the
-    devices `senders` would send if all were honest, and `reached` `[N]` marks the devices that the server reaches
-    (`None` for all). The server then averages the returned messages.
+    `(key, round, x, reached, senders=slice(None), starts=None) → x`. Its argument `x` contains the messages `[m, …]`
+    that the devices `senders` would send if all were honest, and `reached` `[N]` marks the devices that the server
+    reaches (`None` for all). `starts` is as in `byzantine.apply_attack`. The server then averages the returned
+    messages.
 
     Args:
       lie: the attack, as in `byzantine.AttackEntry`.
@@ -121,7 +122,11 @@ def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Call
 
 
 def hear_updates(heard: Callable[..., PyTree], *arguments: Any, starts: PyTree) -> PyTree:
-    """Call `Population.heard` on parameters that were trained from `starts`, and pass these on if it takes them."""
+    """Call the function `heard` (see `Population.heard`) on the devices' locally trained parameters.
+
+    `starts` holds the parameters from which the devices started their training. It is passed to `heard` only if that
+    function has a parameter named `starts`.
+    """
     return heard(*arguments, **{"starts": starts} if "starts" in inspect.signature(heard).parameters else {})
 
 

@@ -18,8 +18,8 @@ def trimmed_mean(trimmed: int) -> Mixer:
 
     In each coordinate, a device sorts its own value together with the values that it receives. It drops the `trimmed`
     largest and the `trimmed` smallest values, and averages the rest with equal weights. Algorithms refuse a graph on
-    which no value would remain. If lost messages have this effect, the device trims fewer values, as in the code of He,
-    Karimireddy, Jaggi (2022); the result is then the median.
+    which no value would remain. If no value would remain because messages were lost, the device trims fewer values, as
+    in the code of He, Karimireddy, Jaggi (2022); the result is then the median.
 
     Args:
       trimmed: number of values to leave out at each end.

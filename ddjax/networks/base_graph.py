@@ -62,9 +62,9 @@ def simple_base(nodes: Sequence[int], k: int) -> list[Links]:
 
     Write the number of nodes in base `k + 1`. Each nonzero digit, starting with the most significant, defines a subset
     of the nodes, called a part. For a digit `a` at position `p`, the part consists of `a` sections, each with
-    `(k + 1)^p` nodes. First, the nodes of each part average their values. Then each part in turn links every node of
-    the later parts to one node in each of its own sections, so that the mean over each section is the overall mean.
-    Finally, the nodes of each section average their values.
+    `(k + 1)^p` nodes. First, the nodes of each part average their values. Then the parts take turns. In the turn of a
+    part, every node of the later parts is linked to one node in each section of this part. Afterwards, the mean over
+    each of these sections equals the overall mean. Finally, the nodes of each section average their values.
     """
     if _fewest_factors(len(nodes), k + 1) is not None:
         return hyper_hypercube(nodes, k)

@@ -16,7 +16,7 @@ _RATES = 4  # number of the random stream of a run from which rates are drawn
 
 
 class FaultyRound(NetworkRound):
-    """Communication graph of one round, with an extra pytree leaf that marks the devices that the server reaches."""
+    """Communication graph of one round, plus a mask (an extra pytree leaf) of the devices that the server reaches."""
 
     _reached: jax.Array
 
@@ -46,10 +46,11 @@ class Faulty(Network):
     `message_loss`. Then the messages in both directions are sent, but do not arrive. Devices that are offline or not
     sampled send and receive nothing, do not train, and keep their state.
 
-    A receiver adds the weight of each message that it misses to its own weight, so rows of `W` still sum to 1. As links
-    fail in both directions, a symmetric matrix stays doubly stochastic, and mixing preserves the mean. On a directed
-    graph, lost messages change the mean. Set `by_sender` for column-stochastic matrices, as in push-sum. A sender that
-    gets no acknowledgement then adds the link's weight to its own, so columns still sum to 1, and no mass is lost.
+    If a message is lost, the receiver adds the message's weight to its own weight, so the rows of the mixing matrix `W`
+    still sum to 1. Because links fail in both directions, a symmetric matrix stays doubly stochastic, and mixing
+    preserves the mean. On a directed graph, lost messages change the mean. Set `by_sender` for column-stochastic
+    matrices, as in push-sum. A sender that gets no acknowledgement then adds the link's weight to its own, so columns
+    still sum to 1, and no mass is lost.
 
     Attributes:
       inner: the topology without faults.
@@ -59,7 +60,7 @@ class Faulty(Network):
         always online.
       participation: fraction in (0, 1] of the devices that are sampled in each round. The number of devices is rounded
         down, but is at least 1. A device is *present* if it is both sampled and online.
-      by_sender: whether the sender of a lost message keeps its weight.
+      by_sender: whether the weight of a lost message goes to its sender instead of its receiver.
       present: `[N]` bool, the devices that are present in this round; `None` if all are. `Simulation` draws this mask.
       training_rates: `[N]` probability that a present device trains in a round. A device that does not train still
         sends and mixes. `None` if all devices train.
@@ -109,7 +110,7 @@ class Faulty(Network):
 
     @property
     def keeps_mean(self) -> bool:  # type: ignore[override]
-        """Whether mixing preserves the mean over devices: the matrices are symmetric, or senders keep lost weights."""
+        """Whether mixing preserves the mean over devices, as it does with symmetric matrices or with `by_sender`."""
         if self.inner.loses_messages and not self.inner.keeps_mean:
             return False
         return self.by_sender or all_symmetric(self.sample_matrices())
@@ -211,7 +212,7 @@ def check_faultless(network: Network, reason: str) -> None:
 def check_no_training_rates(network: Network) -> None:
     """Raise `InputError` if a topology has `training_rates`, with which a device may send without training.
 
-    An algorithm calls this check if it needs more from local training than the resulting parameters.
+    An algorithm calls this check if it uses results of local training other than the trained parameters.
     """
     if network.training_rates is not None:
         raise InputError("this algorithm needs every sending device to train; leave out training_rates")

@@ -67,9 +67,10 @@ class Inboxes(NamedTuple):
 class Network(abc.ABC):
     """Communication topology of the devices: the pytree in `Problem.network`.
 
-    To add a time-varying topology, subclass it as a JAX dataclass, and register a function
-    `(request, *arguments) → Topology` by `TopologyEntry(name, function, whole=True)`. A subclass with sparse matrices
-    also overrides `sent_by_device`, `received_by_device` and `ends`.
+    To add a time-varying topology, write a subclass of `Network` that is a JAX dataclass. Then write a function
+    `(request, *arguments) → Topology` that builds the topology, and register it with
+    `TopologyEntry(name, function, whole=True)`. A subclass with sparse matrices also overrides `sent_by_device`,
+    `received_by_device` and `ends`.
 
     Attributes:
       changes: whether rounds may have different graphs.
@@ -162,8 +163,8 @@ class MixingMatrix(Network):
     def thinned(self, mask: jax.Array, by_sender: bool = False) -> "MixingMatrix":
         """Return the matrix without the links for which the per-link `mask` is 0.
 
-        A receiver adds the weights of these links to its own weight, so rows still sum to 1. With `by_sender`, the
-        sender does so, and columns still sum to 1.
+        The weight of each removed link is added to the receiver's own weight, so rows still sum to 1. With `by_sender`,
+        it is added to the sender's own weight instead, so columns still sum to 1.
         """
 
     def pairs(self) -> tuple[jax.Array, jax.Array]:

@@ -12,8 +12,9 @@ from ddjax.networks.network import MixingMatrix
 class Relays(NamedTuple):
     """Relay paths between a subset of the devices (the *members*) and the first member (the *root*).
 
-    Toward the root, a member's message travels along a shortest path until it reaches the next member, its *parent*.
-    Away from the root, a device receives one copy of the root's message and may forward it to several others.
+    A member's message travels along a shortest path toward the root until it reaches another member, which is called
+    the sender's *parent*. In the opposite direction, a device receives one copy of the root's message and may forward
+    it to several other devices.
 
     Attributes:
       parents: `[n]` the parent of each member, as an index into the list of members; 0 for the root.

@@ -76,7 +76,7 @@ def largest_consensus_step_size(matrices: Matrices) -> float:
 
 
 def gershgorin_step_size(matrices: Matrices) -> float:
-    """Compute `2 min_n W_nn`, a bound below which every consensus step size is stable for row-stochastic matrices.
+    """Compute the bound `2 min_n W_nn`; for row-stochastic matrices, every consensus step size below it is stable.
 
     The bound remains valid if weight moves onto the diagonal, as it does when messages are lost.
     """

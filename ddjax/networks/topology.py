@@ -2,8 +2,8 @@
 
 An edge `m → n` of a directed graph means that `m` sends to `n`, and `W[n, m]` is the weight that `n` gives to what it
 receives from `m`. Consensus on the average needs a doubly stochastic matrix on a strongly connected graph. Push-sum
-needs a column-stochastic matrix. Mixing that need not reach the average, such as gossip, needs only a row-stochastic
-matrix.
+needs a column-stochastic matrix. A row-stochastic matrix is enough for mixers that do not have to reach the average,
+such as gossip.
 """
 
 import dataclasses
@@ -186,7 +186,10 @@ def build_topology(
 
 
 def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
-    """Build the ring of an algorithm without neighbours, without the half second that NetworkX takes to load."""
+    """Build a placeholder ring for an algorithm that does not use the graph.
+
+    This function avoids importing NetworkX, which takes half a second.
+    """
     if devices < 3 or (product and product not in PRODUCTS):
         return build_topology("ring", devices, "", 0, stochastic, product)
     offsets, degrees = [1 - devices, -1, 1, devices - 1], np.full(devices, 2.0)

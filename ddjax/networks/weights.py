@@ -57,8 +57,7 @@ def mixing_matrix(graph: "nx.Graph", weights: str = "") -> scipy.sparse.csr_arra
       weights: name of the rule in `MIXING_WEIGHTS` that computes the weights; empty for `default_weights(graph)`.
 
     Raises:
-      InputError: if the rule is unknown, or if it is meant to give a doubly stochastic matrix but does not on this
-        graph.
+      InputError: if the rule is unknown, or if a rule for doubly stochastic matrices cannot produce one on this graph.
 
     Examples:
       >>> from ddjax.networks import build_graph, mixing_matrix

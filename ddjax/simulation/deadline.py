@@ -21,9 +21,10 @@ def with_deadline(
 ) -> Algorithm:
     """Wrap an algorithm so that its server ends a round at a deadline, or when enough devices have answered.
 
-    The server ignores all later answers (Bonawitz et al., MLSys 2019). A late device completes its job, whose bytes and
-    energy count, but it can be drawn again at once. The server sends uncompressed models, because a late device may
-    have missed the last one. `Problem.timing` gives the speeds of the devices.
+    The server ignores all later answers (Bonawitz et al., MLSys 2019). A late device still completes its job, and the
+    job's traffic and energy are counted. The device can nevertheless be drawn again in the next round. The server sends
+    uncompressed models, because a late device may have missed the previous model. `Problem.timing` gives the speeds of
+    the devices.
 
     Args:
       algorithm: must draw its clients with `fedavg.draw_clients`. Its state gets the additional field `activity`.

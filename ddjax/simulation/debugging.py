@@ -1,4 +1,4 @@
-"""A simulation without compilation, in which a user's hooks see real arrays."""
+"""Simulation without compilation, in which a user's hooks receive concrete arrays instead of JAX tracers."""
 
 import contextlib
 import traceback
@@ -16,10 +16,11 @@ from ddjax.types import Problem
 
 
 class EagerSimulation(Simulation):
-    """Simulation that runs each operation of a round at once, one device after another, on a single accelerator.
+    """Simulation that runs eagerly (without compilation), one device after another, on a single accelerator.
 
     `print`, `breakpoint` and Python's control flow therefore work in a user's hooks. The results are those of
-    `Simulation` up to rounding. `advance` raises an `InputError` that names the first NaN.
+    `Simulation` up to rounding. If a round produces a NaN, `advance` raises an `InputError` that says where the first
+    NaN was computed.
     """
 
     def __init__(self, *arguments: Any, **options: Any):

@@ -25,14 +25,15 @@ _SAMPLE = 8  # examples from which the memory of an evaluation is estimated
 class Measures(NamedTuple):
     """Result of one evaluation of all devices.
 
-    Ensemble score and disagreement cover only the *scored* devices: all that are not Byzantine.
+    The ensemble score and the disagreement cover only the *scored* devices, that is, those that are not Byzantine.
 
     Attributes:
       score: `[N]` metric of each device on the test set: accuracy, or the mean of `‖f(x) − y‖²`; NaN for a Byzantine
         device.
       ensemble_score: `[]` metric of the mean soft decision of the scored devices on the test set.
-      disagreement: `[]` mean of `‖s_n(x) − s̄(x)‖²`, the squared distance between a device's soft decision and the mean
-        soft decision, over scored devices and reference examples. Without a reference set, the test examples are used.
+      disagreement: `[]` squared distance `‖s_n(x) − s̄(x)‖²` between a device's soft decision and the mean soft
+        decision, averaged over scored devices and reference examples. Without a reference set, the test examples are
+        used.
       finite: `[N]` whether a device has finite scores on all test sets, and finite squared soft decisions on the
         reference set.
       private_score: `[N]` metric of each device on its local test set (`Problem.private_test`), NaN for a Byzantine
@@ -128,7 +129,8 @@ def evaluate_devices(
 def class_weights(y: Any) -> Any:
     """Return a weight for each label in `y` `[T]`, such that all classes have the same total weight.
 
-    The weights sum to 1. Regression targets give `None`, and labels given as a `jax.ShapeDtypeStruct` give a shape.
+    The weights sum to 1. For regression targets, the result is `None`. If `y` is a `jax.ShapeDtypeStruct`, so is the
+    result.
     """
     if infer_task(y) is not CLASSIFICATION:
         return None
@@ -169,7 +171,7 @@ def score_local_test_sets(
 
 
 def decisions_per_example(predict: Callable[[jax.Array], jax.Array], x: jax.Array) -> int:
-    """Count the soft decisions that all devices together compute for one example, to size evaluation batches.
+    """Count the soft decisions that all devices compute for one example; the evaluation batch size depends on it.
 
     A soft decision over many classes takes more memory, so it counts once per `_CLASSES` classes.
     """

@@ -46,7 +46,10 @@ def personalize(population: Population, key: jax.Array, state: Any, problem: Pro
 
 
 def view_models(algorithm: Algorithm, state: Any) -> Any:
-    """Return `state` or, if the algorithm derives personalized models from it, an object with these as `devices`."""
+    """Return an object that holds the algorithm's models; usually this is `state` itself.
+
+    If the algorithm derives personalized models from `state`, the result has these models in its attribute `devices`.
+    """
     derive = algorithm.extras.get("devices")
     return SimpleNamespace(devices=derive(state)) if derive else state
 

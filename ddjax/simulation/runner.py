@@ -37,8 +37,8 @@ class Evaluation(NamedTuple):
       metric: name of the metric: `accuracy`, or `mse`, the mean of `‖f(x) − y‖²`.
       score: `[N]` metric of each device on the test set; NaN for a Byzantine device.
       ensemble_score: metric of the mean soft decision of the honest devices.
-      disagreement: mean of `‖s_n(x) − s̄(x)‖²`, the squared distance between a device's soft decision and the mean soft
-        decision, over honest devices and reference examples (test examples if there is no reference set).
+      disagreement: squared distance `‖s_n(x) − s̄(x)‖²` between a device's soft decision and the mean soft decision,
+        averaged over honest devices and reference examples (test examples if there is no reference set).
       loss: private loss, averaged over the optimizer steps since the last evaluation; NaN without such steps.
       distillation_loss: divergence of the soft decisions from the distillation targets, averaged like `loss`.
       steps: number of optimizer steps of all devices since round 0. Separate epochs on the reference set, as in
@@ -56,10 +56,11 @@ class Evaluation(NamedTuple):
         `experiments.options.measurements`).
       further_scores: additional scores `[N]` of the devices by name, such as `balanced_accuracy` or `r2` (see
         `metrics.additional_scores`).
-      activity: if simulated time decides what is learned, `staleness_mean` and `staleness_max` of all jobs since round
-        0, and the list `updates` with the number of each device's jobs that were used; otherwise empty.
-      attack_success_rate: fraction of the test examples with a backdoor's trigger that the honest devices classify as
-        the attacker wants; `None` without a backdoor.
+      activity: statistics of the devices' local training jobs since round 0; empty unless the run is asynchronous or
+        has a deadline or over-selection. `staleness_mean` and `staleness_max` cover all jobs. The list `updates` gives,
+        for each device, the number of jobs whose results were used.
+      attack_success_rate: fraction of the triggered test examples that the honest devices assign to the attacker's
+        target class; `None` without a backdoor attack.
     """
 
     round: int
@@ -110,8 +111,8 @@ def iterate(
 ) -> Iterator[tuple[Snapshot, Evaluation]]:
     """Run a simulation; yield a snapshot and an evaluation at the start, every `eval_every` rounds, and at the end.
 
-    The next rounds reuse the buffers of a snapshot (JAX buffer donation), so use or copy its arrays before the
-    iteration continues.
+    Use or copy the arrays of a snapshot before the iteration continues, because the next rounds overwrite them (JAX
+    buffer donation).
 
     Args:
       simulation: simulation to run.

@@ -90,12 +90,13 @@ class Simulation:
       hyperparameters: pytree of numbers. If the mesh has one accelerator, they are inputs of the compiled code, so
         `with_problem` can replace them without recompiling. If it has several, they are compiled in as constants.
       timing: speeds of the devices, to simulate time and energy; `None` to simulate neither.
-      compiles_values: whether the hyperparameters are always compiled in. They also are if the algorithm turns out to
-        branch on them.
-      inspects: whether to trace the algorithm twice, which reveals randomness and counters of Python in a user's code.
+      compiles_values: whether to compile the hyperparameters in as constants, even on one accelerator. This also
+        happens automatically if the algorithm branches on their values.
+      inspects: whether to trace the algorithm twice, to detect impure user code, such as calls of `np.random` or Python
+        counters.
 
     Raises:
-      InputError: if the algorithm rejects the problem, or if a user's code in it cannot be traced.
+      InputError: if the algorithm rejects the problem, or if JAX cannot trace the user's code in the algorithm.
 
     Examples:
       >>> simulation, key = ddjax.Simulation(algorithm, problem), jax.random.key(0)
@@ -178,7 +179,7 @@ class Simulation:
         return self._trace_with_fallback(state, inspects)
 
     def takes(self, hyperparameters: Any) -> bool:
-        """Decide whether the compiled code serves these hyperparameters."""
+        """Return whether the compiled code can run with these hyperparameters, without recompilation."""
         return not self._compiles_values or jax.tree.all(
             jax.tree.map(np.array_equal, hyperparameters, self.hyperparameters)
         )
@@ -268,7 +269,7 @@ class Simulation:
         return tree_shapes(place_problem(described, self.mesh, self._groups)) == tree_shapes(self.problem)
 
     def with_problem(self, problem: Problem, hyperparameters: Any = None, timing: Timing | None = None) -> "Simulation":
-        """Return a simulation of another problem, with other hyperparameters, that reuses this one's compiled code.
+        """Return a simulation that reuses the compiled code for another problem and other hyperparameters.
 
         Args:
           problem: problem for which `fits` returns true.
@@ -276,8 +277,8 @@ class Simulation:
           timing: speeds of the devices, with the same shapes as the current `timing`.
 
         Raises:
-          ValueError: if the problem has other shapes than the current one, or if the hyperparameters change on a mesh
-            of several accelerators.
+          ValueError: if the problem has other shapes than the current one, or if the hyperparameters change although
+            they are compiled in as constants, as on a mesh of several accelerators.
           InputError: if the algorithm rejects the problem.
         """
         placed = place_problem(problem, self.mesh, self._groups)
@@ -292,9 +293,10 @@ class Simulation:
         return clone
 
     def with_algorithm(self, algorithm: Algorithm, state: Any) -> "Simulation":
-        """Return a simulation of another algorithm on the same problem; `state` gives the shapes of its state.
+        """Return a simulation of another algorithm on the same problem.
 
-        The new algorithm must send the same types and sizes of messages as the current one.
+        `state` gives the shapes of the new algorithm's state. The new algorithm must send the same types and sizes of
+        messages as the current one.
         """
         clone = copy.copy(self)
         clone._algorithm, clone._faulty = algorithm, False

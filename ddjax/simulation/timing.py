@@ -30,18 +30,18 @@ class Timing:
 
     - It finishes computing at `c_n = t_n + steps · step_n + phase_n`.
     - It finishes sending at `s_n = c_n + S_n · send_n`, because its links share its upload bandwidth.
-    - It finishes receiving at `r_n = max(max_m (s_m + l_mn), min_m (c_m + l_mn) + R_n · receive_n)`, over its
-      senders `m`: the last message must have arrived, and the download, which starts with the first message, must be
-      complete. The latency `l_mn` is the mean of the two devices' latencies.
+    - It finishes receiving at `r_n = max(max_m (s_m + l_mn), min_m (c_m + l_mn) + R_n · receive_n)`, where `m` ranges
+      over the devices that send to it. The first term is the arrival of the last message. The second term is the end of
+      the download, which starts with the first message. The latency `l_mn` is the mean of the two devices' latencies.
     - It begins the next round at `max(s_n, r_n)`.
 
     Relayed messages (whose type begins with the prefix `RELAYED`) travel along a tree. A device sends them last, and
     only after the relayed messages that are addressed to it have arrived.
 
-    A server waits for the last device, until `u = max_n (c_n + S_n · send_n + latency_n / 2)`. Its answer has arrived
-    at `u + latency_n / 2 + R_n · receive_n`. No latency is added for a device that sends or receives nothing. The
-    attribute `order` says whether the server sends in answer to the uploads or, as in `fedavg`, before the local steps.
-    A message that is lost takes as long as one that arrives.
+    A server waits for the last device, until `u = max_n (c_n + S_n · send_n + latency_n / 2)`. The server's answer has
+    reached device `n` at `u + latency_n / 2 + R_n · receive_n`. No latency is added for a device that sends or receives
+    nothing. The attribute `order` says when the server sends: after the uploads, or before the local steps, as in
+    `fedavg`. A message that is lost takes as long as one that arrives.
 
     If any device takes no optimizer step in a round, as under partial participation, all devices begin the next round
     together, when the slowest has finished. A device that does not participate uses no energy.
@@ -65,8 +65,9 @@ class Timing:
         its optimizer steps; `None` if this takes no time.
       order: order of the stages of a round. The computing stages are `steps`, `phase` and `digest`. The communication
         stages are `peer` (between devices), `up` (to the server) and `down` (from the server).
-      jitter: `[N, P]` standard deviation of the logarithm of a random factor, with the mean 1, by which the computing
-        time varies from round to round; `None` for none.
+      jitter: `[N, P]` random variation of the computing time; `None` for no variation. In each round, the computing
+        time is multiplied by a log-normal factor with mean 1. `jitter` is the standard deviation of the factor's
+        logarithm.
     """
 
     names: tuple[str, ...] = dataclasses.field(metadata={"static": True})
@@ -83,7 +84,7 @@ class Timing:
     jitter: Any = None
 
     def with_jitter(self, key: jax.Array) -> "Timing":
-        """Return the speeds in the round whose random key is `key`."""
+        """Return the `Timing` of one round, with the random variation of the computing times drawn from `key`."""
         if self.jitter is None:
             return self
         noise = jax.random.normal(jax.random.fold_in(key, _JITTER_STREAM), (len(self.step), 1))
@@ -92,10 +93,10 @@ class Timing:
         return dataclasses.replace(self, step=self.step * factor, phase=self.phase * factor, digest=digest)
 
     def time_job(self, device: jax.Array, steps: jax.Array, noise: jax.Array, received: Any, sent: Any) -> jax.Array:
-        """Return the seconds `[…, 3]` in which devices receive some bytes, take their steps, and send some bytes.
+        """Return the seconds `[…, 3]` that devices need for the three stages of a job: download, training and upload.
 
-        The first profile applies. `noise` is standard normal, and determines the jitter. A job that transfers anything
-        also takes the device's round-trip time.
+        Only the first hardware profile is used. `noise` is a standard normal sample that determines the jitter. A job
+        that transfers anything also takes the device's round-trip time.
         """
 
         def read(table: Any) -> Any:
@@ -108,7 +109,7 @@ class Timing:
         return jnp.stack([receiving, computing, sending], -1)
 
     def after(self, times: jax.Array, info: Info, message_bytes: Traffic) -> jax.Array:
-        """Return the times `[N, P]` at which the devices end a round that they begin at `times`."""
+        """Return the times `[N, P]` at which the devices finish a round, given their start `times`."""
 
         def traffic(direction: str) -> Any:
             counts, sizes = getattr(info.messages, direction), getattr(message_bytes, direction)

@@ -31,8 +31,7 @@ def check_algorithm(
     A run must:
 
     - count its rounds in `state.round`, and keep its state finite (except for the state of a mixer);
-    - give the same numbers with and without interruptions, and whether it runs on one accelerator or is sharded over
-      several;
+    - give the same numbers with and without interruptions, and with and without sharding over several accelerators;
     - keep the structure of its state, and use only float64 in double precision;
     - return predictions of shape `[N, B, K]` (devices, examples, outputs);
     - list the same message types in its message counts and in `message_bytes`;

@@ -26,8 +26,8 @@ def check_mixer(
 
     A mixer must:
 
-    - give the same numbers whether compiled or not, on dense and on sparse matrices, and on one accelerator and sharded
-      over several;
+    - give the same numbers with and without compilation, with dense and sparse matrices, and with and without sharding
+      over several accelerators;
     - keep shapes and dtypes (float64 included), and work when JAX reuses the buffers of its arguments (donation);
     - preserve the mean over devices, unless its `traits` include `biased`;
     - list the same message types in its message counts and in `message_bytes`.
