@@ -1,7 +1,7 @@
 """Federated and decentralized learning algorithms.
 
-The module of an algorithm contains a function of the same name. For example, `ddjax.algorithms.dsgd.dsgd` is also
-`ddjax.dsgd`.
+The module of an algorithm contains a function of the same name. For example, the function `ddjax.algorithms.dsgd.dsgd`
+is also available as `ddjax.dsgd`.
 """
 
 from ddjax.algorithms import (

@@ -36,13 +36,16 @@ class State(NamedTuple):
 def ad_psgd(population: Population) -> Algorithm:
     """Asynchronous decentralized parallel SGD (AD-PSGD; Lian et al., ICML 2018, algorithm 1).
 
-    A device `n` reads its parameters, and computes the update `Δ` of its local steps. It then averages with a uniformly
-    drawn neighbour `m`, whose own job continues meanwhile: `θ_m ← (θ_n + θ_m) / 2` and `θ_n ← θ_m + Δ`. The update
-    is stale if others have averaged with `n` in the meantime. Unlike in the authors' implementation, a device does not
-    compute while it communicates, and the graph need not be bipartite, because a simulated average cannot deadlock.
+    A device `n` reads its parameters, and computes the update `Δ` of its local steps. This work is one *job*. The
+    device then averages its parameters with those of a uniformly drawn neighbour `m`, and applies its update:
+    `θ_m ← (θ_n + θ_m) / 2`, then `θ_n ← θ_m + Δ`. The neighbour's own job is not interrupted. The update `Δ` is stale
+    if other devices have averaged with `n` during its job.
 
-    A round ends just before any device finishes a second job, so it lasts about one job of the fastest device.
-    `Problem.timing` gives the speeds of the devices.
+    Two things differ from the authors' implementation. First, a device does not compute while it communicates. Second,
+    the graph need not be bipartite, because simulated averaging cannot deadlock.
+
+    A round ends just before any device finishes a second job, so a round takes about as long as one job of the fastest
+    device. `Problem.timing` gives the speeds of the devices.
 
     Args:
       population: devices of one architecture.

@@ -29,12 +29,13 @@ def apfl(
     """Adaptive personalized federated learning (APFL; Deng, Kamani, Mahdavi 2020, algorithm 1).
 
     The global model `w` is trained by FedAvg with equal weights. Each device also keeps a local model `v` and a weight
-    `α`, and predicts with `v̄ = α v + (1 − α) w`. After each step on `w`, the device uses the same minibatch for a
-    gradient step on `v` and `α`, which lowers the loss of `v̄`. The running statistics of `v̄` are those of `v`.
+    `α`, and predicts with `v̄ = α v + (1 − α) w`. After each step on `w`, the device updates `v` and `α` by a gradient
+    step on the loss of `v̄`, with the same minibatch. The mixture `v̄` takes its running statistics, as in BatchNorm,
+    from `v`.
 
     The authors' code mixes the outputs of the two models instead of their parameters, which is equivalent for linear
-    models. That code also changes `α` only once per round. PFLlib trains `v` on its own loss, and mixes after the
-    round.
+    models. That code also changes `α` only once per round. The library PFLlib trains `v` on the loss of `v` instead of
+    `v̄`, and mixes the two models after the round.
 
     Args:
       population: devices of one architecture.

@@ -24,7 +24,7 @@ class State(NamedTuple):
     Attributes:
       round: `[]` number of rounds done.
       devices: a `Device` for each group of devices with one architecture, stacked along a leading device axis.
-      estimate: `z` `[N, R, K]`, each device's estimate of the mean soft decision, of which its neighbours have a copy.
+      estimate: `z` `[N, R, K]`, each device's estimate of the mean soft decision; neighbours have a copy of it.
       targets: `[N, b, K]` the distillation targets of each device's current job.
       order: `[R]` the order in which all devices go through the reference set.
       queue: the job of each device.
@@ -51,21 +51,21 @@ def async_distillation(
 
     Each device `n` keeps an estimate `z_n` of the mean soft decision on each reference example, and its neighbours keep
     a copy. In a job, the device takes its next `b` reference examples, in a cyclic order that all devices share. It
-    takes its local steps with the targets `Σ_m W[n, m] z_m`, from the copies that it had when the job began. With the
-    soft decisions `s_n` of the last step, it then updates its estimates for these examples, and sends them to its
-    neighbours:
+    takes its local steps with the targets `Σ_m W[n, m] z_m`, where `W` is the mixing matrix and `z_m` are the copies
+    that the device had when the job began. Let `s_n` be its soft decisions in the last step. The device then updates
+    its estimates for these examples as follows, and sends the new estimates to its neighbours:
 
         z_n ← (Σ_{m ≠ n} W[n, m] z_m + ζ s_n) / (1 − W[n, n] + ζ)
 
-    This update has the same fixed point as `distillation` with the rule `gradient`. Because it is a convex combination,
-    it is stable for every `ζ` and every delay. A round ends just before any device finishes a second job, so it lasts
-    about one job of the fastest device. `Problem.timing` gives the speeds of the devices.
+    This update has the same fixed point as `distillation` with the rule `gradient`. The update is a convex combination,
+    so it is stable for every `ζ` and every delay. A round ends just before any device finishes a second job, so a round
+    takes about as long as one job of the fastest device. `Problem.timing` gives the speeds of the devices.
 
     Args:
       population: the devices; their architectures may differ.
       reference_batch_size: `b`, number of reference examples in each job.
       consensus_step_size: `ζ > 0`, a number or a schedule over rounds.
-      compressor: compression of a message, which then holds the change of the estimate.
+      compressor: compression of messages. A compressed message contains the change of the estimate.
 
     Raises:
       InputError: `Algorithm.check` raises this error for a changing graph or an unsuitable reference set.

@@ -50,28 +50,29 @@ def augmented_distillation(
 ) -> Algorithm:
     """Distributed distillation with consistent teaching (Beyer et al., CVPR 2022) between neighbours.
 
-    Devices of one architecture start from common parameters. In a round, all devices derive the same `b` random views
-    `x` of reference examples from a shared key. Device `n` sends its soft decisions `s_n = softmax(f_n(x) / (2T))`, and
-    then takes its local steps on the loss
+    Devices of one architecture start from common parameters. In a round, all devices use a shared random key to draw
+    the same `b` views `x`, which are randomly augmented reference examples. Device `n`, with the logits `f_n`, sends
+    its soft decisions `s_n = softmax(f_n(x) / (2T))`, and then takes its local steps on the loss
 
         private loss + ρ · cross-entropy of softmax(f_n(x) / (2T)) with the targets Σ_m W[n, m] s_m.
 
     A device computes `s_n` in training mode, so that teachers and students normalize with the statistics of the same
-    minibatch; the views do not enter its running statistics. In regression, `s_n` are the predictions, and a tenth of
-    the squared error replaces the cross-entropy.
+    minibatch; the views do not update the device's running statistics. In regression, `s_n` are the predictions, and
+    the cross-entropy is replaced by the squared error divided by 10.
 
-    Two rules let one `ρ` suit many problems. With `K > 10` classes, whose soft decisions are flatter, `ρ` is multiplied
-    by `√(K / 10)`. The weight is also lowered in a step that could overshoot the targets: with the KL divergence `D`
-    from the targets and the learning rate `η`, it is at most `D / (η ‖∇D‖²)` (Polyak's step size). Models of very
-    different curvature, such as a linear model and a CNN, can then learn side by side.
+    The weight `ρ` is adjusted in two ways, so that the same value suits many problems. First, if there are `K > 10`
+    classes, `ρ` is multiplied by `√(K / 10)`, because soft decisions over more classes are flatter. Second, to keep a
+    step from overshooting the targets, the weight is capped at `D / (η ‖∇D‖²)` (Polyak's step size). Here, `D` is the
+    KL divergence from the targets, and `η` is the learning rate. Models of very different curvature, such as a linear
+    model and a CNN, can then learn side by side.
 
     Args:
       population: the devices; their architectures may differ.
       mixer: aggregation rule that takes the place of the weighted sum over `m`.
       reference_batch_size: `b`, number of views in each round.
       distillation_weight: `ρ ≥ 0`.
-      learning_rate: `η`, the devices' learning rate, as a number or a schedule over rounds; it only limits `ρ`, unless
-        it is 0.
+      learning_rate: `η`, the devices' learning rate, as a number or a schedule over rounds. It is used only to compute
+        the cap on `ρ`; with 0, there is no cap.
       temperature: `T`; the soft decisions have twice this temperature.
       views: `images` for random shifts, flips and CutMix, `mixtures` for linear combinations of two examples, or
         `plain` for unchanged examples. If empty, the shape and the dtype of the inputs decide.
@@ -79,7 +80,7 @@ def augmented_distillation(
       parameter_mixer: operation that mixes parameters; `None` to use `mixer` for the parameters, too.
 
     Raises:
-      InputError: the devices have proxy models, or the mixer tracks one value from round to round, as `choco` and
+      InputError: the devices have proxy models, or the mixer needs the same quantity in every round, as `choco` and
         `push_sum` do. `Algorithm.check` raises this error for an unsuitable graph or reference set.
 
     Examples:

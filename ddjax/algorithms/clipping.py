@@ -13,11 +13,12 @@ from ddjax.types import PyTree
 
 
 def clipped_average(clipping_norm: float, noise_multiplier: float | None = None) -> Callable[..., PyTree]:
-    """Make the hook `aggregate` that clips each update to the norm `S`, and averages the results (Sun et al. 2019).
+    """Make an `aggregate` hook that clips the norm of each update and averages the results (Sun et al. 2019).
 
-    With a noise multiplier `z`, this is DP-FedAvg (McMahan et al., ICLR 2018): the server adds Gaussian noise of the
-    standard deviation `z S` to the sum of the clipped updates, and divides by the number of drawn clients, whether they
-    answer or not. `learning.accountant.calibrate_client_noise` finds `z`.
+    Updates are clipped to the norm `S`, given by `clipping_norm`. With a noise multiplier `z`, this is DP-FedAvg
+    (McMahan et al., ICLR 2018): the server adds Gaussian noise with standard deviation `z S` to the sum of the clipped
+    updates. It then divides by the number of drawn clients, including those that do not answer.
+    `learning.accountant.calibrate_client_noise` finds `z`.
 
     Raises:
       InputError: a number is out of bounds. The hook raises this error if there is noise and the model has running

@@ -34,8 +34,8 @@ def co_regularization(population: Population, *, distillation_weight: float, rid
     The computation uses the data of all devices; nothing is trained or sent. The loss is the squared error, and the
     distillation loss is the squared distance between predictions. For regression, the solution is the limit of
     `distillation` with `consensus="tracking"`. For classification, labels become one-hot targets, and the predictions
-    are not constrained to be probabilities. Let `A_n, y_n` be the `m_n` examples of device `n`, and `X` the `R`
-    reference inputs. The coefficients `θ_n` minimize
+    are not constrained to be probabilities. Device `n` has `m_n` examples, with inputs `A_n` and targets `y_n`. `X`
+    holds the `R` reference inputs. The coefficients `θ_n` minimize
 
     `Σ_n [½/m_n ‖A_n θ_n − y_n‖² + ν/2 ‖θ_n‖² + ρ/(2R) ‖X θ_n − X θ̄‖²]`, where `θ̄ = mean_m θ_m`.
 

@@ -22,8 +22,8 @@ class State(NamedTuple):
       round: `[]` number of rounds done.
       coefficients: `[N, P + 1, K]` coefficients `θ_n` of each device's linear model; the last row is the bias.
       alone: `[N, P + 1, K]` contribution of a device's own examples to its coefficients.
-      following: `[N, P + 1, P + 1]` the matrix `ρ' (H_n + ν I + ρ' G)⁻¹`, in the notation of `corlsr`. Its product with
-        `Xᵀ q_n/R` is the contribution of the other devices to the coefficients of device `n`.
+      following: `[N, P + 1, P + 1]` the matrix `ρ' (H_n + ν I + ρ' G)⁻¹`, in the notation of `corlsr`. Multiplying this
+        matrix by `Xᵀ q_n/R` gives the other devices' contribution to the coefficients of device `n`.
     """
 
     round: jax.Array

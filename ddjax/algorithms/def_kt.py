@@ -21,11 +21,11 @@ def def_kt(population: Population) -> Algorithm:
     """Def-KT, mutual knowledge transfer (Li, Li, Varshney, IEEE Internet of Things Journal 2021).
 
     In each round, disjoint pairs of neighbours are drawn, and the other devices are idle. The sender of a pair takes
-    its local steps and sends its model `θ`. The receiver, whose own model is `φ`, then takes its own local steps with
-    both models, which learn from its labels and from each other. Let `p` be the predicted class probabilities. Then `θ`
-    follows the gradient of `−log p_θ(y) + KL(p_φ ‖ p_θ)`, and `φ` follows the gradient of the same loss with `θ` and
-    `φ` exchanged. Finally, the receiver keeps the trained `θ` and drops its own model `φ`; the sender keeps `θ` as it
-    was sent. A message contains the parameters. Optimizer state is not sent; a received model starts with a fresh
+    its local steps and sends its model `θ`. The receiver then trains both `θ` and its own model `φ` in its local steps.
+    The two models learn from the receiver's labels and from each other. Let `p` be the predicted class probabilities.
+    Then `θ` follows the gradient of `−log p_θ(y) + KL(p_φ ‖ p_θ)`, and `φ` follows the gradient of the same loss with
+    `θ` and `φ` exchanged. Finally, the receiver keeps the trained `θ` and drops its own model `φ`; the sender keeps `θ`
+    as it was sent. A message contains the parameters. Optimizer state is not sent; a received model starts with a fresh
     optimizer.
 
     In the paper, any two devices may form a pair; the topology `complete` allows this. We know of no code by the

@@ -64,26 +64,27 @@ def distillation(
     """Distributed distillation with synchronous rounds (Bistritz, Mann, Bambos, NeurIPS 2020).
 
     Each device `n` keeps `z_n`, an estimate of the mean soft decision of all devices, with one row per reference
-    example. In a round, all devices draw the same reference minibatch `B`, take their local steps with the targets
-    `z_n(B)`, and mix these rows of `z` with the mixing matrix `W`. Let `s_n` be the soft decisions from the forward
-    pass of the last local step. `consensus` selects the rule that updates the rows of `z` for `B`:
+    example. In a round, all devices draw the same reference minibatch `B`, and take their local steps with the targets
+    `z_n(B)`, the rows for `B`. The devices then use the mixing matrix `W` to average these rows with their neighbours.
+    Let `s_n` be the soft decisions from the forward pass of the last local step. `consensus` selects the rule that
+    updates the rows of `z` for `B`:
 
     - `gradient`: `z_n ← Σ_m W[n, m] z_m + ζ_t (s_n − z_n)`, our reconstruction of the paper's rule.
     - `tracking`: `z_n ← Σ_m W[n, m] (z_m + s_m − s_m^prev)`, which preserves `mean_n z_n = mean_n s_n^prev` for all
-      step sizes. This rule is dynamic average consensus (Zhu and Martínez 2010) in the adapt-then-combine form of
-      Nedić, Olshevsky, Shi 2017.
+      step sizes; `s^prev` are the previous soft decisions on the same examples. This rule is dynamic average consensus
+      (Zhu and Martínez 2010) in the adapt-then-combine form of Nedić, Olshevsky, Shi 2017.
 
     The third rule, `neighbors`, has no `z`. Its targets are `Σ_m W[n, m] s_m(B)`; the devices exchange the soft
-    decisions before the local steps. Models with BatchNorm compute them with the statistics of `B`, as they do in the
-    steps, because with running statistics even two copies of one model would disagree. In classification, targets are
-    clipped to [0, 1], because `z` may temporarily leave this interval (with `gradient`, only if `W[n, n] < ζ`). A
-    message contains `b · K` numbers, where `K` is the number of outputs.
+    decisions before the local steps. Models with BatchNorm compute these soft decisions with the batch statistics of
+    `B`, as in the local steps. If teachers used running statistics instead, a student would disagree even with a copy
+    of itself. In classification, targets are clipped to [0, 1], because `z` may temporarily leave this interval (with
+    `gradient`, only if `W[n, n] < ζ`). A message contains `b · K` numbers, where `K` is the number of outputs.
 
     Each device may hold only a subset of the reference examples (`Problem.known`). In this case, `z` for an example is
-    an estimate of the mean soft decision of the `k` devices that hold the example. The other devices relay the
-    estimate, but they do not learn from it, and they replace `s_n − z_n` (or `s_n − s_n^prev`) by zero. In `tracking`,
-    each of the `k` devices multiplies its change `s_n − s_n^prev` by `N / k`, so that the mean of all `z` is the mean
-    soft decision of these `k` devices.
+    an estimate of the mean soft decision of the `k` devices that hold the example. A device that does not hold the
+    example relays the estimate but does not learn from it, and replaces `s_n − z_n` (or `s_n − s_n^prev`) by zero. In
+    `tracking`, each of the `k` holders multiplies its change `s_n − s_n^prev` by `N / k`, so that the mean of all `z`
+    is the mean soft decision of the holders.
 
     `parameters_every` is not in the paper. If it is set, devices of one architecture start from common parameters, and
     mix their parameters every `parameters_every` rounds (see `parameter_exchange`). Distillation keeps their

@@ -27,9 +27,9 @@ def ditto(
 
     In a round, a device receives the global model `w`, and trains two models on the same minibatches. The first model
     starts from `w` with a fresh optimizer, and the server averages it as in `fedavg`. The second is the personalized
-    model `v_n`, which stays on the device. It continues from its last value and minimizes `F_n(v) + λ/2 ‖v − w‖²`,
-    where `F_n` is the private loss. Devices predict with `v_n`. A message contains the parameters of one model. The
-    reported steps and losses include both models.
+    model `v_n`, which stays on the device. Its training continues from the previous `v_n`, and minimizes
+    `F_n(v) + λ/2 ‖v − w‖²`, where `F_n` is the private loss. Devices predict with `v_n`. A message contains the
+    parameters of one model. A round reports the steps and the losses summed over both models.
 
     With a mixer, there is no server: neighbours mix their global models as in `dsgd`, and `w` differs from device to
     device (`--algorithm=ditto_neighbors`).

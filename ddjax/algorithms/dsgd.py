@@ -33,8 +33,8 @@ def dsgd(population: Population, mixer: Mixer) -> Algorithm:
     `θ_n` are the parameters of device `n`, and `W` is the mixing matrix. This order of the two operations is known as
     adapt-then-combine: devices mix the parameters after this round's local steps. Lian et al. use combine-then-adapt,
     `θ_n ← Σ_m W[n, m] θ_m − η g_n`, with the gradient `g_n` at the unmixed `θ_n`. They note that both orders work. All
-    devices start from common parameters, and optimizer state is not sent. A message contains the parameters. The mixer
-    and the local training select among published algorithms:
+    devices start from common parameters, and optimizer state is not sent. A message contains the parameters. Different
+    mixers and kinds of local training give different published algorithms:
 
     - `weighted_average()` gives D-SGD.
     - `tree(compressor)` gives FedAvg without a server (`--algorithm=tree_dsgd`): tree all-reduce gives all devices the

@@ -87,25 +87,27 @@ def dual_distillation(
 
     `W` is the mixing matrix, and `J_n` is the Jacobian of `f_n` with respect to `θ_n`. `P` is the regularized inverse
     of the Gram matrix of the `b` inputs. The step along `g_n` is a relaxed projection, as in the block Kaczmarz method:
-    it moves toward the parameters whose logits agree with the neighbours' logits. Its Polyak step size needs no tuning
-    and does not depend on the optimizer, because it comes from the curvature `q_n` along the disagreement `d_n`. If the
-    inputs are token ids, plain reference examples replace the mixtures, and `P` is a constant matrix. In regression,
-    `f_n` are the predictions.
+    it moves toward the parameters whose logits agree with the neighbours' logits. The size of this step is Polyak's
+    step size, computed from the curvature `q_n` along the disagreement `d_n`. It therefore needs no tuning and does not
+    depend on the optimizer. If the inputs are token ids, plain reference examples replace the mixtures, and `P` is a
+    constant matrix. In regression, `f_n` are the predictions.
 
     The updates form an augmented Lagrangian method for the constraint that all devices agree. `μ_n` is `J_nᵀ` times the
     Lagrange multipliers, `γ` is the step size of `μ_n`, and `ℓ` is its rate of decay. Taya, Nishiyama and Sezaki (arXiv
-    2605.09356) also apply such a method in function space. The dual variables are exact if all devices have the same
-    architecture, the model is linear in its parameters, and the mixer preserves the mean over devices. In this case,
-    `ℓ = 0`, and the update of `μ_n` uses the initial curvature `q₀` in place of `q_n`, so `Σ_n μ_n` stays 0. With one
-    local step of SGD and a reference set that spans the inputs, the fixed point then minimizes the mean private loss.
-    In all other cases, `γ = ℓ = 0.03`: `μ_n` must decay, because it is built from old Jacobians. If the mixer applies
-    an asymmetric `W`, as on a directed graph, `γ = 0`.
+    2605.09356) also apply an augmented Lagrangian method in function space.
+
+    The dual variables are exact under three conditions: all devices have the same architecture, the model is linear in
+    its parameters, and the mixer preserves the mean over devices. In this case, `ℓ = 0`, and the update of `μ_n` uses
+    the initial curvature `q₀` in place of `q_n`, so `Σ_n μ_n` stays 0. If, in addition, each round has one local SGD
+    step and the reference set spans the inputs, the fixed point minimizes the mean private loss. If any of the three
+    conditions fails, `γ = ℓ = 0.03`: `μ_n` must decay, because it is built from old Jacobians. Whether or not the
+    conditions hold, `γ` is set to 0 when the mixer applies an asymmetric `W`, as on a directed graph.
 
     Some architectures, such as a linear model and a CNN, cannot reproduce each other's logits, and every projection
     then erases some of what they have learned. `divergence="kl"` requires less agreement. It weights each logit's error
-    by the probability of its class, and so approximates the KL divergence to second order. With `kl`, `q_n` is never
-    below the initial curvature, and the projection step shrinks in proportion to the learning rate. There are then no
-    dual variables, because the devices need not agree.
+    by the probability of that logit's class, and so approximates the KL divergence to second order. With `kl`, `q_n` is
+    never below the initial curvature, and the projection step shrinks in proportion to the learning rate. There are
+    then no dual variables, because the devices need not agree.
 
     Args:
       population: the devices; their architectures may differ.

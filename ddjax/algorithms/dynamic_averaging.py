@@ -40,8 +40,8 @@ class Balancing(NamedTuple):
     Attributes:
       due: `(N) → float`, the number of violations after which all `N` devices average and the counting restarts. A
         violation is a device's report that it is too far from the last common model.
-      grown: `(count, N) → int`, the size to which the next polls enlarge a set of `count` devices that are being
-        averaged.
+      grown: `(count, N) → int`, the number of devices to be averaged after the next polls, if `count` devices are being
+        averaged so far.
     """
 
     due: Callable[[int], float]
@@ -68,11 +68,11 @@ def dynamic_averaging(
 
     Every `check_every` rounds, each device checks the local condition `‖θ_n − r‖² ≤ Δ`, where `θ_n` are its parameters
     and `r` is the last model that all devices had in common. A device that violates this condition sends its parameters
-    to the coordinator. The coordinator averages the parameters of the set `B` of devices whose parameters it has
-    received. As long as this average also violates the condition, the coordinator polls other, uniformly drawn devices
-    for their parameters. Finally, the devices in `B` receive the average. Whenever `B` contains all devices, their
-    average becomes the new `r`. All devices have equal weights and start from common parameters, which are the first
-    `r`. Optimizer state is not sent.
+    to the coordinator. Let `B` be the set of devices whose parameters the coordinator has received. The coordinator
+    averages these parameters. As long as this average also violates the condition, the coordinator polls other,
+    uniformly drawn devices for their parameters. Finally, the devices in `B` receive the average. Whenever `B` contains
+    all devices, their average becomes the new `r`. All devices have equal weights. They start from common parameters,
+    which are also the initial value of `r`. Optimizer state is not sent.
 
     The paper leaves open how many devices are polled at a time. `balancing` selects one of these rules:
 
@@ -82,9 +82,9 @@ def dynamic_averaging(
       of the devices. Violations are not counted.
     - `full`: all the other devices, as soon as there is a violation.
 
-    `hedge` and `full` are the two methods of the authors' library, DLplatform. There, violations arrive one after
-    another, and a second violating device joins the set `B` that the first one started. Here, all violations of a round
-    arrive together.
+    `hedge` and `full` are the two methods of the authors' library, DLplatform. In that library, violations arrive one
+    after another, and a later violating device joins the existing set `B`. Here, all violations of a round arrive
+    together.
 
     DLplatform compares the squared distance with `Δ`, as ddjax does. Its early versions compare the distance itself; to
     reproduce their results, use the square of their `Δ`.

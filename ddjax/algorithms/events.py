@@ -1,7 +1,8 @@
-"""The order in which devices finish their jobs in simulated time, which all asynchronous algorithms share.
+"""Event queue of all asynchronous algorithms: the order in which devices finish their jobs in simulated time.
 
 In a job, a device receives a message, takes its local steps, and sends a message. The order in which jobs end does not
-depend on what is learned, so a round first takes the next jobs from the queue, and then trains them as one stack.
+depend on the results of training. A round therefore first takes the next jobs from the queue, and then runs the local
+steps of all these jobs in one vectorized call.
 """
 
 from typing import Any, NamedTuple
@@ -31,9 +32,9 @@ class Jobs(NamedTuple):
     Attributes:
       device: `[C]` the device that does each job.
       start: `[C]` when the job began.
-      end: `[C]` when its message arrives.
+      end: `[C]` when the job's outgoing message arrives.
       stages: `[C, 3]` seconds of receiving, computing and sending.
-      version: `[C]` number of updates that had been made when it began.
+      version: `[C]` number of updates that had been made when the job began.
     """
 
     device: jax.Array
@@ -47,12 +48,15 @@ class Activity(NamedTuple):
     """Record of the jobs that have ended since round 0.
 
     Attributes:
-      sums: `[2, 2]` the simulated seconds and the total staleness, and below them the rounding errors of these sums.
-      largest_staleness: `[]` the largest staleness of a job: the number of updates that were made while it ran.
-      updates: `[N]` number of each device's jobs whose results were used.
+      sums: `[2, 2]` the first row holds the total simulated seconds and the total staleness; the second row holds the
+        rounding errors of these two sums.
+      largest_staleness: `[]` the largest staleness of any job. A job's staleness is the number of updates that were
+        made while the job ran.
+      updates: `[N]` for each device, the number of jobs whose results were used.
       computing: `[N]` seconds that each device has computed.
       jobs: `[]` number of jobs.
-      log: `[LOGGED_JOBS, 6]` the first jobs: device, start, the three stages, and 1 if the result was used, else 0.
+      log: `[LOGGED_JOBS, 6]` one row for each of the first jobs. The columns are the device, the start time, the
+        durations of the three stages, and a flag that is 1 if the result was used, else 0.
     """
 
     sums: jax.Array
@@ -65,7 +69,10 @@ class Activity(NamedTuple):
     def record(
         self, jobs: Jobs, seconds: jax.Array, staleness: jax.Array, ended: Any = True, used: Any = True
     ) -> "Activity":
-        """Add a round of `seconds`; of the `jobs`, those in the mask `ended` count, and those in `used` were used."""
+        """Record a round that lasted `seconds`.
+
+        Only the `jobs` in the mask `ended` are recorded. The mask `used` marks the jobs whose results were used.
+        """
         ended = jnp.broadcast_to(ended, jobs.device.shape)
         used, staleness = ended & used, jnp.where(ended, staleness, 0)
         total, error = self.sums
@@ -89,7 +96,7 @@ def start_activity(devices: int) -> Activity:
 
 
 class Pace(NamedTuple):
-    """How long the jobs of an algorithm take on the hardware `problem.timing`; without it, a step takes one second.
+    """Durations of an algorithm's jobs, from `problem.timing`; if that is `None`, a local step takes one second.
 
     Attributes:
       population: the devices.
@@ -104,12 +111,12 @@ class Pace(NamedTuple):
     sent: Any
 
     def draw_jitter(self, key: jax.Array, count: int) -> jax.Array:
-        """Draw the standard normal numbers `[count]` that vary the computing time of as many jobs."""
+        """Draw standard normal noise `[count]` for the computing times of `count` jobs."""
         timing = self.problem.timing
         return jnp.zeros(count) if timing is None or timing.jitter is None else jax.random.normal(key, (count,))
 
     def begin(self, device: jax.Array, noise: jax.Array, start: Any, version: Any) -> Jobs:
-        """Make the jobs that `device` (an array of any shape) begins at the time `start`."""
+        """Start a job at the time `start` for each device index in `device`, an array of any shape."""
         steps = self.population.steps_per_round(self.problem.private_counts[device]) * jnp.ones(device.shape)
         if self.problem.timing is None:
             stages = jnp.stack([0 * steps, steps, 0 * steps], -1)
@@ -120,23 +127,23 @@ class Pace(NamedTuple):
         return Jobs(device, start, start + stages.sum(-1), stages, version)
 
     def begin_first(self, key: jax.Array, device: jax.Array) -> Jobs:
-        """Make the jobs with which the devices `device` `[C]` begin a run."""
+        """Start the first jobs of a run, one for each device index in `device` `[C]`."""
         return self.begin(device, self.draw_jitter(key, len(device)), 0, 0)
 
 
 def take_next_jobs(
     key: jax.Array, pace: Pace, queue: Jobs, idle: jax.Array, version: jax.Array, count: int
 ) -> tuple[Jobs, jax.Array, Jobs]:
-    """Take the `count` jobs that end next, and let a device that is drawn uniformly from the idle ones replace each.
+    """Take the `count` jobs that end next; after each one, start a new job on a uniformly drawn idle device.
 
-    The device that has just finished counts as idle. A job that begins at the moment of the round's last arrival gets
-    the next `version`, so simultaneous arrivals are processed before devices restart.
+    The device that has just finished counts as idle. A job that begins exactly when the round's last message arrives
+    gets `version + 1`. In effect, messages that arrive at the same time are processed before new jobs begin.
 
     Args:
       key: random key.
       pace: durations of jobs.
       queue: the `C` jobs in progress.
-      idle: `[N − C + 1]` the other devices, and one place to spare.
+      idle: `[N − C + 1]` the devices without a job, followed by one spare slot.
       version: `[]` number of updates so far.
       count: number `K` of jobs to take.
 
@@ -161,9 +168,10 @@ def take_next_jobs(
 
 
 def take_until_repeat(key: jax.Array, pace: Pace, queue: Jobs, activity: Activity) -> tuple[Jobs, Activity, jax.Array]:
-    """Take all jobs that end before any device ends a second one; each of these devices begins its next job at once.
+    """Take all jobs that end before any device finishes a second job.
 
-    `queue` has one job of each device, in the order of the devices, and every job that ends counts as an update.
+    A device that finishes a job begins its next job at once. `queue` has one job per device, in the order of the
+    devices. Every job that ends counts as an update.
 
     Returns:
       The new `queue` and `activity`, and the mask `[N]` of the devices whose jobs have ended.
@@ -184,7 +192,7 @@ def _pass_time(queue: Jobs, seconds: jax.Array) -> Jobs:
 
 
 def check_asynchronous(population: Population, problem: Problem, name: str, on_graph: bool = False) -> None:
-    """Raise `InputError` for what no asynchronous algorithm supports: faults, DP-SGD and changing graphs."""
+    """Raise `InputError` if an asynchronous algorithm is given faults, DP-SGD or (if `on_graph`) a changing graph."""
     population.check(problem)
     check_no_dp_sgd(population, name, REFUSED["epsilon"])
     if isinstance(problem.network, Faulty):

@@ -34,18 +34,20 @@ class State(NamedTuple):
 def exact_diffusion(population: Population, mixer: Mixer) -> Algorithm:
     """Exact diffusion (Yuan, Ying, Zhao, Sayed, IEEE Transactions on Signal Processing 2019): adapt, correct, combine.
 
-    In a round, device `n` adapts its parameters by a gradient step, `ψ_n ← θ_n − η g_n`, corrects them,
-    `φ_n = ψ_n + θ_n − ψ_n^last`, and combines them, `θ_n ← Σ_m W̄[n, m] φ_m`, where `W̄ = (I + W) / 2`. `ψ_n^last` is
-    the previous round's `ψ_n`, or `θ_n` in the first round. Together, the three operations are D² (Tang, Lian, Yan,
-    Zhang, Liu, ICML 2018) with `W̄`: `θ_n ← Σ_m W̄[n, m] (2 θ_m − θ_m^last − η (g_m − g_m^last))`. The paper on D² uses
-    `W` itself, so the eigenvalues of `W` must be above −1/3. A ring with an even number of devices and
-    `metropolis_hastings` weights does not meet this condition, whereas `W̄` has no eigenvalue below 0. `W` must be
+    In a round, device `n` first *adapts* its parameters by a gradient step: `ψ_n ← θ_n − η g_n`. It then *corrects* the
+    result: `φ_n = ψ_n + θ_n − ψ_n^last`. Finally, it *combines* its `φ_n` with those of its neighbours:
+    `θ_n ← Σ_m W̄[n, m] φ_m`. Here, `W̄ = (I + W) / 2` for the mixing matrix `W`. `ψ_n^last` is the previous round's
+    `ψ_n`, or `θ_n` in the first round. Together, the three operations are equivalent to D² (Tang, Lian, Yan, Zhang,
+    Liu, ICML 2018) with the matrix `W̄`: `θ_n ← Σ_m W̄[n, m] (2 θ_m − θ_m^last − η (g_m − g_m^last))`. The paper on D²
+    uses `W` itself, and therefore needs all eigenvalues of `W` to be above −1/3. A ring with an even number of devices
+    and `metropolis_hastings` weights does not meet this condition, whereas `W̄` has no eigenvalue below 0. `W` must be
     symmetric and must not change. Otherwise, the recursion can grow without bound for any step size.
 
     With another optimizer or several local steps, `ψ_n` is the result of all local steps of the round, starting from
     `θ_n`. The correction is applied once per round, not after each step. With several steps, the devices therefore
-    converge to a point where their updates over a whole round sum to zero, although their gradients may not. Optimizer
-    state is not sent. All devices start from common parameters. A message contains the corrected parameters `φ_n`.
+    converge to a point where the sum of their per-round updates is zero, but the sum of their gradients need not be
+    zero. Optimizer state is not sent. All devices start from common parameters. A message contains the corrected
+    parameters `φ_n`.
 
     The mixer must preserve the mean and be stateless: `weighted_average()` and `server()` qualify. Compressed messages
     make the recursion diverge.

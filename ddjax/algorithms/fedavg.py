@@ -64,8 +64,8 @@ def fedavg(
     `n_k` is the number of examples of a drawn device. As in later versions of the paper, the sum covers only the drawn
     devices. A message in either direction contains the parameters. Every device predicts with the server's parameters.
 
-    With an optimizer on the server, the algorithm is FedOpt (Reddi et al., ICLR 2021, algorithm 1): the server takes
-    one optimizer step, and uses its own parameters minus the average as the gradient. Running statistics, as in
+    With an optimizer on the server, the algorithm is FedOpt (Reddi et al., ICLR 2021, algorithm 1): the server treats
+    its own parameters minus the average as a gradient, and takes one optimizer step. Running statistics, as in
     BatchNorm, bypass the optimizer and are only averaged. SGD with momentum gives FedAvgM (Hsu, Qi, Brown 2019), Adam
     gives FedAdam, and Yogi gives FedYogi.
 
@@ -392,7 +392,7 @@ def average_clients(
 def client_round_info(
     phase: Phase, client_ids: jax.Array | slice, size: int, message: str, reached: jax.Array | None = None
 ) -> Info:
-    """Return the losses, steps and message counts of all `size` devices, if only `client_ids` `[m]` take part.
+    """Expand the losses, steps and message counts of the drawn devices `client_ids` `[m]` to all `size` devices.
 
     A device that the server does not reach (see `NetworkRound`) neither trains nor answers.
     """
@@ -419,7 +419,7 @@ def make_server_predict(group: Group, size: int) -> Callable:
 
 
 def default_server_learning_rate(settings: Any) -> float:
-    """Return the learning rate of `--server_optimizer` if none is given."""
+    """Return the default learning rate for the optimizer that `--server_optimizer` selects."""
     return 1.0 if settings.server_optimizer in ("sgd", "momentum", "nesterov") else 0.01
 
 

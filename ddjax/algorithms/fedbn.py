@@ -20,9 +20,9 @@ def fedbn(population: Population, *, fraction: float = 1.0, compressor: Compress
     devices take part in every round, and have equal weights. A device predicts with the averaged parameters and its own
     normalization layers.
 
-    A layer counts as a normalization layer if its class, or a base class, has a name that ends like `BatchNorm2d`,
-    `GroupNorm` or `RMSNorm`. So does a layer with running statistics whose parameters are all vectors. The paper has
-    only BatchNorm.
+    Normalization layers are recognized by the ending of their class name, or of a base class name, as in `BatchNorm2d`,
+    `GroupNorm` or `RMSNorm`. A layer also counts as a normalization layer if it has running statistics and all its
+    parameters are vectors. The paper has only BatchNorm.
 
     Args:
       population: devices of one architecture with normalization layers.

@@ -43,7 +43,7 @@ def polynomial_weight(exponent: float = 0.5) -> StalenessWeight:
 
 
 def hinge_weight(slope: float = 10.0, tolerated: float = 4.0) -> StalenessWeight:
-    """Weight an update of staleness `τ` by 1 up to `τ = tolerated`, and then by `1 / (1 + slope (τ − tolerated))`."""
+    """Weight an update of staleness `τ` by `1 / (1 + slope · max(τ − tolerated, 0))`."""
     return lambda staleness: 1 / (1 + slope * jnp.maximum(staleness - tolerated, 0.0))
 
 
@@ -58,7 +58,7 @@ class State(NamedTuple):
       models: `C + 1` stacked models, which include the server's model and the starting model of each job in progress.
       versions: `[C + 1]` the version of each of these models; −1 for none.
       queue: the `C` jobs in progress.
-      idle: the other devices; see `events.take_next_jobs`.
+      idle: the devices without a job; see `events.take_next_jobs`.
       activity: record of the jobs that have ended.
     """
 
@@ -84,13 +84,14 @@ def fedbuff(
 ) -> Algorithm:
     """Buffered asynchronous aggregation (FedBuff; Nguyen et al., AISTATS 2022, algorithms 1 and 2).
 
-    `C` devices train at any time, each from the model that the server had when the device began. When a device's update
-    `Δ` arrives, the server puts it into a buffer, and sends its current model to a random idle device. A round ends
-    when the buffer holds `K` updates: the server then adds `Σ s(τ) Δ / K` to its model. The staleness `τ` is the number
-    of rounds that ended while the device trained. A fast device may contribute several times to one round.
+    At any time, `C` devices are training. Each device trains from the model that the server had when the device began.
+    When a device's update `Δ` arrives, the server puts it into a buffer, and sends its current model to a random idle
+    device. A round ends when the buffer holds `K` updates: the server then adds `Σ s(τ) Δ / K` to its model. Here,
+    `s(τ)` is the weight of an update with the staleness `τ`, which is the number of rounds that ended while the device
+    trained. A fast device may contribute several times to one round.
 
-    Running statistics, as in BatchNorm, become the weighted mean of the devices' statistics, because a sum of stale
-    changes could make a variance negative. `Problem.timing` gives the speeds of the devices.
+    The server sets its running statistics, as in BatchNorm, to the weighted mean of the devices' statistics, because
+    adding up stale changes could make a variance negative. `Problem.timing` gives the speeds of the devices.
 
     Args:
       population: devices of one architecture.
@@ -129,9 +130,10 @@ def fedasync(
 ) -> Algorithm:
     """Asynchronous federated optimization (FedAsync; Xie, Koyejo, Gupta 2019, algorithm 1).
 
-    A round is the arrival of one device's model `θ`, after which the server sets `x ← (1 − α s(τ)) x + α s(τ) θ`.
-    Devices are scheduled, and the staleness `τ` is counted, as in `fedbuff` with a buffer of one update. The paper's
-    experiments draw the staleness at random; here, it follows from the speeds in `Problem.timing`.
+    In each round, one device's model `θ` arrives, and the server updates its own model `x` by
+    `x ← (1 − α s(τ)) x + α s(τ) θ`. The scheduling of devices and the staleness `τ` are the same as in `fedbuff` with a
+    buffer size of 1. The paper's experiments draw the staleness at random; here, it follows from the speeds in
+    `Problem.timing`.
 
     Args:
       population: devices of one architecture.

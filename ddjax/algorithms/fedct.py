@@ -49,8 +49,8 @@ def fedct(population: Population) -> Algorithm:
     not reach uses the labels that it predicted itself. A round corresponds to the paper's communication period. A
     message contains `R` labels of one byte each, or of two bytes each if there are more than 256 classes.
 
-    A round needs several local steps. With a single step, FedCT learns nothing: the first pseudo-labels are random
-    guesses, and the devices learn them.
+    A round needs several local steps. With a single step, FedCT learns nothing useful: the first pseudo-labels are
+    random guesses, and the devices then fit these guesses.
 
     The minibatches are composed as in the authors' published `experiment.py`. The paper's pseudocode instead trains on
     the union of `D_n` and `P_n`. Devices label the public examples in evaluation mode.

@@ -21,10 +21,10 @@ def feddyn(population: Population, *, fraction: float = 1.0, proximal_weight: fl
     Device `n` keeps `h_n`, the sum of all its past updates. The device receives the parameters `x`, takes its local
     steps along `g_n + α_n (θ − x + h_n)`, and sends its trained parameters `θ`. Here, `g_n` is the gradient of the
     private loss, and `α_n = α m̄ / m_n`, where `m_n` is the device's number of examples and `m̄` is the mean of these
-    numbers over all devices. The server's model is the unweighted mean of the trained parameters, and the next `x` is
-    this model plus the mean of `h_n` over all devices. At a fixed point, `x` minimizes the loss on the pooled data. In
-    a local step, `g_n + α_n (h_n − x)` is clipped to the norm 10 before `α_n θ` is added. Every device predicts with
-    the server's model.
+    numbers over all devices. The server's model is the unweighted mean of the trained parameters. To form the next `x`,
+    the server adds to this model the mean of `h_n` over all devices. At a fixed point, `x` minimizes the loss on the
+    pooled data. In a local step, `g_n + α_n (h_n − x)` is clipped to the norm 10 before `α_n θ` is added. Every device
+    predicts with the server's model.
 
     Args:
       population: devices of one architecture.

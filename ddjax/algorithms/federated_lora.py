@@ -1,6 +1,7 @@
 """FFA-LoRA and FedSA-LoRA, which send only one of LoRA's two matrices.
 
-The mean of the products `B A` is not the product of the means, so averaging both matrices distorts the updates.
+LoRA's weight update is the product `B A`. Averaging both matrices distorts this update, because the product of the
+means is not the mean of the products.
 """
 
 from collections.abc import Callable

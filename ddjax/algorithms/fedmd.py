@@ -34,9 +34,9 @@ def fedmd(
     send their predictions instead of logits.
 
     Before the first exchange, devices can pretrain on the labelled reference set and then warm up on their own data.
-    They take steps on minibatches drawn with replacement, at the learning rate of the first round. These steps send no
-    messages, and count toward the metrics of the first round. No other part of ddjax sees the labels of the reference
-    set.
+    They take steps on minibatches drawn with replacement, at the learning rate of the first round. No messages are sent
+    during these steps. The steps are included in the metrics of the first round. No other part of ddjax sees the labels
+    of the reference set.
 
     In the authors' code (FedMD_clean), devices pretrain and warm up until the accuracy on test data stops rising.
     In their experiments, the private and the public data have different classes (CIFAR-10 and CIFAR-100). Here,

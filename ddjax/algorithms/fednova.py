@@ -21,10 +21,10 @@ def fednova(
     """FedNova (Wang et al., NeurIPS 2020, equation 7), for local SGD with or without momentum.
 
     A device that takes more steps moves further, so `fedavg` favours that device and minimizes a distorted objective.
-    After `τ_n` steps with the momentum `β`, the gradients in a device's update have the total weight
+    After `τ_n` steps with the momentum `β`, a device's update is a weighted sum of gradients, whose weights add up to
     `a_n = (τ_n − β (1 − β^τ_n) / (1 − β)) / (1 − β)`. As in the authors' code, the device sends `a_n`, receives the
     weighted mean `ā` of all `a_n`, and scales its update by `ā / a_n`; the server then averages as in `fedavg`. If all
-    devices take equally many steps, as they do without `local_epochs`, the algorithm is `fedavg`.
+    devices take the same number of steps, the algorithm is `fedavg`. This is the case when `local_epochs` is not set.
 
     Args:
       population: devices of one architecture, whose optimizer is SGD.

@@ -27,8 +27,9 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
     server's prototype of its class. A device sends the mean features of each class that it saw in its local steps, and
     the server averages these means with equal weights, as in the authors' code. If no device sends a mean for a class,
     the prototype of that class stays unchanged. A device predicts the class of the nearest prototype; its own last
-    layer is used only in training. To predict, ddjax writes the prototypes into the last layer. If that layer has no
-    bias, a device chooses the prototype with the highest cosine similarity.
+    layer is used only in training. ddjax implements this prediction by writing the prototypes into the weights of the
+    last layer. If that layer has no bias, a device instead chooses the prototype with the highest cosine similarity to
+    the features.
 
     Features are the inputs of the last layer, average-pooled to the feature width of the narrowest model. The authors'
     code collects features in the last local epoch; ddjax and the benchmark library HtFLlib collect them in all local
@@ -65,12 +66,13 @@ def fedtgp(
 
     After its local steps, a device computes and sends its prototypes: the mean features of each class, over all its
     examples. The server's prototypes are the outputs of an MLP with one hidden layer, applied to trainable class
-    embeddings. The server trains the MLP and the embeddings by SGD. The loss asks that, for each received prototype,
-    the server's prototype of the same class be the nearest one by a margin. To set the margin, the server averages the
-    received prototypes by class, and measures the distance from each average to the nearest other average. As in the
-    authors' code, the margin is the largest of these distances. The authors run 100 epochs at the server, with the
-    devices' learning rate. In the benchmark library HtFLlib, a device computes its prototypes with the model that it
-    stored before its local steps, so they are one round old; here, they come from the model after these steps.
+    embeddings. The server trains the MLP and the embeddings by SGD. The loss encourages each received prototype to be
+    closer, by a margin, to the server's prototype of its class than to those of the other classes. To set the margin,
+    the server averages the received prototypes by class, and measures the distance from each average to the nearest
+    other average. As in the authors' code, the margin is the largest of these distances. The authors run 100 epochs at
+    the server, with the devices' learning rate. In the benchmark library HtFLlib, a device computes its prototypes with
+    the model that it stored before its local steps, so the prototypes are one round old. Here, a device uses the model
+    after its local steps.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.

@@ -40,7 +40,7 @@ def fedrep(
     With a mixer, there is no server: neighbours mix their bodies. This is DePRL (Xiong, Yan, Wang, Li, AAAI 2024), in
     which devices take one step on the body (`--algorithm=deprl`).
 
-    In the authors' code of FedRep, the head of the CNN is also its last layer. In that code, head and body share an
+    In the authors' code of FedRep, as here, the head of the CNN is its last layer. In that code, head and body share an
     optimizer with momentum 0.5 and weight decay, and the very last round trains only heads, on all devices. The paper
     weights devices equally. The code does the same on CIFAR and MNIST, but on other datasets it weights devices by
     their numbers of examples.

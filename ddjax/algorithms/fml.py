@@ -18,9 +18,10 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
     """Federated mutual learning (FML; Shen et al. 2020, algorithm 1).
 
     Besides its own model, each device trains a proxy: a copy of the server's model, which the paper calls the "meme"
-    model. On each minibatch, each of the two models minimizes `(1 − w) · CE + w · KL(other ‖ itself)`, where `CE` is
-    the private cross-entropy loss. The paper's weights `α` and `β` both equal `1 − w`. The server averages the proxies
-    with equal weights. A device predicts with its own model.
+    model. On each minibatch, each of the two models minimizes `(1 − w) · CE + w · KL(q ‖ p)`. Here, `CE` is the private
+    cross-entropy loss, `p` is the model's own prediction, and `q` is the other model's prediction. The paper's weights
+    `α` and `β` both equal `1 − w`. The server averages the proxies with equal weights. A device predicts with its own
+    model.
 
     The targets of the KL term are the other model's predictions in evaluation mode, and no gradient flows through them.
     The benchmark library HtFLlib divides the divergence by the number of classes, lets gradients flow through the

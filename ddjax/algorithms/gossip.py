@@ -67,19 +67,19 @@ def gossip(
 ) -> Algorithm:
     """Gossip learning (Hegedűs, Danner, Jelasity, DAIS 2019, algorithm 1 with age-weighted merging).
 
-    In a round, which by default is one period of the paper, every device pushes its current parameters and their age to
-    a uniformly drawn out-neighbour. As in the paper, the age of a model is the number of examples on which it has been
-    trained. A receiver handles its messages one at a time, in random order. For each message, it merges the received
-    model `θ'` of age `t'` with its own model `θ` of age `t`: `θ ← (t θ + t' θ') / (t + t')`, `t ← max(t, t')`. The
-    receiver then takes its local steps, which increase the age. A device that receives no message does not train in
-    that round, and a device that receives two messages trains twice. If no message is lost, the devices train once per
-    period on average.
+    In a round, every device pushes its current parameters and their age to a uniformly drawn out-neighbour. By default,
+    a round corresponds to one gossip period in the paper. As in the paper, the age of a model is the number of examples
+    on which it has been trained. A receiver handles its messages one at a time, in random order. For each message, it
+    merges the received model `θ'` of age `t'` with its own model `θ` of age `t`: `θ ← (t θ + t' θ') / (t + t')`,
+    `t ← max(t, t')`. The receiver then takes its local steps, which increase the age. A device that receives no message
+    does not train in that round, and a device that receives two messages trains twice. If no message is lost, the
+    devices train once per period on average.
 
-    With `push_period=k`, each device pushes once in every `k` rounds, and its place in this period is drawn at random
-    before the first round. With a `message_delay`, a message arrives `d` rounds after it
-    was sent, and its content does not change on the way. The delay `d` is drawn uniformly from `0 … message_delay` for
-    each message, so messages may overtake one another. A message counts as traffic in the round in which it is sent,
-    and whether it is lost is decided in that round.
+    With `push_period=k`, each device pushes once in every `k` rounds, with an offset that is drawn at random before the
+    first round. With a `message_delay`, a message arrives `d` rounds after it was sent, and its content does not change
+    on the way. The delay `d` is drawn uniformly from `0 … message_delay` for each message, so messages may overtake one
+    another. A message counts as traffic in the round in which it is sent. That round also determines whether the
+    message is lost.
 
     With a `message_fraction` below 1 (the paper's subsampled variant), a message contains only a random subset of the
     parameters, drawn anew for each message, and the receiver merges only this subset. A seed determines the subset, so
@@ -92,8 +92,8 @@ def gossip(
 
     We found no code by the authors. The third-party library gossipy measures the age of a neural network in training
     steps, and merges whole models regardless of their ages. In its subsampled variant, it draws parameters with
-    replacement, and weights both models equally. The paper's experiments use a trace of phones that go offline and
-    return; `networks.Faulty` simulates such churn.
+    replacement, and weights both models equally. The paper's experiments use an availability trace of phones that go
+    offline and return; `networks.Faulty` simulates such churn.
 
     By default, the learning rate schedule is a function of the round. With `schedule_by_age`, it is instead a function
     of the model's age, divided by the number of examples that a device trains on per received message. If a device

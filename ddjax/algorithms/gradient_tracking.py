@@ -34,12 +34,12 @@ def gradient_tracking(population: Population, mixer: Mixer) -> Algorithm:
 
     The algorithm was published as DSGT (Pu and Nedić, Mathematical Programming 2021) and GT-DSGD (Koloskova, Lin,
     Stich, NeurIPS 2021). `y_n` is device `n`'s estimate of the mean gradient, and `g_n` is its own gradient. The mean
-    of `y` over devices always equals the mean of the latest gradients. Let `c_n = Σ_m W[n, m] y_m − g_n^old`, which is
-    initially 0. A device steps along `y_n = g_n + c_n` and sends both `θ` and `y`, which are mixed in the same way.
-    With several local steps, `c_n` is the same in all steps, and `g_n` is the mean gradient over these steps. The
-    optimizer receives `y` as the gradient; optimizer state is not sent. All devices start from common parameters. A
-    message contains the parameters and `y`, so it is twice as large as in D-SGD. A compressor treats the two as one
-    vector.
+    of `y` over devices always equals the mean of the latest gradients. Each device stores the correction
+    `c_n = Σ_m W[n, m] y_m − g_n^old`, which is initially 0. A device steps along `y_n = g_n + c_n` and sends both `θ`
+    and `y`, which are mixed in the same way. With several local steps, `c_n` is the same in all steps, and `g_n` is the
+    mean gradient over these steps. The optimizer receives `y` as the gradient; optimizer state is not sent. All devices
+    start from common parameters. A message contains the parameters and `y`, so it is twice as large as in D-SGD. A
+    compressor treats the two as one vector.
 
     The mixer must preserve the mean. `choco` and `push_sum` work too, because `y` persists from round to round. To
     compress messages, use `choco`, which has error feedback. Other mixers that compress are rejected, because the mean

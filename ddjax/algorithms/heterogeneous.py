@@ -47,7 +47,7 @@ class Turn(NamedTuple):
 
     @property
     def answers(self) -> jax.Array:
-        """Number of times that each device replies to the server in this round, `[N]`: 1 if it takes part, else 0."""
+        """Each device's number of replies to the server in this round, `[N]`: 1 if the device takes part, else 0."""
         return jnp.ones_like(self.problem.private_counts, jnp.int32) * (1 if self.reached is None else self.reached)
 
     def train(self, population: Population, devices: Devices, **options: Any) -> tuple[Devices, Phase]:

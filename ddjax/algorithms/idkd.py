@@ -83,11 +83,11 @@ def idkd(
 ) -> Algorithm:
     """In-distribution knowledge distillation (Ravikumar, Saha, Aketi, Roy, TMLR 2024): D-SGD plus pseudo-labelled data.
 
-    After `homogenize_after` rounds of `dsgd`, and only once, every device sends its soft decisions on the reference
-    examples about which it is confident. Ideally, these examples come from the distribution of its own data. A device
-    labels an example by averaging the confident soft decisions of its neighbours and itself. From then on, the device
-    draws its minibatches from its own examples and the labelled examples together. Each soft decision is sent as one
-    number per class, together with the 4-byte index of its example.
+    After `homogenize_after` rounds of `dsgd`, every device sends its soft decisions on the reference examples about
+    which it is confident. Ideally, these examples come from the distribution of the device's own data. This exchange
+    happens only once. A device labels an example by averaging the confident soft decisions of its neighbours and
+    itself. From then on, the device draws its minibatches from its own examples and the labelled examples together.
+    Each soft decision is sent as one number per class, together with the 4-byte index of its example.
 
     The `detector` selects the examples about which a device is confident:
 
@@ -98,9 +98,9 @@ def idkd(
       This score has no fixed scale, and hence no fixed threshold. The authors' code does not have this detector.
 
     The authors' code uses `msp` with the threshold 0.98. That code has a function to calibrate the threshold, but never
-    calls it. If several devices label an example, the authors take the soft decision of the neighbour with the most
-    examples of the labelled class. They renew the labels every five epochs during the last 60 of 300 epochs, and they
-    run D-SGD with quasi-global momentum. Devices label the public examples in evaluation mode.
+    calls it. If several devices label an example, the authors use the soft decision of only one neighbour: the one with
+    the most examples of the predicted class. They renew the labels every five epochs during the last 60 of 300 epochs,
+    and they run D-SGD with quasi-global momentum. Devices label the public examples in evaluation mode.
 
     Args:
       population: devices of one architecture.

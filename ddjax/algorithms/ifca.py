@@ -19,8 +19,8 @@ def ifca(population: Population, clusters: int = 2, *, fraction: float = 1.0) ->
     """Federated learning with clusters (IFCA; Ghosh et al., NeurIPS 2020, algorithm 1, option II).
 
     The server sends all `k` models, which start from different random parameters. Each drawn device trains the model
-    with the lowest loss on its examples, and the server averages the results for each model with equal weights. A
-    device predicts with the model that it chose last, or with the first model if the server has never sampled it. As in
+    with the lowest loss on its examples, and the server averages the trained copies of each model with equal weights. A
+    device predicts with the model that it chose last, or with the first model if the device has never been drawn. As in
     the authors' code, a model that no device chooses stays as it is, so a run may use fewer than `k` models.
 
     Args:

@@ -16,8 +16,8 @@ def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -
     """LG-FedAvg (Liang et al. 2020, algorithm 1): local representations, and a global last layer.
 
     A device receives the last layer from the server, trains its whole model, and sends the last layer, which the server
-    averages as in `fedavg`. A device predicts with the averaged last layer. So that all last layers have the same
-    shape, their inputs are average-pooled to the smallest input width among the models.
+    averages as in `fedavg`. A device predicts with the averaged last layer. To give all last layers the same shape, the
+    inputs of each last layer are average-pooled to the feature width of the narrowest model.
 
     This is the model-heterogeneous variant that the benchmark library HtFLlib implements. In the authors' experiments,
     all devices have one architecture and share its last two or three layers. The authors first train the whole model by

@@ -24,10 +24,11 @@ def moon(
     """MOON (Li, He, Song, CVPR 2021, algorithm 1): `fedavg` with a model-contrastive loss.
 
     The loss of an example has the additional term `−μ log(e^(s/τ) / (e^(s/τ) + e^(s'/τ)))`. Here, `s` is the cosine
-    similarity between the features of the device's model and of the server's model, and `s'` is the same similarity
-    with the device's previous model in place of the server's. The previous model comes from the last round in which the
-    device took part. As in the authors' code, the previous model is initially a separate, randomly initialized model.
-    Compared with `fedavg`, a step costs two more forward passes, and each device must store its previous model.
+    similarity between the features of the device's model and of the server's model, and `s'` is the cosine similarity
+    between the features of the device's current model and of its previous model. The previous model comes from the last
+    round in which the device took part. As in the authors' code, the previous model is initially a separate, randomly
+    initialized model. Compared with `fedavg`, a step costs two more forward passes, and each device must store its
+    previous model.
 
     The features are the inputs of the last layer. The paper's models have a projection head of two dense layers before
     the last layer. ddjax adds no layers, so include such a head in your model to match the paper.

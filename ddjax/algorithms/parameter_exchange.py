@@ -40,10 +40,10 @@ def parameter_exchange(population: Population, mixer: Mixer, every: int) -> Para
     """Mix parameters periodically, over the links between devices of one architecture.
 
     Two groups of devices count as one architecture if they share the same `Learner` object. The devices of an
-    architecture form a subgraph (see `networks.parts.induced_subgraph`), in which a device without a neighbour keeps
-    its parameters. Optimizer state is not sent. If the topology cycles through several graphs, the cycle advances once
-    per exchange instead of once per round. Exchanges thus visit every graph, even if `every` is a multiple of the
-    cycle's length.
+    architecture form a subgraph (see `networks.parts.induced_subgraph`). A device that has no neighbour in this
+    subgraph keeps its parameters. Optimizer state is not sent. If the topology cycles through several graphs, the cycle
+    advances once per exchange instead of once per round. Exchanges thus visit every graph, even if `every` is a
+    multiple of the cycle's length.
 
     Args:
       population: the devices.
@@ -130,7 +130,7 @@ def merge_traffic(*messages: Traffic) -> Traffic:
 
 
 def group_by_architecture(population: Population) -> list[tuple[list[int], np.ndarray]]:
-    """Return, for each architecture, the indices of its entries in `population.groups` and of its devices."""
+    """Return a pair for each architecture: its indices in `population.groups`, and the indices of its devices."""
     groups: dict[int, list[int]] = {}
     for number, group in enumerate(population.groups):
         groups.setdefault(id(group.learner), []).append(number)
@@ -139,7 +139,7 @@ def group_by_architecture(population: Population) -> list[tuple[list[int], np.nd
 
 
 def concatenate_params(devices: Devices, groups: list[int]) -> PyTree:
-    """Concatenate, along the device axis, the parameters of the groups of devices with the indices `groups`."""
+    """Concatenate the parameters of several groups along the device axis; `groups` lists their indices."""
     if len(groups) == 1:
         return devices[groups[0]].params
     return jax.tree.map(lambda *leaves: jnp.concatenate(leaves), *(devices[group].params for group in groups))

@@ -62,7 +62,7 @@ def build_personalized(
         received.
       part: `(params, problem)` → the part of the parameters that is shared.
       join: `(common, params) → params`, which builds the personalized models at the end of a round from the averaged
-        shared parameters and each device's own.
+        shared parameters and each device's own parameters.
       compressor: compression of messages to and from the server, as in `ServerLink`.
 
     Raises:

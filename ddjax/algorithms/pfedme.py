@@ -25,11 +25,11 @@ def pfedme(
 ) -> Algorithm:
     """Personalization with Moreau envelopes (pFedMe; Dinh, Tran, Nguyen, NeurIPS 2020, algorithm 1).
 
-    On each minibatch, a device takes `K` gradient steps on `loss(θ) + λ/2 ‖θ − w‖²`, where `w` is its copy of the
-    global model. Its optimizer then takes one step on `w` with the gradient `λ (w − θ)`. The server moves by `β` times
-    the mean update, and a device predicts with its last `θ`. As in PFLlib, only the drawn devices train; in the
-    authors' code, all devices do. Both implementations add a weight decay of 0.001 to the inner steps, which ddjax
-    leaves out.
+    On each minibatch, a device takes `K` gradient steps on `loss(θ) + λ/2 ‖θ − w‖²`, where `θ` is its personalized
+    model and `w` is its copy of the global model. The device's optimizer then takes one step on `w` with the gradient
+    `λ (w − θ)`. The server adds `β` times the weighted mean of the devices' updates to the global model. A device
+    predicts with its last `θ`. As in the library PFLlib, only the drawn devices train; in the authors' code, all
+    devices do. Both implementations add a weight decay of 0.001 to the inner steps, which ddjax leaves out.
 
     Args:
       population: devices of one architecture.

@@ -27,9 +27,10 @@ def qffl(
 ) -> Algorithm:
     """q-FedAvg, which minimizes `Σ_n F_n^(q+1)` for fairness (q-FFL; Li, Sanjabi, Beirami, Smith, ICLR 2020).
 
-    Each client reports the loss `F` of the server's model on all its examples, and sends its update `Δ`. With the local
-    learning rate `η`, the server adds `Σ F^q Δ / Σ (F^q + q F^(q−1) ‖Δ‖² / η)` to its model. To draw clients in
-    proportion to their numbers of examples, as the authors do, use the client selection rule `examples`.
+    Each client uses all its examples to compute the loss `F` of the server's model. It sends `F` and its update `Δ`.
+    The server adds `Σ F^q Δ / Σ (F^q + q F^(q−1) ‖Δ‖² / η)` to its model, where the sums are over clients and `η` is
+    the local learning rate. To draw clients in proportion to their numbers of examples, as the authors do, use the
+    client selection rule `examples`.
 
     Args:
       population: devices of one architecture, whose optimizer is SGD.

@@ -64,12 +64,12 @@ class AlgorithmEntry(ConfiguredEntry):
 
     Attributes:
       mixes: quantity that the mixer receives: `parameters`, `logits` or `soft_decisions`; empty if there is no mixer.
-      weights: `(mixer, settings) → str`, which returns a key of `networks.checks.STOCHASTIC`. The key says which sums
-        of the mixing matrix must be 1, such as `row` for each row.
-      fixed: settings whose values this algorithm prescribes, with those values. For example, the algorithm `choco`
-        prescribes the setting `mixing`.
+      weights: `(mixer, settings) → str`, which returns a key of `networks.checks.STOCHASTIC`. The key says how the
+        mixing matrix must be normalized; for example, `row` means that each row sums to 1.
+      fixed: mapping from the names of settings to the values that this algorithm prescribes. For example, the algorithm
+        `choco` prescribes the setting `mixing`.
       contents: for each kind of message, a phrase that says what the message contains; ddjax prints the phrase when it
-        describes a run. The mixer's messages have the kind `value`, whose phrase by default names the quantity in
+        describes a run. The mixer's messages have the kind `value`; by default, their phrase names the quantity in
         `mixes`. In a phrase, `{batch}` stands for the number of reference examples per round, `{reference}` for the
         size of the reference set, `{outputs}` for the number of classes, `{decisions}` for words such as
         `soft decisions of 10 classes`, and `{logits}` for words such as `logits of 10 classes`. In regression, the last
@@ -85,13 +85,14 @@ class AlgorithmEntry(ConfiguredEntry):
         `soft_decisions` or `nothing`; empty if the algorithm does not support new devices. The default is `mixes` or
         `sends`, with `logits` replaced by `soft_decisions`.
       traits: further properties of the algorithm, as a set of keys of `TRAITS`.
-      refuses: settings that the algorithm rejects, each with the reason. The reason follows `because` in the error
-        message.
-      defaults: this algorithm's own default values, by the name of the setting. A default applies if the setting is 0
-        or empty. Each default is a value, or a function of the settings that returns the value.
+      refuses: settings that the algorithm rejects, each with the reason. In the error message, the reason is printed
+        after the word "because".
+      defaults: mapping from the names of settings to this algorithm's own default values. A default applies if the
+        setting is 0 or empty. Each default is a value, or a function of the settings that returns the value.
       family: heading under which the help lists the algorithm; by default, derived from `offers`.
       title: name of the algorithm in papers, such as `FedAvg`, for tables and figures; by default, `name`.
-      recommended: the values that the algorithm's authors recommend, by the name of the setting, for `--recommended`.
+      recommended: mapping from the names of settings to the values that the algorithm's authors recommend. The flag
+        `--recommended` applies these values.
     """
 
     mixes: str = ""

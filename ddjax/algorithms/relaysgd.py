@@ -40,12 +40,13 @@ class State(NamedTuple):
 def relaysgd(population: Population) -> Algorithm:
     """RelaySGD (Vogels, He, Koloskova, Lin, Karimireddy, Stich, Jaggi, NeurIPS 2021, algorithm 1; RelaySum/Model).
 
-    After its local steps, device `n` sends each neighbour `m` the sum of its own parameters and the last sums that it
-    received from all neighbours except `m`. The message also says how many devices this sum covers. Then the model
-    `θ_n` becomes the sum of the device's own parameters and the sums just received, divided by `N`. For a device whose
-    parameters have not arrived yet, the common initial parameters are added instead. Hence `θ_n ← 1/N Σ_m θ_m`, where
-    the parameters of a device `d` links away are `d − 1` rounds old. The graph is a tree, so no parameters return to
-    their sender. Mixing weights have no effect. A device keeps the last message of each neighbour.
+    After its local steps, device `n` sends a sum to each neighbour `m`. This sum consists of the parameters of `n` and
+    the last sums that `n` received from all neighbours except `m`. The message also says how many devices this sum
+    covers. Then the model `θ_n` becomes the sum of the device's own parameters and the sums just received, divided by
+    `N`. If the parameters of a distant device have not arrived yet, the common initial parameters take their place in
+    this sum. Hence `θ_n ← 1/N Σ_m θ_m`, where the parameters of a device `d` links away are `d − 1` rounds old. The
+    graph is a tree, so no parameters return to their sender. Mixing weights have no effect. A device keeps the last
+    message of each neighbour.
 
     Optimizer state is not sent. A message contains a sum of parameters and a count (4 bytes). The authors' code counts
     traffic as if every device had the largest degree in the tree; ddjax counts the actual messages on each link.

@@ -1,4 +1,4 @@
-"""The hooks that turn FedAvg into a related algorithm, what they receive, and the checks of what they return."""
+"""Hooks that turn FedAvg into a related algorithm, the types of their arguments, and checks of their results."""
 
 import inspect
 import warnings
@@ -58,7 +58,7 @@ class Uploads:
       steps: `[m]` their numbers of local steps.
       answered: `[m]` bool, the clients whose message has arrived.
       weights: `[m]` their weights in FedAvg's average, which sum to 1; zero for a client that did not answer.
-      reports: what the hook `report` has sent along, stacked.
+      reports: the additional arrays that the clients have sent through the hook `report`, stacked.
     """
 
     def __init__(self, model: PyTree, parameters: PyTree, server: PyTree, losses: jax.Array, **fields: Any):
@@ -89,7 +89,7 @@ class Uploads:
 
     @property
     def losses(self) -> jax.Array:
-        """`[m]` each client's mean loss over its local steps. Reading it adds one number to each upload."""
+        """`[m]` each client's mean loss over its local steps. If a hook reads this, each upload grows by one number."""
         return self._get("losses")
 
 
@@ -97,31 +97,34 @@ class Variant(NamedTuple):
     """Hooks that turn `fedavg` into a related algorithm; the defaults give plain `fedavg`.
 
     In a round, the hooks run in the order `broadcast`, `share`, `local`, `finish`, `report`, `aggregate`, `remember`.
-    Each of these also gets the number of rounds done if it has a parameter named `round`, and a random key if it has
-    one named `key`. If `finish` or `report` has a parameter named `carried`, it gets the final values of a custom
-    `step` (see `local`).
+    Each of these hooks may declare two further parameters: `round` receives the number of rounds done, and `key`
+    receives a random key. The hooks `finish` and `report` may also declare `carried`, which receives the values that a
+    custom `step` returned last (see `local`).
 
     Attributes:
       init: `(key, params, problem) → (server, memory)`: the initial additional state of the server, and the initial
         state `[N, …]` of all devices.
       broadcast: `(params, server) →` the parameters that the server sends.
-      local: `(Clients) →` a dictionary that changes local training. Its functions act on one client.
-        The key `correct` holds `(key, gradient, params, correction) → gradient`, where `correction` is the client's row
-        of `corrections`. The key `term` holds a `LossTerm`, which gets the client's row of `arrays`. The key `step`
-        holds `(LocalStep, device, carried) → (device, carried)`, which replaces the optimizer step on `device.params`;
-        the key `carried` has its initial values. The key `start` holds the stacked parameters from which clients start.
+      local: `(Clients) →` a dictionary that changes local training. The functions in this dictionary act on one client
+        at a time. The entry `correct` is a function `(key, gradient, params, correction) → gradient`, where
+        `correction` is the client's row of the entry `corrections`. The entry `term` is a `LossTerm`, which gets the
+        client's row of the entry `arrays`. The entry `step` is a function
+        `(LocalStep, device, carried) → (device, carried)` that replaces the optimizer step on `device.params`. The
+        entry `carried` holds the initial values that `step` carries from one step to the next. The entry `start` holds
+        the stacked parameters from which clients start.
       finish: `(Clients, trained parameters, steps [m]) → (parameters to send, memory)`, called after local training.
       remember: `(server, parameters that it sent, average that it received, number of devices that replied) → server`,
         which updates the server's additional state.
       equal_weights: whether the average gives all devices the same weight.
       extra_numbers: number of scalars that each message contains besides the parameters.
-      aggregate: `(Uploads) →` either weights `[m]`, which are normalized for an average, or the server's new
-        parameters. Running statistics that are `None` there are averaged. To change the server's state too, return the
-        pair `(weights or parameters, server)`.
+      aggregate: `(Uploads) →` either the server's new parameters, or weights `[m]` that the server normalizes and uses
+        to average the clients' parameters. If the returned parameters have `None` in place of a running statistic, the
+        server averages that statistic. To change the server's state too, return the pair
+        `(weights or parameters, server)`.
       report: `(Clients, trained parameters, steps [m]) →` further arrays `[m, …]` that the clients send, uncompressed.
       share: `(params, server) →` further arrays that the server sends to every client, uncompressed.
       personalize: `(params, server, memory) →` the stacked parameters `[N, …]` with which the devices predict; `None`
-        if they all use the server's.
+        if they all use the server's parameters.
       is_frozen: `(name of a parameter) → bool`, true for parameters that are neither trained nor sent.
     """
 
@@ -140,14 +143,14 @@ class Variant(NamedTuple):
 
 
 class Hooks(NamedTuple):
-    """Calls the hooks of a variant in one round, and refuses wrong results with the place of the hook."""
+    """Caller of a variant's hooks in one round; an invalid result raises an error with the hook's source location."""
 
     variant: Variant
     key: jax.Array | None = None
     round: jax.Array | None = None
 
     def call(self, name: str, *arguments: Any, **offered: Any) -> Any:
-        """Call a hook, and add those of `key`, `round` and `offered` for which it has a parameter."""
+        """Call the hook `name`; also pass `key`, `round` and the keywords in `offered` if the hook declares them."""
         if (hook := getattr(self.variant, name)) is None:
             return ()
         if self.key is not None:
@@ -178,11 +181,14 @@ class Hooks(NamedTuple):
         return result
 
     def refuse(self, name: str, text: str) -> InputError:
-        """Make the error for a hook that is written wrongly."""
+        """Make the `InputError` for an incorrectly written hook."""
         return InputError(f"{locate_function(getattr(self.variant, name))}: the hook {name} {text}")
 
     def check_like(self, name: str, content: str, result: PyTree, expected: PyTree) -> PyTree:
-        """Return `result`, a hook's value for `content`, if it has the structure and the shapes of `expected`."""
+        """Check that a hook's `result` has the structure and the shapes of `expected`, and return it.
+
+        `content` names the result in the error message.
+        """
         actual, required = _list_shapes(result), _list_shapes(expected)
         if len({*map(jax.tree.structure, (result, expected))}) == 1 and actual == required:
             return result
@@ -193,7 +199,10 @@ class Hooks(NamedTuple):
         )
 
     def check_rows(self, name: str, content: str, result: PyTree, count: int) -> PyTree:
-        """Return `result`, a hook's value for `content`, if each of its arrays has `count` rows."""
+        """Check that each array in a hook's `result` has `count` rows, and return `result`.
+
+        `content` names the result in the error message.
+        """
         for path, shape in _list_shapes(result).items():
             if shape[:1] != [count]:
                 raise self.refuse(
@@ -204,7 +213,7 @@ class Hooks(NamedTuple):
         return result
 
     def check_pair(self, name: str, content: str, result: Any) -> Any:
-        """Return a hook's `result` if it is a pair."""
+        """Check that a hook's `result` is a pair, and return it."""
         if not (isinstance(result, tuple | list) and len(result) == 2):
             raise self.refuse(name, f"must return the pair ({content}), but returned {_outline(result)}")
         return result
@@ -269,7 +278,7 @@ class Hooks(NamedTuple):
 
 
 def complete_parameters(part: PyTree, tree: PyTree) -> PyTree:
-    """Fill the gaps (`None`) in a hook's parameters from `tree`; leave anything of another structure as it is."""
+    """Replace each `None` in `part` by the leaf of `tree`; return `part` unchanged if their structures differ."""
     outline = jax.tree.structure(part, is_leaf=lambda leaf: leaf is None)
     fits = jax.tree.structure(tree, is_leaf=lambda leaf: leaf is None) in [outline]
     return fill_missing(part, tree) if fits else part

@@ -211,12 +211,13 @@ def _find_noise_multipliers(
 
 @functools.lru_cache
 def calibrate_client_noise(devices: int, drawn: int, rounds: int, epsilon: float, delta: float) -> float:
-    """Find the noise of DP-FedAvg, relative to the clipping norm, that makes a run `(ε, δ)`-private for each client.
+    """Find the noise multiplier with which a run of DP-FedAvg is `(ε, δ)`-differentially private for each client.
 
-    The server draws exactly `drawn` of the `devices` in each round, uniformly and without replacement, and keeps the
-    draw secret. The Rényi accountant of `dp-accounting` covers this sampling (Wang, Balle, Kasiviswanathan, AISTATS
-    2019). Two populations are adjacent if all data of one client are replaced, which moves the sum of the clipped
-    updates by up to twice the clipping norm.
+    The multiplier is the noise's standard deviation divided by the clipping norm. In each round, the server samples
+    exactly `drawn` out of `devices` clients, uniformly and without replacement, and keeps the sample secret. The Rényi
+    accountant of `dp-accounting` covers this sampling (Wang, Balle, Kasiviswanathan, AISTATS 2019). Two populations are
+    adjacent if one results from the other by replacing all data of one client. This replacement moves the sum of the
+    clipped updates by up to twice the clipping norm.
 
     Raises:
       InputError: a number is out of bounds, or `dp-accounting` is not installed.

@@ -22,9 +22,10 @@ _BLOCK = 64  # examples in one forward pass over a device's data
 
 
 class ClassMeans(NamedTuple):
-    """Mean vector of each class, `means` `[…, K, d]`, with a mask `present` `[…, K]` of the classes that have a mean.
+    """Mean vector of each class.
 
-    `means` is 0 for a class without examples.
+    `means` `[…, K, d]` holds the vectors, and is 0 for a class without examples. The mask `present` `[…, K]` marks the
+    classes that have a mean.
     """
 
     means: jax.Array

@@ -1,4 +1,4 @@
-"""Analysis of a model's traced program (a jaxpr), which depends neither on its library nor on the names of layers."""
+"""Analysis of a model's traced program (a jaxpr), independent of the model's library and of its layer names."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -38,7 +38,7 @@ def _inline_calls(program: Jaxpr, inputs: Sequence[Any], outputs: list[Any], sco
 
 
 def find_last_layer(program: Jaxpr, names: Sequence[str]) -> list[str]:
-    """Return the names of the parameters of a model's last matrix multiplication, and of everything that follows it.
+    """Return the names of the parameters that a model uses in its last matrix multiplication or after it.
 
     If the outputs combine several branches, the last multiplication of each branch counts.
 
@@ -67,7 +67,7 @@ def find_last_layer(program: Jaxpr, names: Sequence[str]) -> list[str]:
 
 
 def returns_probabilities(program: Jaxpr) -> bool:
-    """Return whether the first result of a program comes from a softmax, or from a sigmoid if it has one column."""
+    """Return whether a program's first result is the output of a softmax, or a single column from a sigmoid."""
     outputs: list[Any] = []
     operations = _inline_calls(program, range(len(program.invars)), outputs)
     producers = {result: operation for operation in operations for result in operation.results}

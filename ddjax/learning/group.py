@@ -26,8 +26,9 @@ class Group(NamedTuple):
     Attributes:
       learner: the model, loss and optimizer that all these devices use.
       size: number of devices.
-      chunk: number of simulated devices that each JAX device computes at a time, with `vmap`. With `None`, a CPU takes
-        all its simulated devices at once, and an accelerator takes as many as fit in memory.
+      chunk: number of simulated devices that each JAX device (a CPU or an accelerator) processes at a time, with
+        `vmap`. With `None`, a CPU takes all its simulated devices at once, and an accelerator takes as many as fit in
+        memory.
 
     Examples:
       >>> group = ddjax.Group(learner, size=8)
@@ -45,8 +46,8 @@ class Group(NamedTuple):
         """Apply `function`, `(shared, carried, *arguments) → (carried, output)`, to each device of the group.
 
         `carried` and `arguments` are pytrees with a leading device axis, and each call gets the slice of one device.
-        `carried` is updated in place, a chunk of devices at a time, so memory never holds it twice. The function must
-        not close over a traced array; pass values that are the same for all devices in `shared`.
+        `carried` is updated in place, a chunk of devices at a time, so there are never two full copies of it in memory.
+        The function must not close over a traced array; pass values that are the same for all devices in `shared`.
 
         Returns:
           The updated `carried` and the outputs, both with a leading device axis.

@@ -21,7 +21,7 @@ Devices = tuple[Device, ...]
 class Head(NamedTuple):
     """Last layer on `d` pooled features: `outputs = features @ kernel + bias`, with `kernel [d, K]` and `bias [K]`.
 
-    The bias is `None` if the last layer of any model has none.
+    The bias is `None` unless the last layers of all models have a bias.
     """
 
     kernel: jax.Array
@@ -108,7 +108,7 @@ class Heads:
 
     Attributes:
       width: `d`, the common number of features.
-      has_bias: whether the heads have a bias, which requires one in the last layer of every model.
+      has_bias: whether the heads have a bias, which is the case only if the last layer of every model has one.
       population: the given population, changed so that each last layer is trained on the pooled features.
 
     Raises:

@@ -30,15 +30,15 @@ def find_normalization_layers(module: nnx.Module) -> frozenset[str]:
 
 
 def mark_last_layer(learner: Learner, problem: Problem, head: Collection[str] = ()) -> PyTree:
-    """Mark the parameters of the model's last matrix multiplication, and those that follow it.
+    """Mark the parameters that the model uses in its last matrix multiplication or after it.
 
     The multiplication is found by tracing the model to a jaxpr, so the names of the layers do not matter.
 
     Args:
       learner: learner of the model.
       problem: problem with the shape of the inputs.
-      head: names of further layers or parameters to mark, such as `fc1` or `blocks.3`; or one text that joins them by
-        `+`.
+      head: names of further layers or parameters to mark, such as `fc1` or `blocks.3`; either as a collection or as one
+        string joined by `+`.
 
     Returns:
       A pytree with the structure of the parameters, whose leaves are true for the marked parameters.

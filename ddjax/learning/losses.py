@@ -24,7 +24,7 @@ def softmax_cross_entropy(logits: jax.Array, labels: jax.Array) -> jax.Array:
 
 
 def next_token_loss(logits: jax.Array, tokens: jax.Array, last: jax.Array) -> jax.Array:
-    """Sum `−log softmax(logits)` of the next token at each position of a text; padding is ignored.
+    """Sum the next-token cross-entropy `−log softmax(logits)` over all positions of a text, ignoring padding.
 
     Args:
       logits: outputs after each token, `[B, L, K]`.

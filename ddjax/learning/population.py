@@ -64,10 +64,11 @@ class Phase(NamedTuple):
       steps: `[N]` int32, number of optimizer steps taken.
       soft_decisions: `[N, b, K]` soft decisions on the reference minibatch in the last step; `None` if no distillation
         targets were given.
-      gradients: each device's mean gradient over the steps, as one stacked pytree per group of devices. They are
-        recorded before the argument `correct` of `Population.train` is applied; `None` without that argument.
+      gradients: each device's mean gradient over the steps, as one stacked pytree per group of devices. These are the
+        gradients before the function `correct` of `Population.train` is applied; `None` if no such function was given.
       collected: each device's results of `LossTerm.collect`, summed over the steps; `None` if nothing is collected.
-      carried: the values `carried` of `Population.train_group` after the last step; `None` without them.
+      carried: final value of the argument `carried` of `Population.train_group`, after the last step; `None` if that
+        argument was not given.
     """
 
     loss: jax.Array
@@ -80,9 +81,10 @@ class Phase(NamedTuple):
 
 
 class LocalStep(NamedTuple):
-    """What a function that replaces the optimizer step of ONE device can use.
+    """Gradients and optimizer of ONE device, as passed to a custom `step` function that replaces the optimizer step.
 
-    In a gradient, the leaf of a running statistic holds that statistic's change; see `Learner.trained`.
+    For a running statistic, as in BatchNorm, a gradient holds the statistic's change instead of a derivative; see
+    `Learner.trained`.
 
     Attributes:
       gradient: gradient on this step's minibatch, at the device's parameters.
@@ -114,7 +116,7 @@ class _DeviceInputs(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Population:
-    """All devices (clients, or nodes): groups of one architecture each, stacked along a leading device axis.
+    """All devices (clients, or nodes), grouped by architecture; each group is stacked along a leading device axis.
 
     Devices are numbered consecutively, group by group. If all devices have the same architecture, there is one group.
 
@@ -276,9 +278,10 @@ class Population:
         The devices have the indices `ids` `[M]`, and `stacked` holds their states in this order. The other arguments
         are as in `train`, except that per-device arguments have `M` entries instead of `N`.
 
-        `step(LocalStep, device, carried) → (device, carried)` replaces the optimizer step of one device. `carried` has
-        leaves `[M, …]`; each device passes its row from step to step, and `Phase.carried` has the final values.
-        `streams` `[M]` replaces `ids` as the numbers from which the devices derive their random keys.
+        If given, the function `step(LocalStep, device, carried) → (device, carried)` replaces the optimizer step of one
+        device. The argument `carried` is a pytree with leaves `[M, …]`. Each device passes its own row from one step to
+        the next, and `Phase.carried` returns the final values. If `streams` `[M]` is given, the devices derive their
+        random keys from these numbers instead of from `ids`.
         """
         steps = self.steps_per_round(problem.private_indices.shape[1])
         learner, network = group.learner, problem.network

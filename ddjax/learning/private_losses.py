@@ -15,7 +15,7 @@ _BLOCK = 64  # examples at a time
 
 
 def compute_private_losses(group: Group, params: PyTree, problem: Problem, ids: jax.Array | slice) -> jax.Array:
-    """Compute the mean loss `[m]` of the devices `ids`, each with its row of `params`, in evaluation mode.
+    """Compute the mean private loss `[m]` of each device in `ids`, in evaluation mode, from the stacked `params`.
 
     Raises:
       InputError: the devices use DP-SGD, whose guarantee does not cover this loss.

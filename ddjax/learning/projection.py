@@ -14,10 +14,11 @@ _RIDGE = 0.3
 
 
 def draw_mixtures(key: jax.Array, problem: Problem, count: int) -> jax.Array:
-    """Draw `[count, …]` inputs, each a random linear combination of two reference examples around the batch mean.
+    """Draw `[count, …]` inputs, each a random linear combination of two reference examples.
 
-    The weights are `cos φ` and `sin φ` with `φ` uniform in `[0, π/2]`. Unlike those of mixup (Zhang et al., ICLR 2018),
-    they preserve the covariance of the inputs. Token ids cannot be combined, so for texts the function returns unmixed
+    The batch mean is subtracted from both examples, and added back to their combination. The weights are `cos φ` and
+    `sin φ` with `φ` uniform in `[0, π/2]`. Unlike the weights of mixup (Zhang et al., ICLR 2018), these weights
+    preserve the covariance of the inputs. Token ids cannot be combined, so for texts the function returns unmixed
     reference examples.
     """
     first = draw_reference(key, problem, count)
@@ -74,10 +75,10 @@ def pull_back(
 ) -> tuple[PyTree, jax.Array]:
     """Backpropagate an output error; return the gradient `g = Jᵀ P e` and the curvature `‖g‖² / ⟨e, P e⟩`.
 
-    `e` is the `error` `[b, K]` of the model's outputs on `x`, `J` is the Jacobian of these outputs with respect to
-    `params`, and `P` is the matrix `whitening`. Both `e` and `J` are centred (see `center_logits`), and scaled by the
-    square roots of the class `weights`. For running statistics, as in BatchNorm, `g` holds their change instead of a
-    derivative.
+    Here, `e` is the argument `error` `[b, K]`, the error of the model's outputs on `x`. `J` is the Jacobian of these
+    outputs with respect to `params`, and `P` is the matrix `whitening`. Both `e` and `J` are centred (see
+    `center_logits`), and scaled by the square roots of the class `weights`. For running statistics, as in BatchNorm,
+    `g` holds their change instead of a derivative.
     """
     error, transpose = jax.vjp(lambda error: weights**0.5 * center_logits(learner, error, weights), error)
     whitened = jnp.matmul(whitening, error, precision="highest")

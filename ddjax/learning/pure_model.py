@@ -33,8 +33,8 @@ class PureModel:
 
     Args:
       build: constructor of an NNX module `[B, …] → [B, K]`.
-      classifies: whether the outputs must be logits. Probabilities then become their logarithms, and a single logit `f`
-        for two classes becomes `(0, f)`.
+      classifies: whether the outputs must be logits. If so, a module's probabilities are converted to
+        log-probabilities, and a single logit `f` for two classes is converted to the pair `(0, f)`.
 
     Attributes:
       definition: graph definition of the module in evaluation mode.
@@ -105,7 +105,7 @@ class PureModel:
             return self._to_logits(self._module(self.definition, params, None)(x), params, x, training=False)
 
     def returns_probabilities(self) -> bool:
-        """Return whether a call so far has shown that the module ends with a softmax or a sigmoid."""
+        """Return whether the module ends with a softmax or a sigmoid; false until the module has been called."""
         return any(self._probabilities.values())
 
     def _to_logits(self, outputs: jax.Array, params: PyTree, x: jax.Array, training: bool) -> jax.Array:
@@ -141,8 +141,8 @@ class PureModel:
             models.
 
         Raises:
-          InputError: `weight` is given, and the model has running statistics, but no layer uses the weights; or the
-            model has a BatchNorm layer without running statistics.
+          InputError: the model has a BatchNorm layer without running statistics. The error is also raised if `weight`
+            is given for a model with running statistics, but no layer uses `weight`.
         """
         module: Any = self._module(self._in_training, params, key, stream)
         with weighted_examples(weight) as readers, allow_kernels(self._allows_kernels):

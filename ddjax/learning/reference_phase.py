@@ -36,9 +36,10 @@ def draw_reference(key: jax.Array, problem: Problem, count: int) -> jax.Array:
 def compute_teacher_outputs(
     population: Population, key: jax.Array, devices: tuple[Device, ...], x: jax.Array
 ) -> jax.Array:
-    """Compute the outputs `[N, b, K]` of all devices in training mode, in which their students will see `x`.
+    """Compute the outputs `[N, b, K]` of all devices on `x`, in training mode.
 
-    With running statistics in place of those of `x`, even two copies of one model would disagree.
+    Students process `x` in training mode too, with the batch statistics of `x`. If teachers used their running
+    statistics instead, a student would disagree even with a copy of itself.
     """
 
     def compute(learner: Learner, shared: tuple, carry: tuple, params: PyTree) -> tuple[tuple, jax.Array]:
@@ -224,7 +225,7 @@ def train_with_pseudo_labels(
     problem: Problem,
     labels: jax.Array,
 ) -> tuple[tuple[Device, ...], Phase]:
-    """Run one round of local training, on minibatches that are half private and half pseudo-labelled reference data.
+    """Run one round of local training; half of each minibatch is private, and half is pseudo-labelled reference data.
 
     Private minibatches are drawn as in `population.train`. Reference examples are drawn uniformly with replacement. The
     loss is the mean cross-entropy over both kinds of examples.

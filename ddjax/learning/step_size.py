@@ -13,16 +13,17 @@ _ENTRIES, _EXAMPLES = 2**25, 256
 def stable_step_size(
     learner: Learner, problem: Problem, distillation_weight: float, batch_size: int, reference_batch_size: int
 ) -> float:
-    """Estimate half the largest stable step size of SGD at initialization, for squared loss and squared divergence.
+    """Estimate the largest stable step size of SGD at initialization, and return half of it.
 
-    `J_i` is the Jacobian of the outputs on example `i` at the initial parameters, `λ` is the largest eigenvalue of
-    `mean_i J_iᵀJ_i`, and `R² = Σ‖J_i‖⁴ / Σ‖J_i‖²`. With minibatches of `B` private and `b` reference examples, and with
-    the distillation weight `ρ`, step sizes are stable up to about `1 / (λ + R²/B + 4 ρ (λ + R²/b))` (Défossez and Bach,
-    AISTATS 2015). The factor 4 is needed because the distillation targets `z` are not fixed. They track the soft
-    decisions `s` through the update `z ← W z + ζ (s − z)`, where `W` is the mixing matrix and `ζ` the consensus step
-    size. Compared with fixed targets, such targets shrink the largest stable `ρ` by the factor
-    `1 − ζ / (1 + λ_min(W))`, which is at least 1/4 for the usual `ζ`. For linear models, only the terms with `R²` are
-    approximate. For other models, the limit is less reliable, because the curvature changes during training.
+    The estimate assumes that the private loss and the divergence are both squared errors. Let `J_i` be the Jacobian of
+    the outputs on example `i` at the initial parameters. Let `λ` be the largest eigenvalue of `mean_i J_iᵀJ_i`, and let
+    `R² = Σ‖J_i‖⁴ / Σ‖J_i‖²`. With minibatches of `B` private and `b` reference examples, and with the distillation
+    weight `ρ`, step sizes are stable up to about `1 / (λ + R²/B + 4 ρ (λ + R²/b))` (Défossez and Bach, AISTATS 2015).
+    The factor 4 is needed because the distillation targets `z` are not fixed. They track the soft decisions `s` through
+    the update `z ← W z + ζ (s − z)`, where `W` is the mixing matrix and `ζ` the consensus step size. With these moving
+    targets, the largest stable `ρ` is only `1 − ζ / (1 + λ_min(W))` times as large as with fixed targets. This ratio is
+    at least 1/4 for the usual values of `ζ`. For linear models, only the terms with `R²` are approximate. For other
+    models, the limit is less reliable, because the curvature changes during training.
 
     Args:
       learner: learner of a regression model.

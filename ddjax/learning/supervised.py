@@ -44,9 +44,10 @@ def supervised_learner(
     `L_n(θ_n; z_n) = E_{(x, y) ~ D_n} loss(f(θ_n, x), y) + ρ · mean_{x ∈ X_r} D(s_n(x), z_n(x))`.
 
     Here, `D_n` is the private data of device `n`, `X_r` the reference set, `s_n` the device's soft decision, and `z_n`
-    its distillation target. In classification the loss is `−log softmax(f)_y` and `s_n(x) = softmax(f(θ_n, x) / T)`; in
-    regression it is `‖f − y‖²` and `s_n(x) = f(θ_n, x)`. A model that predicts next tokens (see
-    `models.registry.ModelEntry.causal`) also learns from all tokens within `x`, and the loss is the mean over tokens.
+    its distillation target. In classification, the loss is `−log softmax(f)_y`, and the soft decision is
+    `s_n(x) = softmax(f(θ_n, x) / T)`. In regression, the loss is `‖f − y‖²`, and the soft decision is
+    `s_n(x) = f(θ_n, x)`. A model that predicts next tokens (see `models.registry.ModelEntry.causal`) also learns from
+    all tokens within `x`, and the loss is the mean over tokens.
 
     Args:
       model: constructor of an NNX module `[B, …] → [B, K]`, which may have layers such as `nnx.BatchNorm` and

@@ -22,7 +22,7 @@ _SMALLEST_IMAGE = 8  # pixels
 
 
 def draw_image_views(key: jax.Array, problem: Problem, count: int) -> jax.Array:
-    """Draw `[count, …]` reference images, shift and flip them at random, and paste a patch of another one into each.
+    """Draw `[count, …]` reference images; randomly shift and flip each image, and paste in a patch of another image.
 
     A shift is at most an eighth of the image's side. The patches are those of CutMix (Yun et al., ICCV 2019).
 
@@ -46,10 +46,10 @@ def draw_image_views(key: jax.Array, problem: Problem, count: int) -> jax.Array:
 
 
 def choose_views(problem: Problem, shifts_help: bool = True) -> str:
-    """Return the name of the views that suit the inputs.
+    """Choose the kind of views that suits the inputs: `images`, `mixtures` or `plain`.
 
-    `shifts_help` is false for spectrograms, which must not be flipped, and for models without convolutions, to which a
-    shifted image is a different example.
+    If `shifts_help` is false, the result is never `images`. This suits spectrograms, which must not be flipped. It also
+    suits models without convolutions, which treat a shifted image as a different example.
     """
     _, *shape = problem.reference.shape
     if jnp.issubdtype(problem.reference.dtype, jnp.integer):

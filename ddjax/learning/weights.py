@@ -17,7 +17,7 @@ def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem)
     """Let devices start from given weights instead of random ones.
 
     If the weights are for a different number of outputs, or lack the last layer, the last layer is initialized
-    randomly. Weights of parameters that the model lacks are not used.
+    randomly. Entries of `weights` that match no parameter of the model are ignored.
 
     Args:
       learner: the learner.

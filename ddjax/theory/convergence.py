@@ -17,16 +17,16 @@ class Quantities(NamedTuple):
     """Convergence metrics after one round; `z̄` is the average soft decision and `θ̄` the average of the parameters.
 
     Attributes:
-      objective: `[]`. For distillation, the mean over devices of `L_n(θ_n; z̄)`, the loss of device `n` with the target
-        `z̄`. If the distillation loss is the squared distance, the gradient of this mean with respect to `θ_n` is
-        `∇L_n(θ_n; z̄) / N`. For averaging, `F(θ̄)`, where `F` is the mean of the devices' private losses. For devices
-        that train without communication, their mean private loss.
+      objective: `[]`. For distillation, the mean over devices of `L_n(θ_n; z̄)`, where `L_n` is the loss of device `n`
+        and `z̄` is its target. If the distillation loss is the squared distance, the gradient of this mean with respect
+        to `θ_n` is `∇L_n(θ_n; z̄) / N`. For algorithms that average parameters, `F(θ̄)`, where `F` is the mean of the
+        devices' private losses. For devices that train without communication, their mean private loss.
       gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z̄)‖²`, which converges to 0 according to Bistritz, Mann
         and Bambos (NeurIPS 2020). For averaging, `‖∇F(θ̄)‖²`, the same for all devices. For devices that train without
         communication, the squared gradient norm of their private loss.
       own_gradient_norm_sq: `[N]`. For distillation, `‖∇L_n(θ_n; z_n)‖²` at the device's own distillation target `z_n`.
         As in training, that target is clipped to the valid range of soft decisions. Without distillation, the squared
-        gradient norm of the private loss at `θ_n`, which need not vanish under averaging.
+        gradient norm of the private loss at `θ_n`. This norm need not go to 0 if the devices average their parameters.
       consensus_error: `[N]`. For distillation, the mean over the reference set of `‖z_n − z̄‖²`. For averaging,
         `‖θ_n − θ̄‖²`. NaN for devices that train without communication.
     """

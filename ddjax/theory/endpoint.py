@@ -48,11 +48,11 @@ def classify_stationary_point(loss: Callable[..., jax.Array], params: PyTree, *d
 
     Let `κ` be a thousandth of the largest curvature (eigenvalue of the Hessian). If the curvature along the gradient
     `g` were `κ`, the best step along `g` would lower the loss by `‖g‖² / 2κ`. The point is *undecided* if this decrease
-    is at least a thousandth of the loss. Otherwise, the point is a *saddle* if the smallest curvature lies below `−κ`
-    by more than `EndPoint.uncertainty`, and one of 50 trial steps along the direction of smallest curvature lowers the
-    loss by more than a thousandth. The lengths of these steps go from `(1 + ‖θ‖) / 10,000` to `1 + ‖θ‖`. The point is a
-    *minimum*, within these tolerances, if the smallest curvature lies above `−κ` by more than the uncertainty, and no
-    trial step lowers the loss that much. In all other cases, the point is undecided.
+    is at least a thousandth of the loss. Otherwise, the function tries 50 steps along the direction of smallest
+    curvature, with lengths from `(1 + ‖θ‖) / 10,000` to `1 + ‖θ‖`. A trial step succeeds if it lowers the loss by more
+    than a thousandth. Let `λ` be the smallest curvature, and `u` be `EndPoint.uncertainty`. The point is a *saddle* if
+    `λ + u < −κ` and some trial step succeeds. It is a *minimum*, within these tolerances, if `λ − u > −κ` and no trial
+    step succeeds. In all other cases, the point is undecided.
 
     Args:
       loss: `(params, *data) → []`, twice differentiable in reverse mode; compiled once per function and shape.

@@ -83,9 +83,9 @@ def co_regularized(equations: NormalEquations, weight: float) -> np.ndarray:
     """Minimize `Σ_n [½/m_n ‖A_n θ_n − y_n‖² + ρ/(2R) ‖X θ_n − X θ̄‖²]`, `θ̄ = mean_m θ_m` (Brefeld et al., ICML 2006).
 
     This is co-regularized least squares. The coefficients of device `n` solve the linear system
-    `(H_n + ρ G) θ_n − ρ G θ̄ = A_nᵀ y_n/m_n`. For a given `θ̄`, the `N` systems are independent, and averaging their
-    solutions gives one system for `θ̄`. No system therefore has more unknowns than one model. If the data do not
-    determine a solution, each system gives its solution of least norm.
+    `(H_n + ρ G) θ_n − ρ G θ̄ = A_nᵀ y_n/m_n`. For a given `θ̄`, these `N` linear systems are independent, and averaging
+    their solutions gives one more linear system, for `θ̄`. Each system therefore has only as many unknowns as a single
+    model has coefficients. If a system is underdetermined, its minimum-norm solution is used.
 
     Args:
       equations: normal equations of the problem; `H_n` is `equations.own[n]`, and `G` is `equations.shared`. To add a
@@ -115,7 +115,7 @@ def co_regularized(equations: NormalEquations, weight: float) -> np.ndarray:
 
 
 def solve_fixed_point(equations: NormalEquations, weight: float, following: np.ndarray) -> np.ndarray:
-    """Solve for the fixed point of devices whose distillation targets are `z = F s`, for soft decisions `s`.
+    """Solve for the fixed point of distillation if the targets are a linear function `z = F s` of the soft decisions.
 
     The fixed point satisfies `(H_n + ρ G) θ_n − ρ G Σ_m F[n, m] θ_m = A_nᵀy_n / m_n`. For `F = 11ᵀ/N`, this point is
     the solution of `co_regularized`. If the data do not determine a solution, the result is the solution of least norm.
@@ -169,9 +169,9 @@ def target_matrix(consensus: str, matrix: np.ndarray, step_size: float = 0.0) ->
     """Return the matrix `F` such that the distillation targets converge to `F s` if the soft decisions `s` are fixed.
 
     With the rule `gradient`, the targets do not reach exact consensus. Along an eigenvector of `W` with eigenvalue `λ`,
-    they keep the fraction `ζ / |1 − λ + ζ|` of the disagreement between the soft decisions. This bias depends on
-    `|1 − λ|`, not on the spectral gap `1 − |λ|`. For example, a directed ring mixes more slowly than an undirected
-    ring, but has a smaller bias.
+    the disagreement between the targets is `ζ / |1 − λ + ζ|` times the disagreement between the soft decisions. This
+    bias depends on `|1 − λ|`, not on the spectral gap `1 − |λ|`. For example, a directed ring mixes more slowly than an
+    undirected ring, but has a smaller bias.
 
     Args:
       consensus: name of the rule by which devices update their targets. `tracking` has `F = 11ᵀ/N`. `gradient` has
@@ -198,7 +198,8 @@ def target_matrix(consensus: str, matrix: np.ndarray, step_size: float = 0.0) ->
 def shared_model_solution(equations: NormalEquations) -> np.ndarray:
     """Return the coefficients of the single model that minimizes the devices' mean loss.
 
-    They are repeated for each device, `[N, P + 1, K]`. They are the fixed point of exact averaging after every step.
+    The result `[N, P + 1, K]` repeats these coefficients for each device. It is the fixed point of training if the
+    devices average their parameters exactly after every step.
 
     Examples:
       >>> together = least_squares.shared_model_solution(equations)
@@ -210,9 +211,9 @@ def shared_model_solution(equations: NormalEquations) -> np.ndarray:
 
 
 def identifiable_directions(equations: NormalEquations, weight: float) -> np.ndarray:
-    """Return an orthonormal basis `[N (P + 1), r]` of the directions in which the joint objective has curvature.
+    """Return an orthonormal basis `[N (P + 1), r]` of the range of the joint objective's Hessian.
 
-    This objective is the one that `co_regularized` minimizes. In directions without curvature, the data do not
+    This objective is the one that `co_regularized` minimizes. In the null space of the Hessian, the data do not
     constrain the solution, and the devices keep their initial coefficients.
 
     Raises:
@@ -227,7 +228,9 @@ def identifiable_directions(equations: NormalEquations, weight: float) -> np.nda
 
 
 def shared_identifiable_directions(equations: NormalEquations) -> np.ndarray:
-    """Return an orthonormal basis `[P + 1, r]` of the directions in which the mean loss of a shared model is curved.
+    """Return an orthonormal basis `[P + 1, r]` of the range of the Hessian for one shared model.
+
+    The Hessian is that of the devices' mean loss, which `shared_model_solution` minimizes.
 
     Examples:
       >>> least_squares.shared_identifiable_directions(equations).shape  # all directions

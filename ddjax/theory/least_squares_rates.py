@@ -11,13 +11,14 @@ def contraction_factor(
 ) -> float:
     """Compute the asymptotic factor by which the distance to the fixed point shrinks per round.
 
-    If the error in some direction shrinks by the factor `q` per round, the soft decisions `s` give the distillation
-    targets `F(q) s`. Depending on the consensus rule, `F(q)` is `ζ (q I − W + ζ I)⁻¹` for `gradient`, `W` for
-    `neighbors`, and `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`. The factor solves `q = 1 − η ν`, where `ν` is the
-    smallest eigenvalue of twice the matrix of the linear system in `solve_fixed_point`, with `F(q)` in place of `F`.
-    The result is exact for undirected graphs; for directed graphs, the symmetric part of `F` is used. The simpler
-    estimate `1 − η μ`, where `μ` is the smallest curvature, is far too optimistic for small `ζ`. For `gradient` and
-    `tracking`, the result is never below the factor by which disagreement shrinks on the graph.
+    Suppose that the error in some direction shrinks by the factor `q` per round. In that direction, the distillation
+    targets are then `F(q) s`, where `s` are the soft decisions. Depending on the consensus rule, `F(q)` is
+    `ζ (q I − W + ζ I)⁻¹` for `gradient`, `W` for `neighbors`, and `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`. Let `M(q)`
+    be the matrix of the linear system in `solve_fixed_point`, with `F(q)` in place of `F`. The returned factor is the
+    `q` that solves `q = 1 − η ν`, where `ν` is the smallest eigenvalue of `2 M(q)`. The result is exact for undirected
+    graphs; for directed graphs, the symmetric part of `F` is used. The simpler estimate `1 − η μ`, where `μ` is the
+    smallest curvature, is far too optimistic for small `ζ`. For `gradient` and `tracking`, the result is never below
+    the factor by which the consensus rule alone shrinks disagreement per round.
 
     Args:
       equations: normal equations of the problem.
@@ -68,8 +69,8 @@ def contraction_factor(
 def curvature_bounds(equations: NormalEquations, weight: float) -> tuple[tuple[float, float], float]:
     """Return bounds on the curvature of the private losses and of the distillation loss, as `((low, high), pull)`.
 
-    `low` and `high` are the smallest positive and the largest eigenvalue of the private Hessians, `2 · equations.own`.
-    `pull` is the largest eigenvalue of the distillation Hessian, `2 · weight · equations.shared`.
+    `low` is the smallest positive eigenvalue, and `high` the largest eigenvalue, of the private Hessians,
+    `2 · equations.own`. `pull` is the largest eigenvalue of the distillation Hessian, `2 · weight · equations.shared`.
 
     Examples:
       >>> (smallest, largest), pull = least_squares_rates.curvature_bounds(equations, 1.0)

@@ -9,11 +9,11 @@ _CONFIDENCE = 0.95
 
 
 class Audit(NamedTuple):
-    """Success of an attacker who guesses which examples are members, that is, were in a device's training set.
+    """Success of an attacker who guesses which examples were in a device's training set (the *members*).
 
     Attributes:
-      advantage: true-positive rate minus false-positive rate, if the higher-scoring half of the examples is guessed to
-        be members; 0 for random guessing, and 1 for a perfect attack.
+      advantage: true-positive rate minus false-positive rate when the attacker labels the higher-scoring half of the
+        examples as members; 0 for random guessing, and 1 for a perfect attack.
       advantage_low: lower end of the 95 % interval of `advantage`.
       advantage_high: upper end of this interval.
       tpr: true-positive rate at a low false-positive rate. The threshold is calibrated on half of the non-members, so
@@ -40,8 +40,8 @@ class Audit(NamedTuple):
 def evaluate_attack(scores: np.ndarray, members: np.ndarray, delta: float) -> Audit:
     """Evaluate a membership-inference attack from the scores that it gives to examples.
 
-    To compute the bound `Audit.epsilon`, the attacker guesses on only a quarter of the examples: the eighth with the
-    highest scores are guessed to be members, and the eighth with the lowest scores to be non-members.
+    To compute the bound `Audit.epsilon`, the attacker guesses on only a quarter of the examples: it labels the
+    highest-scoring eighth as members, and the lowest-scoring eighth as non-members.
 
     Args:
       scores: `[m]` scores, higher for likely members; the examples must be in random order, because the order breaks
@@ -92,7 +92,7 @@ def _rate_with_interval(successes: int, trials: int) -> tuple[float, float, floa
 
 
 def epsilon_bound(right: int, guesses: int, examples: int, delta: float) -> float:
-    """Bound the `ε` of an algorithm from below, with 95 % confidence, from correct membership guesses.
+    """Compute a 95 % confidence lower bound on an algorithm's `ε` from the number of correct membership guesses.
 
     This is the single-run privacy audit of Steinke, Nasr, Jagielski (NeurIPS 2023, theorem 5.2). If the algorithm is
     `(ε, δ)`-differentially private for adding or removing an example, the probability that at least `v` of `r` guesses

@@ -126,11 +126,12 @@ def mode_spectral_radius(
 
     The mode is stable if the factor is below 1.
 
-    All models are assumed to be linear. Let all devices have the same Hessian, with curvature `h` in some direction,
-    and let the distillation term have curvature `c` in that direction. A *mode* is an eigenvector of the mixing matrix,
-    with eigenvalue `λ`. The error in this mode evolves like `q^t`, where `q` solves `(q − 1) + η [h + c − c T(q)] = 0`.
-    The transfer function `T` from soft decision to target is `λ (q − 1) / (q (q − λ))` for `tracking`,
-    `ζ / (q − λ + ζ)` for `gradient`, and `λ` for `neighbors`.
+    All models are assumed to be linear. The private losses of all devices are assumed to have the same Hessian. In a
+    given direction of parameter space, let `h` be the curvature of the private loss, and `c` the curvature of the
+    distillation term. A *mode* is an eigenvector of the mixing matrix, with eigenvalue `λ`. The error in this mode
+    evolves like `q^t`, where `q` solves `(q − 1) + η [h + c − c T(q)] = 0`. The transfer function `T` from soft
+    decision to target is `λ (q − 1) / (q (q − λ))` for `tracking`, `ζ / (q − λ + ζ)` for `gradient`, and `λ` for
+    `neighbors`.
 
     Args:
       step_size: learning rate `η` of the devices.
@@ -163,7 +164,7 @@ def mode_spectral_radius(
 def full_batch_step_size(
     curvatures: tuple[float, float], pull: float, eigenvalues: np.ndarray, consensus: str, zeta: float = 0.0
 ) -> float:
-    """Return half of the learning rate `η` that makes full-batch distillation converge fastest.
+    """Find the learning rate `η` at which full-batch distillation converges fastest, and return `η / 2`.
 
     All models are assumed to be linear, and the slowest eigenmode sets the speed; see `mode_spectral_radius`. That
     function assumes that all devices have the same Hessian, so the learning rate is halved for safety.
