@@ -132,7 +132,7 @@ def normalize_groups(
     """Normalize each group of channels of each example `[B, …, C]`, then scale and shift each channel.
 
     The statistics are summed over the pixels first, and then over the channels of a group. This order is faster,
-    because only the sums over pixels can be vectorized.
+    because the sum over pixels can be vectorized, and leaves only `[B, C]` values to sum by group.
     """
     axes = tuple(range(1, x.ndim - 1))
 

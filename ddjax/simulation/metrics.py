@@ -171,7 +171,7 @@ def score_local_test_sets(
 
 
 def decisions_per_example(predict: Callable[[jax.Array], jax.Array], x: jax.Array) -> int:
-    """Count the soft decisions that all devices compute for one example; the evaluation batch size depends on it.
+    """Count the soft decisions that all devices compute for one example, to choose the evaluation batch size.
 
     A soft decision over many classes takes more memory, so it counts once per `_CLASSES` classes.
     """
