@@ -213,6 +213,19 @@ def test_the_check_accepts_randomness_and_dependence_on_the_dtype_and_leaves_the
     assert not any(part.training or "forward" in vars(part) for part in network.modules())
 
 
+@pytest.mark.slow
+def test_the_check_accepts_random_slopes_in_a_module_that_runs_only_in_float32():
+    class Slopes(nn.RReLU):
+        def forward(self, x):
+            assert x.dtype == torch.float32
+            return super().forward(x) + torch.rrelu(x, 0.5, 0.9, self.training)
+
+    theirs, x = Around(Slopes()).eval(), normal(5, 6)
+    ours = convert(theirs, (6,))
+    ours.eval()
+    np.testing.assert_allclose(ours(x), theirs(torch.from_numpy(x)).detach(), atol=1e-6)
+
+
 class Signals(nn.Module):
     def __init__(self, n_channels, num_channels=8):
         super().__init__()

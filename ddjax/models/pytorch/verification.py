@@ -79,12 +79,26 @@ class _FixedDraws(TorchDispatchMode):
                 result.copy_(torch.as_tensor(values["mean"] + _DRAW * values["std"], dtype=result.dtype))
             case "bernoulli":
                 result.copy_(torch.as_tensor(values.get("p", args[0]) > 0))
-            case "rrelu_with_noise" if values["training"]:
-                slope = values["lower"] + _DRAW * (values["upper"] - values["lower"])
-                negative = values["noise"] != 1
-                result.copy_(torch.where(negative, result / values["noise"] * slope, result))
-                values["noise"].masked_fill_(negative, slope)
         return result
+
+
+class _FixedSlopes(TorchFunctionMode):
+    """Replaces RReLU's random slopes by a constant.
+
+    RReLU saves a tensor for the backward pass before it writes the slopes into it, so a copy of that tensor is garbage.
+    """
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run a PyTorch function; RReLU runs in evaluation mode, where it draws nothing."""
+
+        def fix(
+            input: Any, lower: float = 1 / 8, upper: float = 1 / 3, training: bool = False, *more: Any, **named: Any
+        ) -> Any:
+            slope = lower + (_DRAW if training else 0.5) * (upper - lower)
+            return function(input, slope, slope, False, *more, **named)
+
+        is_rrelu = function in (torch.nn.functional.rrelu, torch.rrelu)
+        return (fix if is_rrelu else function)(*args, **(kwargs or {}))
 
 
 class _Precision(TorchFunctionMode):
@@ -141,7 +155,14 @@ class _Comparison:
         saving = copies if dtype == torch.float32 else contextlib.nullcontext()
         torch.set_default_dtype(dtype)
         try:
-            with in_mode(self.module, training), torch.random.fork_rng(devices=[]), saving, _FixedDraws(), precision:
+            with (
+                in_mode(self.module, training),
+                torch.random.fork_rng(devices=[]),
+                saving,
+                _FixedDraws(),
+                _FixedSlopes(),
+                precision,
+            ):
                 outputs = torch.func.functional_call(self.module, tensors, (x,))
         finally:
             torch.set_default_dtype(default_dtype)
