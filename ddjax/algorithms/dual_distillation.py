@@ -88,8 +88,8 @@ def dual_distillation(
     `W` is the mixing matrix, and `J_n` is the Jacobian of `f_n` with respect to `θ_n`. `P` is the regularized inverse
     of the Gram matrix of the `b` inputs. The step along `g_n` is a relaxed projection, as in the block Kaczmarz method:
     it moves toward the parameters whose logits agree with the neighbours' logits. The size of this step is Polyak's
-    step size, computed from the curvature `q_n` along the disagreement `d_n`. It therefore needs no tuning and does not
-    depend on the optimizer. If the inputs are token ids, plain reference examples replace the mixtures, and `P` is a
+    step size, computed from the curvature `q_n` along the disagreement `d_n`. It therefore needs no tuning, and it
+    bypasses the optimizer. If the inputs are token ids, plain reference examples replace the mixtures, and `P` is a
     constant matrix. In regression, `f_n` are the predictions.
 
     The updates form an augmented Lagrangian method for the constraint that all devices agree. `μ_n` is `J_nᵀ` times the

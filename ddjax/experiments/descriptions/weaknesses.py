@@ -2,12 +2,14 @@
 
 from collections.abc import Iterator
 
+import jax
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.options.settings import Settings
+from ddjax.learning.projection import is_linear_in_parameters
 from ddjax.models import MODELS
 
 _EQUAL_WITH_ONE_STEP = {"fedprox": "fedavg", "dfedavgm": "dsgd"}
@@ -58,3 +60,11 @@ def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
             f"weak setting: with its defaults, {name} leaves convolutional models less accurate than local training; "
             "use --algorithm=augmented_distillation"
         )
+    if name == "dual_distillation" and "adam" in settings.optimizer:
+        reference = experiment.problem.reference
+        inputs = jax.ShapeDtypeStruct((2, *reference.shape[1:]), reference.dtype)
+        if not all(is_linear_in_parameters(group.learner, inputs) for group in experiment.population.groups):
+            yield (
+                "weak setting: with Adam, dual_distillation trains models with hidden layers poorly; use "
+                "--optimizer=sgd or --algorithm=augmented_distillation"
+            )
