@@ -93,7 +93,6 @@ def gap_to_dsgd() -> None:
     variants: dict[str, dict[str, Any]] = {
         "the defaults": {},
         "`--views=plain`": {"views": "plain"},
-        "`--views=mixtures`": {"views": "mixtures"},
         "`--topology=complete`": {"topology": "complete"},
         "`--parameters_every=50`": {"parameters_every": 50},
     }
@@ -107,11 +106,11 @@ def gap_to_dsgd() -> None:
     write_table("views", ["augmented distillation with", "accuracy", "MB"], rows)
     curves = {
         "local": ("local", "accuracy_mean"),
-        "ensemble of the local models": ("local", "ensemble_accuracy"),
+        "Ensemble of the local models": ("local", "ensemble_accuracy"),
         AUGMENTED: (AUGMENTED, "accuracy_mean"),
         "dsgd": ("dsgd", "accuracy_mean"),
     }
-    epochs, lines = np.array([15, 50, 150]), []
+    epochs, lines = np.array([25, 50, 100]), []
     for number, (name, column) in enumerate(curves.values()):
         scores = [final_by_seed(train_cnns(int(count), **IID, algorithm=name), column)[name] for count in epochs]
         lines.append(Line(number, epochs, *confidence_interval(np.transpose(scores))))
