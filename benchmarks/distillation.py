@@ -37,13 +37,13 @@ MIXED = {
 STEPS = [float(f"{digit}e{power}") for power in range(-5, 5) for digit in (1, 3)]
 VALUES: dict[str, list] = {
     "divergence": ["squared_euclidean", "cross_entropy"],
-    "distillation_epochs": [1, 2, 4, 8],
+    "distillation_epochs": [1, 2, 4, 8, 16],
     "server_epochs": [1, 3, 10, 30],
 }
 # What each algorithm sends, its fixed settings, and the values from which its tuning starts.
 RIVALS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
-    "dual_distillation": ("logits", {}, {"divergence": "cross_entropy"}),
     AUGMENTED: ("soft decisions", {}, {"distillation_weight": 10.0}),
+    "dual_distillation": ("logits", {}, {"divergence": "cross_entropy"}),
     "distillation": (
         "soft decisions",
         {"consensus": "tracking"},
@@ -158,8 +158,7 @@ def different_architectures() -> None:
             runs.append(run_once(**settings | best, seeds=3))
         accuracy, traffic = final_by_seed(pd.concat(runs)), final_by_seed(pd.concat(runs), "MB").mean()
         columns[problem] = [
-            f"{format_against(accuracy, name, 'dual_distillation')}<br>{format_megabytes(traffic[name])} MB"
-            for name in RIVALS
+            f"{format_against(accuracy, name, AUGMENTED)}<br>{format_megabytes(traffic[name])} MB" for name in RIVALS
         ]
     rows = [
         [algorithm_title(name), RIVALS[name][0], *cells] for name, *cells in zip(RIVALS, *columns.values(), strict=True)
