@@ -51,7 +51,9 @@ RIVALS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
     ),
     "server_distillation": ("soft decisions", {}, {"divergence": "cross_entropy", "distillation_weight": 3.0}),
     "cmfd": ("soft decisions", {"divergence": "cross_entropy"}, {"sharing_rate": 0.1}),
-    "fedmd": ("logits", {}, {"distillation_epochs": 1}),
+    # With SGD and 150 classes, FedMD reached only 0.70 on validation data with 8 epochs per round, and was still
+    # rising.
+    "fedmd": ("logits", {"optimizer": "adam"}, {"distillation_epochs": 1}),
     "feddf": ("parameters", {"local_steps": 8, "server_epochs": 10}, {"server_learning_rate": 0.003}),
     "local": ("nothing", {}, {}),
 }
@@ -128,7 +130,7 @@ def _list_neighbors(point: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def tune(settings: dict[str, Any], point: dict[str, Any]) -> dict[str, Any]:
-    """Climb on validation data, with SGD and then with Adam, until no neighbouring point is better."""
+    """Climb on validation data, with SGD and then with Adam unless one is fixed, until no neighbour is better."""
 
     def score(trial: dict[str, Any]) -> float:
         last = run_once(**settings | trial, evaluate_on="validation").iloc[-1]
@@ -136,6 +138,8 @@ def tune(settings: dict[str, Any], point: dict[str, Any]) -> dict[str, Any]:
 
     peaks = []
     for optimizer, rate in (("sgd", settings["learning_rate"]), ("adam", 0.003)):
+        if settings.get("optimizer", optimizer) != optimizer:
+            continue
         fixed = {"optimizer": optimizer}
         better: dict[str, Any] | None = point | {"learning_rate": rate}
         while better:
