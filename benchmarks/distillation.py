@@ -51,8 +51,7 @@ RIVALS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
     ),
     "server_distillation": ("soft decisions", {}, {"divergence": "cross_entropy", "distillation_weight": 3.0}),
     "cmfd": ("soft decisions", {"divergence": "cross_entropy"}, {"sharing_rate": 0.1}),
-    # With SGD and 150 classes, FedMD reached only 0.70 on validation data with 8 epochs per round, and was still
-    # rising.
+    # Adam is the optimizer of FedMD's authors. With SGD and 150 classes, even 8 epochs per round are too few.
     "fedmd": ("logits", {"optimizer": "adam"}, {"distillation_epochs": 1}),
     "feddf": ("parameters", {"local_steps": 8, "server_epochs": 10}, {"server_learning_rate": 0.003}),
     "local": ("nothing", {}, {}),
@@ -130,7 +129,7 @@ def _list_neighbors(point: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def tune(settings: dict[str, Any], point: dict[str, Any]) -> dict[str, Any]:
-    """Climb on validation data, with SGD and then with Adam unless one is fixed, until no neighbour is better."""
+    """Climb on validation data, with SGD and then with Adam (or only the fixed optimizer), to a local maximum."""
 
     def score(trial: dict[str, Any]) -> float:
         last = run_once(**settings | trial, evaluate_on="validation").iloc[-1]
