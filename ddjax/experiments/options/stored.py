@@ -12,6 +12,10 @@ _OF_SECOND_FORMAT = "distillation_epochs"
 # Settings of --consensus=gradient. The first format accepted them with the other rules, where they have no effect.
 _OF_GRADIENT = {"consensus_step_size": 0.0, "consensus_step_size_schedule": "constant"}
 
+# Revision of the computations, which `config.json` records. It grows with each release that corrects results. Runs
+# without a record, those of commit 9ea86058 and earlier, have the revision 0.
+LATEST_REVISION = 1
+
 
 def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     """Translate the stored flags of a run, standalone or in a sweep, into the names and values of this version.
@@ -42,6 +46,14 @@ def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     if values.get("consensus") in ("tracking", "neighbors"):
         values |= {name: default for name, default in _OF_GRADIENT.items() if values.get(name)}
     return values
+
+
+def find_revision(settings: Settings) -> int:
+    """Return the revision of the computations of a run: the latest, unless the settings resume an earlier run."""
+    if not (settings.resume and settings.output_dir):
+        return LATEST_REVISION
+    path = Path(settings.output_dir).expanduser() / "config.json"
+    return json.loads(path.read_text()).get("revision", 0) if path.exists() else LATEST_REVISION
 
 
 def has_legacy_inputs(settings: Settings) -> bool:
