@@ -134,5 +134,6 @@ ALGORITHMS.add(
         traits={"asynchronous"},
         family="asynchronous",
         contents={"value": "parameters"},
+        title="AD-PSGD",
     )
 )

@@ -86,4 +86,13 @@ _ARGUMENTS = (
     Argument("ALPHA", number_in_range(0, 1), optional=True),
     Argument("ADAPTATION", number_in_range(0), optional=True),
 )
-ALGORITHMS.add(PERSONALIZED("apfl", apfl, _ARGUMENTS, settings=CLIENT_SETTINGS | {"learning_rate": "learning_rate"}))
+ALGORITHMS.add(
+    PERSONALIZED(
+        "apfl",
+        apfl,
+        _ARGUMENTS,
+        settings=CLIENT_SETTINGS | {"learning_rate": "learning_rate"},
+        title="APFL",
+        recommended={"local_steps": 10},
+    )
+)

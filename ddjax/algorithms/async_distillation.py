@@ -167,5 +167,6 @@ ALGORITHMS.add(
         traits={"asynchronous"},
         family="asynchronous",
         contents={"value": "estimates of {batch} {decisions}"},
+        title="Asynchronous distillation",
     )
 )

@@ -188,5 +188,6 @@ ALGORITHMS.add(
         mixes="soft_decisions",
         parameter_mixer="parameter_mixer",
         traits={"teaches_first"},
+        title="Augmented distillation",
     )
 )

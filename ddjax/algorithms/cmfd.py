@@ -131,5 +131,7 @@ ALGORITHMS.add(
         traits={"digests"},
         sends="soft_decisions",
         contents={"value": "{batch} {decisions}"},
+        title="CMFD",
+        recommended={"local_epochs": 1, "reference_batch_size": 0},
     )
 )

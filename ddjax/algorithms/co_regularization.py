@@ -113,5 +113,6 @@ ALGORITHMS.add(
         co_regularization,
         settings={"distillation_weight": "distillation_weight", "ridge": "ridge"},
         refuses={"clock": "nothing is trained or sent"},
+        title="Co-regularization",
     )
 )

@@ -118,5 +118,6 @@ ALGORITHMS.add(
             "predictions": "predictions for {reference} reference examples",
             "mean": "the mean predictions for {reference} reference examples",
         },
+        title="coRLSR",
     )
 )

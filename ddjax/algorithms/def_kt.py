@@ -167,5 +167,6 @@ ALGORITHMS.add(
         def_kt,
         uses=(*SENDING, *OVER_LINKS),
         refuses={"clock": "in a pair, one device trains after the other"},
+        title="Def-KT",
     )
 )

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.dsgd import State, dsgd
 from ddjax.algorithms.registry import ALGORITHMS, AVERAGING
+from ddjax.algorithms.weaknesses import warn_of_one_step
 from ddjax.errors import check_number
 from ddjax.learning import Population, single_group
 from ddjax.stacked import fill_missing
@@ -56,4 +57,13 @@ def dfedavgm(population: Population, mixer: Mixer, *, momentum: float = 0.9) -> 
     return heavy._replace(round=round)
 
 
-ALGORITHMS.add(AVERAGING("dfedavgm", dfedavgm, settings={"momentum": "momentum"}))
+ALGORITHMS.add(
+    AVERAGING(
+        "dfedavgm",
+        dfedavgm,
+        settings={"momentum": "momentum"},
+        title="DFedAvgM",
+        recommended={"local_epochs": 1},
+        warnings=(warn_of_one_step("dsgd"),),
+    )
+)

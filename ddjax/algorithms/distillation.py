@@ -4,6 +4,7 @@ Soft decisions are also known as soft labels, and the reference set as the publi
 parameters, unless `parameters_every` is set.
 """
 
+from dataclasses import replace
 from typing import NamedTuple
 
 import jax
@@ -12,6 +13,7 @@ import optax
 
 from ddjax.algorithms.parameter_exchange import merge_traffic, parameter_exchange
 from ddjax.algorithms.registry import ALGORITHMS, CONSENSUS, MIXING, TRAINING, AlgorithmEntry
+from ddjax.algorithms.weaknesses import warn_of_convolutions
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, draw_without_replacement, infer_task, round_keys
@@ -304,9 +306,13 @@ _ENTRY = AlgorithmEntry(
         _required_stochasticity(mixer, settings.consensus, settings.parameters_every) if mixer else "links"
     ),
     measure=measure_distillation,
+    title="Distillation",
+    warnings=(warn_of_convolutions("distillation_weight", "divergence", "parameters_every"),),
 )
 ALGORITHMS.add(_ENTRY)
 # In `server_distillation`, all devices send their soft decisions on the round's reference examples, and a server sends
 # back the mean. Local steps minimize the sum of the private loss and the divergence from this mean. In `fedmd`, devices
 # send logits instead, and they minimize the two losses one after the other.
-ALGORITHMS.add(_ENTRY.named("server_distillation", mixing="server", consensus="neighbors"))
+ALGORITHMS.add(
+    replace(_ENTRY.named("server_distillation", mixing="server", consensus="neighbors"), title="Server distillation")
+)

@@ -74,5 +74,23 @@ def ditto(
 
 _PERSONAL = partial(AlgorithmEntry, build=ditto, traits={"personal"}, family="personalized models")
 _SETTINGS = {"proximal_weight": "proximal_weight"}
-ALGORITHMS.add(_PERSONAL("ditto", settings=_SETTINGS | CLIENT_SETTINGS, uses=SAMPLING, sends="parameters"))
-ALGORITHMS.add(_PERSONAL("ditto_neighbors", settings=_SETTINGS, uses=(*TRAINING, *MIXING), mixes="parameters"))
+ALGORITHMS.add(
+    _PERSONAL(
+        "ditto",
+        settings=_SETTINGS | CLIENT_SETTINGS,
+        uses=SAMPLING,
+        sends="parameters",
+        title="Ditto",
+        recommended={"local_epochs": 1},
+    )
+)
+ALGORITHMS.add(
+    _PERSONAL(
+        "ditto_neighbors",
+        settings=_SETTINGS,
+        uses=(*TRAINING, *MIXING),
+        mixes="parameters",
+        title="Ditto on a graph",
+        recommended={"local_epochs": 1},
+    )
+)

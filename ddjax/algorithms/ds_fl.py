@@ -1,5 +1,8 @@
 """DS-FL: devices learn from the sharpened mean of their soft decisions on public examples."""
 
+import math
+from typing import Any
+
 import jax
 import jax.numpy as jnp
 
@@ -88,6 +91,17 @@ def ds_fl(
     return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
 
 
+def _warn_of_flat_targets(run: Any) -> str:
+    """Warn if a certain soft decision keeps too little probability after sharpening."""
+    classes, temperature = run.facts["outputs"], run.settings.sharpening_temperature
+    if (classes - 1) * math.exp(-0.5 / temperature) <= 0.5:
+        return ""
+    return (
+        f"with {classes:,} classes, --sharpening_temperature={temperature:g} flattens the targets of ds_fl instead of "
+        f"sharpening them; try {0.1 / math.log10(classes) ** 2:.1g}"
+    )
+
+
 ALGORITHMS.add(
     AlgorithmEntry(
         "ds_fl",
@@ -99,5 +113,8 @@ ALGORITHMS.add(
             "soft decisions": "{batch} {decisions}",
             "sharpened mean": "the sharpened mean of {batch} {decisions}",
         },
+        title="DS-FL",
+        recommended={"local_epochs": 5, "distillation_epochs": 5, "reference_batch_size": 1000},
+        warnings=(_warn_of_flat_targets,),
     )
 )

@@ -1,5 +1,6 @@
 """Decentralized SGD: devices of one architecture mix their parameters."""
 
+from dataclasses import replace
 from typing import NamedTuple
 
 import jax
@@ -81,10 +82,12 @@ def dsgd(population: Population, mixer: Mixer) -> Algorithm:
     return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
 
 
-_ENTRY = AVERAGING("dsgd", dsgd)
+_ENTRY = AVERAGING("dsgd", dsgd, title="D-SGD")
 ALGORITHMS.add(_ENTRY)
-ALGORITHMS.add(_ENTRY.named("local_dsgd", local_epochs=1))
-ALGORITHMS.add(_ENTRY.named("tree_dsgd", mixing="tree"))
-ALGORITHMS.add(_ENTRY.named("choco", mixing="choco"))
-ALGORITHMS.add(_ENTRY.named("push_sum", mixing="push_sum"))
-ALGORITHMS.add(AVERAGING("dfedsam", dsgd, defaults={"sam_radius": 0.01}))
+ALGORITHMS.add(replace(_ENTRY.named("local_dsgd", local_epochs=1), title="Local D-SGD"))
+ALGORITHMS.add(replace(_ENTRY.named("tree_dsgd", mixing="tree"), title="Tree all-reduce"))
+ALGORITHMS.add(replace(_ENTRY.named("choco", mixing="choco"), title="CHOCO-SGD"))
+ALGORITHMS.add(replace(_ENTRY.named("push_sum", mixing="push_sum"), title="SGP"))
+ALGORITHMS.add(
+    AVERAGING("dfedsam", dsgd, defaults={"sam_radius": 0.01}, title="DFedSAM", recommended={"local_epochs": 5})
+)

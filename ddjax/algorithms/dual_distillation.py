@@ -6,13 +6,14 @@ Dual variables remove the bias that local steps on non-IID data cause.
 import math
 from collections.abc import Collection
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
+from ddjax.algorithms.weaknesses import warn_of_convolutions
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population, round_keys
 from ddjax.learning.projection import (
@@ -276,6 +277,19 @@ def _is_symmetric(network: NetworkRound, devices: int) -> jax.Array:
     return jnp.abs(jnp.sum(vectors[:, 0] * products[:, 1] - vectors[:, 1] * products[:, 0])) < 1e-5 * devices**0.5
 
 
+def _warn_of_adam(run: Any) -> str:
+    reference = run.problem.reference
+    inputs = jax.ShapeDtypeStruct((2, *reference.shape[1:]), reference.dtype)
+    if "adam" not in run.settings.optimizer or all(
+        is_linear_in_parameters(group.learner, inputs) for group in run.population.groups
+    ):
+        return ""
+    return (
+        "with Adam, dual_distillation trains models with hidden layers poorly; use --optimizer=sgd or "
+        "--algorithm=augmented_distillation"
+    )
+
+
 ALGORITHMS.add(
     AlgorithmEntry(
         "dual_distillation",
@@ -289,5 +303,7 @@ ALGORITHMS.add(
         mixes="logits",
         contents={"value": "{batch} {logits}"},
         measure=measure_averaging,
+        title="Dual distillation",
+        warnings=(warn_of_convolutions("divergence"), _warn_of_adam),
     )
 )

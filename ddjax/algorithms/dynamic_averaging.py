@@ -212,5 +212,6 @@ ALGORITHMS.add(
         },
         measure=measure_averaging,
         offers="parameters",
+        title="Dynamic averaging",
     )
 )

@@ -115,4 +115,6 @@ def exact_diffusion(population: Population, mixer: Mixer) -> Algorithm:
     return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
 
 
-ALGORITHMS.add(AVERAGING("exact_diffusion", exact_diffusion, contents={"value": "corrected parameters"}))
+ALGORITHMS.add(
+    AVERAGING("exact_diffusion", exact_diffusion, contents={"value": "corrected parameters"}, title="Exact diffusion")
+)

@@ -6,6 +6,7 @@ import jax.numpy as jnp
 from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
 from ddjax.algorithms.registry import ALGORITHMS
+from ddjax.algorithms.weaknesses import warn_of_common_test_set
 from ddjax.errors import check_number
 from ddjax.learning import LossTerm, Phase, Population, class_means
 from ddjax.learning.class_means import ClassMeans
@@ -66,5 +67,13 @@ def _sum_soft_decisions(seen: Activations, weights: jax.Array) -> tuple[jax.Arra
 
 _CONTENTS = {"class mean": "the mean {decisions} for the examples of one class"}
 ALGORITHMS.add(
-    HETEROGENEOUS("fed_distill", fed_distill, settings={"extra_loss_weight": "extra_loss_weight"}, contents=_CONTENTS)
+    HETEROGENEOUS(
+        "fed_distill",
+        fed_distill,
+        settings={"extra_loss_weight": "extra_loss_weight"},
+        contents=_CONTENTS,
+        title="FedDistill",
+        recommended={"local_epochs": 1},
+        warnings=(warn_of_common_test_set,),
+    )
 )

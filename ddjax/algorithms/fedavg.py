@@ -12,6 +12,7 @@ import optax
 from ddjax.algorithms.registry import ALGORITHMS, SAMPLING, UNTIMED, AlgorithmEntry
 from ddjax.algorithms.server_link import Residuals, ServerLink, init_residuals, server_link
 from ddjax.algorithms.variants import Clients, Hooks, Uploads, Variant, complete_parameters
+from ddjax.algorithms.weaknesses import warn_of_one_step
 from ddjax.backend.eager import infer_shapes
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
@@ -440,15 +441,38 @@ _OPTIMIZED = partial(
     defaults={"server_learning_rate": default_server_learning_rate},
 )
 _SETTINGS = CLIENT_SETTINGS | {"server_optimizer": "server_optimizer", "aggregate": "update_clipping_norm"}
-_ENTRY = _OPTIMIZED("fedavg", fedavg, settings=_SETTINGS)
+_ENTRY = _OPTIMIZED("fedavg", fedavg, settings=_SETTINGS, title="FedAvg", recommended={"local_epochs": 5})
 ALGORITHMS.add(_ENTRY)
-ALGORITHMS.add(_OPTIMIZED("fedprox", fedprox, settings=_SETTINGS | {"proximal_weight": "proximal_weight"}))
+ALGORITHMS.add(
+    _OPTIMIZED(
+        "fedprox",
+        fedprox,
+        settings=_SETTINGS | {"proximal_weight": "proximal_weight"},
+        title="FedProx",
+        recommended={"local_epochs": 20},
+        warnings=(warn_of_one_step("fedavg"),),
+    )
+)
 ALGORITHMS.add(
     replace(
         _ENTRY.named("fedavgm", server_optimizer="momentum"),
         uses=(*SAMPLING, "client_epsilon", "server_learning_rate", "momentum"),
+        title="FedAvgM",
+        recommended={"local_epochs": 1},
     )
 )
-ALGORITHMS.add(_ENTRY.named("fedadam", server_optimizer="adam"))
-ALGORITHMS.add(_ENTRY.named("fedyogi", server_optimizer="yogi"))
-ALGORITHMS.add(replace(_ENTRY, name="fedsam", defaults={**_ENTRY.defaults, "sam_radius": 0.1}))
+ALGORITHMS.add(
+    replace(_ENTRY.named("fedadam", server_optimizer="adam"), title="FedAdam", recommended={"local_epochs": 1})
+)
+ALGORITHMS.add(
+    replace(_ENTRY.named("fedyogi", server_optimizer="yogi"), title="FedYogi", recommended={"local_epochs": 1})
+)
+ALGORITHMS.add(
+    replace(
+        _ENTRY,
+        name="fedsam",
+        defaults={**_ENTRY.defaults, "sam_radius": 0.1},
+        title="FedSAM",
+        recommended={"local_epochs": 1},
+    )
+)

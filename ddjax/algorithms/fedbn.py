@@ -79,5 +79,7 @@ ALGORITHMS.add(
         traits={"personal"},
         family="personalized models",
         contents={"parameters": "parameters of all layers except those that normalize"},
+        title="FedBN",
+        recommended={"local_epochs": 1},
     )
 )

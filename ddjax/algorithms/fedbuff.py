@@ -275,6 +275,8 @@ ALGORITHMS.add(
         settings=_SETTINGS | {"buffer_size": "buffer_size", "server_optimizer": "server_optimizer"},
         uses=(*TRAINING, "liars", "server_learning_rate", "server_epsilon"),
         defaults={"server_learning_rate": default_server_learning_rate},
+        title="FedBuff",
+        recommended={"local_epochs": 1},
     )
 )
 ALGORITHMS.add(
@@ -284,5 +286,7 @@ ALGORITHMS.add(
         settings=_SETTINGS | {"mixing_rate": "server_learning_rate", "proximal_weight": "proximal_weight"},
         uses=(*TRAINING, "liars"),
         defaults={"server_learning_rate": 0.6},
+        title="FedAsync",
+        recommended={"local_epochs": 1, "proximal_weight": 0.005},
     )
 )

@@ -161,5 +161,5 @@ def _labels_bytes(population: Population, problem: Problem) -> int:
 
 _CONTENTS = {"labels": "labels of {reference} reference examples", "consensus": "{reference} labels by majority vote"}
 _VOTING = partial(AlgorithmEntry, contents=_CONTENTS, traits={"labels"}, sends="soft_decisions")
-ALGORITHMS.add(_VOTING("fedct", fedct, uses=ATTACKABLE))
-ALGORITHMS.add(_VOTING("fedct_neighbors", fedct_neighbors, uses=(*ATTACKABLE, *OVER_LINKS)))
+ALGORITHMS.add(_VOTING("fedct", fedct, uses=ATTACKABLE, title="FedCT"))
+ALGORITHMS.add(_VOTING("fedct_neighbors", fedct_neighbors, uses=(*ATTACKABLE, *OVER_LINKS), title="FedCT on a graph"))

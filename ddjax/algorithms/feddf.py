@@ -124,5 +124,7 @@ ALGORITHMS.add(
         traits={"reference_at_server"},
         refuses={},
         defaults={"server_learning_rate": 1e-3},
+        title="FedDF",
+        recommended={"local_epochs": 20},
     )
 )

@@ -73,4 +73,12 @@ def feddyn(population: Population, *, fraction: float = 1.0, proximal_weight: fl
 
 
 _SETTINGS = {"fraction": "client_fraction", "proximal_weight": "proximal_weight"}
-ALGORITHMS.add(FEDERATED("feddyn", feddyn, settings=_SETTINGS))
+ALGORITHMS.add(
+    FEDERATED(
+        "feddyn",
+        feddyn,
+        settings=_SETTINGS,
+        title="FedDyn",
+        recommended={"local_epochs": 5, "proximal_weight": 0.01, "weight_decay": 0.001},
+    )
+)

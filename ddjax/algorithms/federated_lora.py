@@ -90,6 +90,8 @@ ALGORITHMS.add(
         name="ffa_lora",
         build=ffa_lora,
         contents={"parameters": "parameters other than LoRA's matrices A"},
+        title="FFA-LoRA",
+        recommended={"local_steps": 10},
     )
 )
 ALGORITHMS.add(
@@ -101,5 +103,7 @@ ALGORITHMS.add(
         traits={"personal"},
         family="personalized models",
         contents={"parameters": "LoRA's matrices A"},
+        title="FedSA-LoRA",
+        recommended={"local_steps": 10},
     )
 )

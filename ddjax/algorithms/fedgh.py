@@ -5,6 +5,7 @@ import optax
 
 from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
 from ddjax.algorithms.registry import ALGORITHMS
+from ddjax.algorithms.weaknesses import warn_of_common_test_set
 from ddjax.errors import check_number
 from ddjax.learning import Phase, Population, class_means
 from ddjax.learning.heads import Head, Heads
@@ -77,5 +78,8 @@ ALGORITHMS.add(
             "last layer": "parameters of the last layer",
         },
         defaults={"server_learning_rate": 0.01},
+        title="FedGH",
+        recommended={"local_epochs": 1},
+        warnings=(warn_of_common_test_set,),
     )
 )

@@ -181,5 +181,7 @@ ALGORITHMS.add(
             "logits": "{logits} for {batch} reference examples",
             "mean": "the mean {logits} for {batch} reference examples",
         },
+        title="FedMD",
+        recommended={"local_epochs": 4, "optimizer": "adam", "learning_rate": 0.001, "reference_batch_size": 5000},
     )
 )

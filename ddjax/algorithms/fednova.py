@@ -8,6 +8,7 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.fedavg import CLIENT_SETTINGS, FEDERATED, Clients, Variant, build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS
+from ddjax.algorithms.weaknesses import count_local_steps
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, single_group
 from ddjax.mixing import Compressor
@@ -61,11 +62,23 @@ def _build_for_optimizer(population: Population, optimizer: str, **settings: Any
     return fednova(population, local_momentum=momenta[optimizer], **settings)
 
 
+def _warn_of_equal_steps(run: Any) -> str:
+    if len({*count_local_steps(run)}) > 1:
+        return ""
+    return (
+        "all devices take equally many steps, so fednova equals fedavg; use --local_epochs with a partition of unequal "
+        "sizes, such as class_shares"
+    )
+
+
 ALGORITHMS.add(
     FEDERATED(
         "fednova",
         _build_for_optimizer,
         settings=CLIENT_SETTINGS | {"optimizer": "optimizer"},
         contents={"parameters": "parameters and an amount of local work"},
+        title="FedNova",
+        recommended={"local_epochs": 2},
+        warnings=(_warn_of_equal_steps,),
     )
 )

@@ -10,6 +10,7 @@ import optax
 from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
 from ddjax.algorithms.registry import ALGORITHMS
+from ddjax.algorithms.weaknesses import warn_of_common_test_set
 from ddjax.errors import check_number
 from ddjax.learning import LossTerm, Phase, Population, class_means
 from ddjax.learning.class_means import ClassMeans
@@ -174,5 +175,24 @@ def _build_prototypes(
 _CONTENTS = {"prototype": "the mean features of one class (one message per class)"}
 _SETTINGS = {name: name for name in ("extra_loss_weight", "server_learning_rate", "server_epochs")}
 _ENTRY = partial(HETEROGENEOUS, contents=_CONTENTS, traits={"personal", "head"})
-ALGORITHMS.add(_ENTRY("fedproto", fedproto, settings={"extra_loss_weight": "extra_loss_weight"}))
-ALGORITHMS.add(_ENTRY("fedtgp", fedtgp, settings=_SETTINGS, defaults={"server_learning_rate": 0.01}))
+ALGORITHMS.add(
+    _ENTRY(
+        "fedproto",
+        fedproto,
+        settings={"extra_loss_weight": "extra_loss_weight"},
+        title="FedProto",
+        recommended={"local_epochs": 1},
+        warnings=(warn_of_common_test_set,),
+    )
+)
+ALGORITHMS.add(
+    _ENTRY(
+        "fedtgp",
+        fedtgp,
+        settings=_SETTINGS,
+        defaults={"server_learning_rate": 0.01},
+        title="FedTGP",
+        recommended={"local_epochs": 1, "extra_loss_weight": 0.1},
+        warnings=(warn_of_common_test_set,),
+    )
+)

@@ -144,8 +144,34 @@ _PERSONAL = partial(
 )
 _HEAD = {"head": "head"}
 _SETTINGS = {"head_steps": "head_steps"} | _HEAD
-ALGORITHMS.add(_PERSONAL("fedrep", settings=_SETTINGS | CLIENT_SETTINGS, uses=SAMPLING, sends="parameters"))
 ALGORITHMS.add(
-    _PERSONAL(name="fedper", build=fedper, settings=_HEAD | CLIENT_SETTINGS, uses=SAMPLING, sends="parameters")
+    _PERSONAL(
+        "fedrep",
+        settings=_SETTINGS | CLIENT_SETTINGS,
+        uses=SAMPLING,
+        sends="parameters",
+        title="FedRep",
+        recommended={"local_epochs": 1},
+    )
 )
-ALGORITHMS.add(_PERSONAL("deprl", settings=_SETTINGS, uses=(*TRAINING, *MIXING), mixes="parameters"))
+ALGORITHMS.add(
+    _PERSONAL(
+        name="fedper",
+        build=fedper,
+        settings=_HEAD | CLIENT_SETTINGS,
+        uses=SAMPLING,
+        sends="parameters",
+        title="FedPer",
+        recommended={"local_epochs": 4},
+    )
+)
+ALGORITHMS.add(
+    _PERSONAL(
+        "deprl",
+        settings=_SETTINGS,
+        uses=(*TRAINING, *MIXING),
+        mixes="parameters",
+        title="DePRL",
+        recommended={"local_epochs": 1},
+    )
+)

@@ -85,5 +85,7 @@ ALGORITHMS.add(
         sends="parameters",
         contents={"parameters": "parameters of the proxy"},
         defaults={"proxy": lambda settings: settings.models.split("+")[0].partition(":")[0]},
+        title="FML",
+        recommended={"local_epochs": 5, "optimizer": "momentum", "learning_rate": 0.01, "weight_decay": 0.0005},
     )
 )

@@ -242,5 +242,6 @@ ALGORITHMS.add(
         measure=measure_averaging,
         offers="parameters",
         refuses={"clock": "devices train when a message arrives, so time would change what they learn"},
+        title="Gossip learning",
     )
 )

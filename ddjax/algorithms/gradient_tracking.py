@@ -102,4 +102,4 @@ def gradient_tracking(population: Population, mixer: Mixer) -> Algorithm:
 
 
 _CONTENTS = {"value": "parameters and gradient estimate"}
-ALGORITHMS.add(AVERAGING("gradient_tracking", gradient_tracking, contents=_CONTENTS))
+ALGORITHMS.add(AVERAGING("gradient_tracking", gradient_tracking, contents=_CONTENTS, title="Gradient tracking"))

@@ -225,5 +225,6 @@ ALGORITHMS.add(
         uses=(*TRAINING, *MIXING, *ON_GRAPH),
         mixes="parameters",
         contents={"soft label": "soft label of one reference example, {outputs} classes"},
+        title="IDKD",
     )
 )

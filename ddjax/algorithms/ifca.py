@@ -4,6 +4,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from ddjax.algorithms.fedavg import PERSONALIZED, build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS, SAMPLING
@@ -11,8 +12,10 @@ from ddjax.algorithms.variants import Clients, Uploads, Variant
 from ddjax.errors import check_number
 from ddjax.learning import Population, single_group
 from ddjax.registry import Argument, integer_in_range
-from ddjax.stacked import replicate_tree, select_devices, weighted_sum
+from ddjax.stacked import fill_missing, replicate_tree, select_devices, weighted_sum, without_statistics
 from ddjax.types import Algorithm, Problem, PyTree
+
+_NOISE = 0.01
 
 
 def ifca(population: Population, clusters: int = 2, *, fraction: float = 1.0) -> Algorithm:
@@ -22,6 +25,9 @@ def ifca(population: Population, clusters: int = 2, *, fraction: float = 1.0) ->
     with the lowest loss on its examples, and the server averages the trained copies of each model with equal weights. A
     device predicts with the model that it chose last, or with the first model if the device has never been drawn. As in
     the authors' code, a model that no device chooses stays as it is, so a run may use fewer than `k` models.
+
+    If the initial parameters are not random, as in a constructed or pretrained module, all models except the first
+    start from copies with Gaussian noise of 1 % of each array's root mean square.
 
     Args:
       population: devices of one architecture.
@@ -47,7 +53,8 @@ def ifca(population: Population, clusters: int = 2, *, fraction: float = 1.0) ->
 
     def init(key: jax.Array, params: PyTree, problem: Problem) -> tuple[PyTree, jax.Array]:
         keys = jax.random.split(jax.random.fold_in(key, population.size), clusters - 1)
-        return jax.vmap(learner.init)(keys).params, jnp.zeros(population.size, jnp.int32)
+        others = jax.vmap(lambda key: _separate(key, learner.init(key).params, params))(keys)
+        return others, jnp.zeros(population.size, jnp.int32)
 
     def local(clients: Clients) -> dict[str, Any]:
         models, count = join(pick(clients.received, 0), clients.shared), len(clients.ids)
@@ -73,6 +80,30 @@ def ifca(population: Population, clusters: int = 2, *, fraction: float = 1.0) ->
     return build_fedavg(population, "ifca", variant, fraction=fraction)
 
 
+def _are_equal(first: PyTree, second: PyTree) -> jax.Array:
+    return jnp.all(jnp.array(jax.tree.leaves(jax.tree.map(jnp.array_equal, first, second))))
+
+
+def _separate(key: jax.Array, params: PyTree, first: PyTree) -> PyTree:
+    """Add noise to `params` if they equal `first`, because no device would ever choose the second of equal models."""
+    trained, amount = without_statistics(params), _NOISE * _are_equal(params, first)
+
+    def perturb(leaf: jax.Array, noise: jax.Array) -> jax.Array:
+        return leaf + amount * jnp.maximum(jnp.sqrt(jnp.mean(leaf**2)), _NOISE) * noise
+
+    return fill_missing(jax.tree.map(perturb, trained, optax.tree.random_like(key, trained)), params)
+
+
+def _warn_of_given_weights(run: Any) -> str:
+    init = run.population.groups[0].learner.init
+    if not jax.jit(lambda: _are_equal(*(init(jax.random.key(seed)).params for seed in (0, 1))))():
+        return ""
+    return (
+        "the model brings its own weights, so the models of ifca differ only by noise at the start, and all devices "
+        "may choose the same one; try several seeds"
+    )
+
+
 ALGORITHMS.add(
     PERSONALIZED(
         "ifca",
@@ -81,5 +112,8 @@ ALGORITHMS.add(
         settings={"fraction": "client_fraction"},
         uses=tuple(name for name in SAMPLING if name != "mixing"),
         contents={"report": "the number of a model", "shared arrays": "the other models"},
+        title="IFCA",
+        recommended={"local_steps": 10},
+        warnings=(_warn_of_given_weights,),
     )
 )

@@ -142,5 +142,7 @@ ALGORITHMS.add(
             "soft decisions": "{batch} {decisions}",
             "mixture": "{batch} {decisions}, mixed with weights for this device",
         },
+        title="KT-pFL",
+        recommended={"local_epochs": 20},
     )
 )

@@ -67,5 +67,7 @@ ALGORITHMS.add(
         uses=WITH_SERVER,
         sends="parameters",
         contents={"last layer": "parameters of the last layer"},
+        title="LG-FedAvg",
+        recommended={"local_epochs": 1},
     )
 )

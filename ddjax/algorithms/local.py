@@ -40,7 +40,9 @@ def local(population: Population) -> Algorithm:
     return Algorithm(init, round, predict, lambda problem: Traffic(), population.check)
 
 
-_ENTRY = AlgorithmEntry("local", local, uses=TRAINING, measure=measure_local_training, offers="nothing")
+_ENTRY = AlgorithmEntry(
+    "local", local, uses=TRAINING, measure=measure_local_training, offers="nothing", title="Local training"
+)
 ALGORITHMS.add(dataclasses.replace(_ENTRY, uses=(*TRAINING, "churn", "participation", "training_rates")))
 ALGORITHMS.add(
     dataclasses.replace(
@@ -49,5 +51,6 @@ ALGORITHMS.add(
         offers="parameters",
         traits={"pooled"},
         refuses={"clock": "one model learns from the data of all devices"},
+        title="Centralized",
     )
 )

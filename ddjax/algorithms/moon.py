@@ -74,4 +74,13 @@ def moon(
 
 
 _SETTINGS = CLIENT_SETTINGS | {name: name for name in ("extra_loss_weight", "contrastive_temperature")}
-ALGORITHMS.add(FEDERATED("moon", moon, settings=_SETTINGS, refuses=UNTIMED))
+ALGORITHMS.add(
+    FEDERATED(
+        "moon",
+        moon,
+        settings=_SETTINGS,
+        refuses=UNTIMED,
+        title="MOON",
+        recommended={"local_epochs": 10, "optimizer": "momentum", "learning_rate": 0.01, "weight_decay": 1e-05},
+    )
+)

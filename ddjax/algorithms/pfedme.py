@@ -80,5 +80,12 @@ _ARGUMENTS = (
     Argument("RATE", number_in_range(0, positive=True), optional=True),
 )
 ALGORITHMS.add(
-    PERSONALIZED("pfedme", pfedme, _ARGUMENTS, settings=CLIENT_SETTINGS | {"server_step_size": "server_step_size"})
+    PERSONALIZED(
+        "pfedme",
+        pfedme,
+        _ARGUMENTS,
+        settings=CLIENT_SETTINGS | {"server_step_size": "server_step_size"},
+        title="pFedMe",
+        recommended={"local_steps": 20},
+    )
 )

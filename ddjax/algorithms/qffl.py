@@ -70,5 +70,7 @@ ALGORITHMS.add(
         settings=CLIENT_SETTINGS | {"learning_rate": "learning_rate"},
         refuses=UNTIMED,
         contents={"report": "the loss before training"},
+        title="q-FedAvg",
+        recommended={"local_epochs": 1},
     )
 )

@@ -119,4 +119,4 @@ def _check_plain_sgd(learner: Learner, rate: float) -> None:
 
 
 _SETTINGS = {"learning_rate": "learning_rate", "momentum": "momentum"}
-ALGORITHMS.add(AVERAGING("quasi_global_momentum", quasi_global_momentum, settings=_SETTINGS))
+ALGORITHMS.add(AVERAGING("quasi_global_momentum", quasi_global_momentum, settings=_SETTINGS, title="QG-DSGDm"))

@@ -92,7 +92,10 @@ class AlgorithmEntry(ConfiguredEntry):
       family: heading under which the help lists the algorithm; by default, derived from `offers`.
       title: name of the algorithm in papers, such as `FedAvg`, for tables and figures; by default, `name`.
       recommended: mapping from the names of settings to the values that the algorithm's authors recommend. The flag
-        `--recommended` applies these values.
+        `--recommended` applies these values. Built-in entries have those of the paper's main experiment, without what
+        depends on the task: the batch size, and the learning rate of plain SGD.
+      warnings: functions `(Experiment) → str`, each of which says why the run's settings handicap the algorithm, or
+        returns an empty string.
     """
 
     mixes: str = ""
@@ -109,6 +112,7 @@ class AlgorithmEntry(ConfiguredEntry):
     family: str = ""
     title: str = ""
     recommended: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    warnings: tuple[Callable[[Any], str], ...] = ()
 
     def __post_init__(self) -> None:
         if self.offers is None:
@@ -133,7 +137,7 @@ class AlgorithmEntry(ConfiguredEntry):
 
     def named(self, name: str, **fixed: Any) -> "AlgorithmEntry":
         """Return a copy of this registry entry with the name `name`, in which the settings in `fixed` are preset."""
-        return dataclasses.replace(self, name=name, fixed=fixed)
+        return dataclasses.replace(self, name=name, fixed=fixed, title="", recommended={}, warnings=())
 
 
 # Entries of algorithms that train, and then mix the parameters of all devices.

@@ -143,5 +143,6 @@ ALGORITHMS.add(
         contents={"sum and count": "sum of the parameters of several devices, and their count"},
         measure=measure_averaging,
         offers="parameters",
+        title="RelaySGD",
     )
 )

@@ -135,4 +135,4 @@ def scaffold(
 
 
 _SETTINGS = CLIENT_SETTINGS | {"server_step_size": "server_step_size"}
-ALGORITHMS.add(FEDERATED("scaffold", scaffold, settings=_SETTINGS))
+ALGORITHMS.add(FEDERATED("scaffold", scaffold, settings=_SETTINGS, title="SCAFFOLD", recommended={"local_epochs": 5}))

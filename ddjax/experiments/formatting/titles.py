@@ -4,32 +4,6 @@ from pathlib import PurePath
 
 from ddjax.algorithms import ALGORITHMS
 
-_ALGORITHMS = {
-    **{
-        title.lower().replace("-", "_"): title
-        for title in [
-            *("FedAvg", "FedAvgM", "FedAdam", "FedYogi", "FedProx", "FedDyn", "FedNova", "FedSAM", "SCAFFOLD", "MOON"),
-            *("FedBN", "FedPer", "FedRep", "Ditto", "DePRL", "APFL", "pFedMe", "IFCA", "FFA-LoRA", "FedSA-LoRA"),
-            *("FedMD", "FedDF", "FedCT", "DS-FL", "KT-pFL", "CMFD", "Def-KT", "IDKD", "coRLSR"),
-            *("FedProto", "FedTGP", "FedGH", "LG-FedAvg", "FML", "DFedAvgM", "DFedSAM", "RelaySGD"),
-            *("FedBuff", "FedAsync", "AD-PSGD"),
-        ]
-    },
-    "async_distillation": "Asynchronous distillation",
-    "choco": "CHOCO-SGD",
-    "co_regularization": "Co-regularization",
-    "ditto_neighbors": "Ditto on a graph",
-    "dsgd": "D-SGD",
-    "fed_distill": "FedDistill",
-    "fedct_neighbors": "FedCT on a graph",
-    "gossip": "Gossip learning",
-    "local": "Local training",
-    "local_dsgd": "Local D-SGD",
-    "push_sum": "SGP",
-    "qffl": "q-FedAvg",
-    "quasi_global_momentum": "QG-DSGDm",
-    "tree_dsgd": "Tree all-reduce",
-}
 _DATASETS = {
     **{name.lower(): name for name in ("MNIST", "EMNIST", "FEMNIST", "SVHN", "Digits", "Shakespeare")},
     "cifar10": "CIFAR-10",
@@ -45,8 +19,8 @@ def algorithm_title(spec: str) -> str:
     """Return an algorithm's name as written in papers, such as `FedAvg`; a user's algorithm may set its own title."""
     name, _, arguments = spec.partition(":")
     title = ALGORITHMS[name].title if name in ALGORITHMS else ""
-    if not title and name in ALGORITHMS.own:
-        title = _ALGORITHMS.get(name, name.replace("_", " ").capitalize())
+    if not title or title in {entry.title for entry in ALGORITHMS.own.values()}:  # a user's copy keeps its own name
+        title = ALGORITHMS.own[name].title if name in ALGORITHMS.own else ""
     return (title or name) + f" ({arguments})" * bool(arguments)
 
 

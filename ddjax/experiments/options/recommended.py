@@ -7,31 +7,6 @@ from typing import Any
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.options.settings import Settings
 
-# From the main experiment of each algorithm's paper. What depends on the task is left out: the batch size, and the
-# learning rate of plain SGD. Algorithms whose papers use the defaults of ddjax have no entry.
-_RECOMMENDED: dict[str, dict[str, Any]] = {
-    **{
-        name: {"local_epochs": 1}
-        for name in (
-            *("fedavgm", "fedadam", "fedyogi", "fedsam", "fedbn", "ditto", "ditto_neighbors", "fedrep", "deprl"),
-            *("lg_fedavg", "fedproto", "fedgh", "fed_distill", "dfedavgm", "qffl", "fedbuff"),
-        )
-    },
-    **{name: {"local_steps": 10} for name in ("apfl", "ifca", "ffa_lora", "fedsa_lora")},
-    **{name: {"local_epochs": 5} for name in ("fedavg", "scaffold", "dfedsam")},
-    **{name: {"local_epochs": 20} for name in ("fedprox", "feddf", "kt_pfl")},
-    "cmfd": {"local_epochs": 1, "reference_batch_size": 0},
-    "ds_fl": {"local_epochs": 5, "distillation_epochs": 5, "reference_batch_size": 1000},
-    "fedasync": {"local_epochs": 1, "proximal_weight": 0.005},
-    "feddyn": {"local_epochs": 5, "proximal_weight": 0.01, "weight_decay": 0.001},
-    "fedmd": {"local_epochs": 4, "optimizer": "adam", "learning_rate": 0.001, "reference_batch_size": 5000},
-    "fednova": {"local_epochs": 2},
-    "fedper": {"local_epochs": 4},
-    "fedtgp": {"local_epochs": 1, "extra_loss_weight": 0.1},
-    "fml": {"local_epochs": 5, "optimizer": "momentum", "learning_rate": 0.01, "weight_decay": 0.0005},
-    "moon": {"local_epochs": 10, "optimizer": "momentum", "learning_rate": 0.01, "weight_decay": 0.00001},
-    "pfedme": {"local_steps": 20},
-}
 # If the user gives the setting on the left, these recommendations no longer apply.
 _DISPLACED = {
     "local_steps": ("local_epochs",),
@@ -46,8 +21,7 @@ def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, 
     """Return the values that `--recommended` sets; settings that the user gave (`present`) are not overridden."""
     if not settings.builtin("recommended"):
         return {}
-    entry = ALGORITHMS.parse(settings.algorithm).entry
-    values = entry.recommended or (_RECOMMENDED.get(entry.name, {}) if entry is ALGORITHMS.own.get(entry.name) else {})
+    values = ALGORITHMS.parse(settings.algorithm).entry.recommended
     fixed = {*present, *(name for cause in present for name in _DISPLACED.get(cause, ()))}
     return {name: value for name, value in values.items() if name not in fixed}
 
