@@ -336,7 +336,7 @@ class Algorithm(NamedTuple):
       message_bytes: `(problem) → Traffic` of ints, the exact bytes of one message of each kind.
       check: `(problem)`, called on the host by `Simulation`; raises `InputError` for a problem that the algorithm
         cannot handle.
-      extras: optional hooks and metadata, by name. An algorithm may set `start`, `shared` and `devices`:
+      extras: optional hooks and metadata, by name. An algorithm may set the following ones:
 
         - `start`: `(state, problem) → state`, called on the host after `init`, for work that cannot be compiled. A
           compiled program must not call back to the host, because the call can deadlock with a thread that is waiting
@@ -346,6 +346,8 @@ class Algorithm(NamedTuple):
           `networks.Faulty`), its entries in the per-device fields stay unchanged.
         - `devices`: function that computes the devices' personalized models from the state, in the format of
           `state.devices`. It is for states that have no field `devices`.
+        - `passes`: how often a device goes through its local steps in a round, if not once. A deadline needs this
+          number before the round.
         - ddjax itself sets `average` (the averaged model), `population` (the devices' learners) and `scored` (a mask of
           the devices to evaluate), and uses them for evaluation (see `simulation.metrics` and `simulation.personal`).
     """

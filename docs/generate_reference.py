@@ -6,7 +6,7 @@ import runpy
 from pathlib import Path
 
 from ddjax import stacked
-from ddjax.algorithms.variants import Clients, Uploads, Variant
+from ddjax.algorithms.variants import Clients, Parameters, Update, Uploads, Variant, Weights
 from ddjax.cli.features import FeatureSettings
 from ddjax.cli.plots import PlotSettings
 from ddjax.cli.predict import PredictSettings
@@ -90,7 +90,9 @@ def hooks_page():
         "# Hooks\n",
         "[Extending ddjax](../extending.md#a-server-algorithm) has complete examples. Of all `N` devices, `m` take "
         "part in a round. *Stacked* parameters have a leading axis with one entry per device.\n",
-        *map(describe_class, (Variant, Clients, Uploads, LossTerm, Activations, LocalStep)),
+        *map(
+            describe_class, (Variant, Clients, Uploads, Weights, Update, Parameters, LossTerm, Activations, LocalStep)
+        ),
         f"## Operations on parameters\n\nImport these functions from `ddjax.stacked`.\n\n{format_list(operations)}",
     ]
     return "\n".join(parts)

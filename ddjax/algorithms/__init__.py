@@ -51,7 +51,7 @@ from ddjax.algorithms import (
 )
 from ddjax.algorithms.fedavg import build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS, CONSENSUS, DETECTORS, AlgorithmEntry
-from ddjax.algorithms.variants import Clients, Uploads, Variant
+from ddjax.algorithms.variants import Clients, Parameters, Update, Uploads, Variant, Weights
 
 __all__ = [
     "ALGORITHMS",
@@ -59,8 +59,11 @@ __all__ = [
     "DETECTORS",
     "AlgorithmEntry",
     "Clients",
+    "Parameters",
+    "Update",
     "Uploads",
     "Variant",
+    "Weights",
     "ad_psgd",
     "apfl",
     "async_distillation",

@@ -1,5 +1,6 @@
 """AD-PSGD: a device that finishes its local steps averages its parameters with one neighbour."""
 
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -11,7 +12,7 @@ from ddjax.backend.sharding import map_column_shards
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.mixing.registry import OVER_LINKS
-from ddjax.stacked import select_devices, stacked_bytes
+from ddjax.stacked import select_devices, stacked_bytes, subtract, without_statistics
 from ddjax.types import Algorithm, Device, Info, Problem, PyTree, Traffic
 
 
@@ -39,7 +40,8 @@ def ad_psgd(population: Population) -> Algorithm:
     A device `n` reads its parameters, and computes the update `Δ` of its local steps. This work is one *job*. The
     device then averages its parameters with those of a uniformly drawn neighbour `m`, and applies its update:
     `θ_m ← (θ_n + θ_m) / 2`, then `θ_n ← θ_m + Δ`. The neighbour's own job is not interrupted. The update `Δ` is stale
-    if other devices have averaged with `n` during its job.
+    if other devices have averaged with `n` during its job. Running statistics, as in BatchNorm, get no such update,
+    because a stale change could make a variance negative. Instead, `n` averages those with which it ended its job.
 
     Two things differ from the authors' implementation. First, a device does not compute while it communicates. Second,
     the graph need not be bipartite, because simulated averaging cannot deadlock.
@@ -80,11 +82,13 @@ def ad_psgd(population: Population) -> Algorithm:
         partners = matrix.push_targets(keys.mix).clip(max=size - 1)
         schedule = jnp.argsort(state.queue.end, stable=True), partners, state.queue.end, ended.sum()
 
-        def average(params: jax.Array, start: jax.Array, result: jax.Array) -> jax.Array:
-            pairs = jnp.stack([params, result - start], 1).reshape(2 * size, -1)
-            return map_column_shards(_average_in_order, schedule, pairs).reshape(size, 2, *params.shape[1:])
+        def average(params: jax.Array, change: jax.Array | None, result: jax.Array) -> jax.Array:
+            pairs = jnp.stack([params, result if change is None else change], 1).reshape(2 * size, -1)
+            in_order = partial(_average_in_order, replaces=change is None)
+            return map_column_shards(in_order, schedule, pairs).reshape(size, 2, *params.shape[1:])
 
-        pairs = jax.tree.map(average, devices.params, state.starts, trained.params)
+        changes = subtract(trained.params if population._legacy else without_statistics(trained.params), state.starts)
+        pairs = jax.tree.map(average, devices.params, changes, trained.params)
         params, read = (jax.tree.map(lambda leaf, part=part: leaf[:, part], pairs) for part in (0, 1))
         receivers, senders = matrix.pairs()
         exchanges = sum(ended[a] & (partners[a] == b) for a, b in ((senders, receivers), (receivers, senders)))
@@ -105,19 +109,21 @@ def ad_psgd(population: Population) -> Algorithm:
     )
 
 
-def _average_in_order(schedule: tuple, rows: jax.Array) -> jax.Array:
+def _average_in_order(schedule: tuple, rows: jax.Array, replaces: bool) -> jax.Array:
     """Apply the averages of a round, one after another.
 
     Row `2n` holds the parameters of device `n`. Row `2n + 1` holds its update, and afterwards what it reads for its
-    next job, which it begins after all simultaneous averages.
+    next job, which it begins after all simultaneous averages. If `replaces` is true, the row holds the job's result
+    instead of an update, and this result replaces the device's parameters before the average.
     """
     order, partners, times, count = schedule
 
     def average(event: jax.Array, rows: jax.Array) -> jax.Array:
         n = order[event]
         m = partners[n]
-        mean, restarted = (rows[2 * n] + rows[2 * m]) / 2, (times[m] == times[n]) & (m < n)
-        updated, read = mean + rows[2 * n + 1], jnp.where(restarted, mean, rows[2 * m + 1])
+        own, restarted = rows[2 * n + replaces], (times[m] == times[n]) & (m < n)
+        mean = (own + (jnp.where(m == n, own, rows[2 * m]) if replaces else rows[2 * m])) / 2
+        updated, read = mean if replaces else mean + rows[2 * n + 1], jnp.where(restarted, mean, rows[2 * m + 1])
         rows = jax.lax.dynamic_update_slice_in_dim(rows, jnp.stack([mean, read]), 2 * m, 0)
         return jax.lax.dynamic_update_slice_in_dim(rows, jnp.stack([updated, updated]), 2 * n, 0)
 

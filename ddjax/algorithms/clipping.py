@@ -1,24 +1,24 @@
 """Clipping of the clients' updates, as a defence against attacks and for client-level differential privacy."""
 
-from collections.abc import Callable
+import dataclasses
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.variants import Uploads
+from ddjax.algorithms.variants import Update, Uploads
 from ddjax.errors import InputError, check_number
-from ddjax.stacked import add, norms, scale, weighted_sum
+from ddjax.stacked import add, fill_missing, norms, scale, subtract, weighted_sum, without_statistics
 from ddjax.types import PyTree
 
 
-def clipped_average(clipping_norm: float, noise_multiplier: float | None = None) -> Callable[..., PyTree]:
+def clipped_average(clipping_norm: float, noise_multiplier: float | None = None) -> "ClippedAverage":
     """Make an `aggregate` hook that clips the norm of each update and averages the results (Sun et al. 2019).
 
     Updates are clipped to the norm `S`, given by `clipping_norm`. With a noise multiplier `z`, this is DP-FedAvg
     (McMahan et al., ICLR 2018): the server adds Gaussian noise with standard deviation `z S` to the sum of the clipped
     updates. It then divides by the number of drawn clients, including those that do not answer.
-    `learning.accountant.calibrate_client_noise` finds `z`.
+    `learning.accountant.calibrate_client_noise` finds `z`. A robust aggregation rule gets the clipped updates.
 
     Raises:
       InputError: a number is out of bounds. The hook raises this error if there is noise and the model has running
@@ -30,15 +30,31 @@ def clipped_average(clipping_norm: float, noise_multiplier: float | None = None)
       {'parameters': 2600}
     """
     check_number("update_clipping_norm", clipping_norm, positive=True)
+    return ClippedAverage(clipping_norm, noise_multiplier)
 
-    def aggregate(uploads: Uploads, key: jax.Array) -> PyTree:
-        factors = clipping_norm / jnp.maximum(norms(uploads.updates), clipping_norm)
-        if noise_multiplier is None:
-            return add(uploads.model, weighted_sum(uploads.weights * factors, uploads.updates))
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class ClippedAverage:
+    """The hook that `clipped_average` makes; `build_fedavg` uses its method `clip` before a robust rule."""
+
+    norm: float
+    noise_multiplier: float | None
+
+    def _factors(self, updates: PyTree) -> jax.Array:
+        return self.norm / jnp.maximum(norms(updates), self.norm)
+
+    def clip(self, parameters: PyTree, model: PyTree) -> PyTree:
+        """Move the stacked `parameters` toward `model`, so that no update exceeds the norm."""
+        updates = subtract(without_statistics(parameters), model)
+        return fill_missing(add(model, scale(self._factors(updates), updates)), parameters)
+
+    def __call__(self, uploads: Uploads, key: jax.Array) -> Update:
+        """Average the clipped updates, with noise if there is a noise multiplier."""
+        factors = self._factors(uploads.updates)
+        if self.noise_multiplier is None:
+            return Update(weighted_sum(uploads.weights * factors, uploads.updates))
         if len(jax.tree.leaves(uploads.updates)) < len(jax.tree.leaves(uploads.parameters)):
             raise InputError("client_epsilon does not cover running statistics; use GroupNorm in place of BatchNorm")
         total = weighted_sum(factors, uploads.updates)
-        noise = scale(noise_multiplier * clipping_norm, optax.tree.random_like(key, total))
-        return add(uploads.model, scale(1 / len(factors), add(total, noise)))
-
-    return aggregate
+        noise = scale(self.noise_multiplier * self.norm, optax.tree.random_like(key, total))
+        return Update(scale(1 / len(factors), add(total, noise)))

@@ -69,7 +69,7 @@ def ditto(
         )
         return personal, common.params, jax.tree.map(jnp.add, common_phase, phase._replace(gradients=None))
 
-    return build_personalized(population, mixer, fraction, train, compressor=compressor)
+    return build_personalized(population, mixer, fraction, train, compressor=compressor, passes=2)
 
 
 _PERSONAL = partial(AlgorithmEntry, build=ditto, traits={"personal"}, family="personalized models")

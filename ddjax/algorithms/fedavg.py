@@ -9,22 +9,24 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.registry import ALGORITHMS, SAMPLING, UNTIMED, AlgorithmEntry
+from ddjax.algorithms.clipping import ClippedAverage
+from ddjax.algorithms.registry import ALGORITHMS, SAMPLING, UNTIMED, AlgorithmEntry, default_server_learning_rate
 from ddjax.algorithms.server_link import Residuals, ServerLink, init_residuals, server_link
-from ddjax.algorithms.variants import Clients, Hooks, Uploads, Variant, complete_parameters
+from ddjax.algorithms.variants import Clients, Hooks, Uploads, Variant, Weights, complete_parameters
 from ddjax.algorithms.weaknesses import warn_of_one_step
 from ddjax.backend.eager import infer_shapes
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Group, Phase, Population, draw_without_replacement, round_keys, single_group
 from ddjax.learning.draws import RoundKeys, count_from_fraction
+from ddjax.learning.freezing import with_frozen_parameters
 from ddjax.learning.private_losses import compute_private_losses
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.mixing import Compressor
-from ddjax.mixing.server import hear_updates
+from ddjax.mixing.server import hear_updates, split_receiver
 from ddjax.models import by_name, from_names
 from ddjax.stacked import fill_missing, replicate_tree, select_devices, stacked_bytes, weighted_sum
-from ddjax.types import Algorithm, Device, Info, Learner, Problem, PyTree, Traffic, working_dtype
+from ddjax.types import Algorithm, Device, Info, Problem, PyTree, Traffic, working_dtype
 
 
 class State(NamedTuple):
@@ -160,6 +162,9 @@ def build_fedavg(
 ) -> Algorithm:
     """Make a variant of `fedavg` that inherits its partial participation, compression, aggregation rules and attacks.
 
+    If the algorithm is registered with `FEDERATED`, the last three arguments default to the settings of the run, and
+    the run's clipping and client-level privacy apply, too.
+
     Args:
       population: devices of one architecture.
       name: name of the algorithm, for error messages.
@@ -179,119 +184,225 @@ def build_fedavg(
     group = single_group(population, name)
     if not isinstance(variant, Variant):
         raise InputError(f"build_fedavg takes a Variant, as in Variant(aggregate=function), got {variant!r}")
-    num_clients = clients_per_round(population, fraction)
-    restart_server, update_server = optimizer_steps(server_optimizer or optax.identity(), group.learner.trained)
+    supplied = population._server or ServerOptions()
+    clipping = supplied.clipping
+    if isinstance(variant.aggregate, ClippedAverage):
+        clipping, variant = variant.aggregate, variant._replace(aggregate=None)
+    options = ServerOptions(
+        supplied.fraction if fraction == 1 else fraction,
+        compressor or supplied.compressor,
+        server_optimizer or supplied.server_optimizer,
+        clipping,
+    )
+    rounds = _Rounds(population, group, variant, options)
+    predict = make_server_predict(rounds.group, population.size)
+    extras: dict[str, Any] = {"shared": ("params", "lost", "optimizer", "server")}
+    if variant.personalize:
+        predict, extras["devices"] = (
+            lambda state, x: population.predict(rounds.personalize(state), x),
+            rounds.personalize,
+        )
+    return Algorithm(rounds.init, rounds.round, predict, rounds.message_bytes, population.check, extras)
 
-    def without_frozen(params: PyTree) -> PyTree:
-        if not variant.is_frozen:
+
+class ServerOptions(NamedTuple):
+    """Features that every variant of `fedavg` supports.
+
+    A run passes them in `Population._server` to a user's function that has no parameters for them.
+    """
+
+    fraction: float = 1.0
+    compressor: Compressor | None = None
+    server_optimizer: optax.GradientTransformation | None = None
+    clipping: ClippedAverage | None = None
+
+
+def find_server_options(algorithm: Algorithm) -> ServerOptions:
+    """Return the options that an algorithm applies; the defaults if its round is not that of `build_fedavg`."""
+    rounds = getattr(algorithm.round, "__self__", None)
+    return rounds.options if isinstance(rounds, _Rounds) else ServerOptions()
+
+
+class _Turn(NamedTuple):
+    """What all stages of one round need: `ids` are the drawn clients, and `start` is the model that they receive."""
+
+    keys: RoundKeys
+    hooks: Hooks
+    state: State
+    problem: Problem
+    ids: jax.Array | slice
+    reached: jax.Array | None
+    start: PyTree
+    link: ServerLink
+
+
+class _Answers(NamedTuple):
+    """Results of the clients' local training; `sent`, `memory` and `reports` come from the hooks, stacked."""
+
+    clients: Clients
+    phase: Phase
+    sent: PyTree
+    memory: PyTree
+    reports: PyTree
+
+
+class _Rounds:
+    """The functions of a variant of `fedavg`. A round has three stages: train, aggregate, and update the server."""
+
+    def __init__(self, population: Population, group: Group, variant: Variant, options: ServerOptions):
+        self.population, self.group, self.variant, self.options = population, group, variant, options
+        self._num_clients = clients_per_round(population, options.fraction)
+        self._restart_server, self._step_server = optimizer_steps(
+            options.server_optimizer or optax.identity(), group.learner.trained
+        )
+        if variant.is_frozen:
+            learner = with_frozen_parameters(group.learner, self._without_frozen, not population._legacy)
+            self.group = group._replace(learner=learner)
+        self._attack, self._rule = split_receiver(population.heard)
+        if population._legacy:  # the rule came before clipping and before the weights of q-FedAvg
+            self._attack, self._rule = population.heard, None
+        self._is_private = options.clipping is not None and options.clipping.noise_multiplier is not None
+        if self._is_private and (self._rule or variant.report or variant.finish is not Variant().finish):
+            raise InputError(
+                "the guarantee of client_epsilon does not cover a robust rule, or the hooks finish and report"
+            )
+
+    def _without_frozen(self, params: PyTree) -> PyTree:
+        if not (is_frozen := self.variant.is_frozen):
             return params
-        frozen = from_names({name: variant.is_frozen(name) for name in by_name(params)}, params)
+        frozen = from_names({name: is_frozen(name) for name in by_name(params)}, params)
         return jax.tree.map(lambda hide, leaf: None if hide else leaf, frozen, params)
 
-    if variant.is_frozen:
-        group = group._replace(learner=_train_only(without_frozen, group.learner))
-
-    def init(key: jax.Array, problem: Problem) -> State:
-        params = group.learner.init(key).params
-        residuals = init_residuals(compressor, without_frozen(params), population.size)
-        optimizer = restart_server(params).optimizer if server_optimizer else ()
-        additional = Hooks(variant).init(key, params, problem, population.size)
+    def init(self, key: jax.Array, problem: Problem) -> State:
+        params, size = self.group.learner.init(key).params, self.population.size
+        residuals = init_residuals(self.options.compressor, self._without_frozen(params), size)
+        optimizer = self._restart_server(params).optimizer if self.options.server_optimizer else ()
+        additional = Hooks(self.variant).init(key, params, problem, size)
         return State(jnp.zeros((), jnp.int32), params, residuals, optimizer, *additional)
 
-    def run_round(key: jax.Array, state: State, problem: Problem, train: Callable) -> tuple[State, Info, Traffic]:
+    def round(self, key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
+        return self._run(key, state, problem, self.population.train_group)[:2]
+
+    def _run(self, key: jax.Array, state: State, problem: Problem, train: Callable) -> tuple[State, Info, Traffic]:
         """Run a round; also return the arrays that the hooks have added to the messages, stacked."""
-        keys = round_keys(key)
-        hooks = Hooks(variant, jax.random.fold_in(keys.train, population.size), state.round)
-        ids = draw_clients(keys.mix, population.size, num_clients, problem)
+        keys, size = round_keys(key), self.population.size
+        hooks = Hooks(self.variant, jax.random.fold_in(keys.train, size), state.round)
+        ids = draw_clients(keys.mix, size, self._num_clients, problem)
         reached = problem.network.at_round(keys.graph, state.round).reached
         start = hooks.call("broadcast", state.params, state.server)
-        devices = replicate_tree(
-            group.learner.restart(hooks.check_like("broadcast", "parameters", start, state.params)), num_clients
+        start = hooks.check_like("broadcast", "parameters", start, state.params)
+        link = server_link(self.options.compressor, problem, self._num_clients)
+        turn = _Turn(keys, hooks, state, problem, ids, reached, start, link)
+
+        answers = self._train(turn, train)
+        average, server, residuals, losses = self._aggregate(turn, answers)
+        state = self._update_server(turn, answers, average, server, residuals)
+
+        up = {"report": answers.reports, "training loss": losses}
+        down = {"shared arrays": replicate_tree(answers.clients.shared, 1)}
+        up, down = ({kind: x for kind, x in kinds.items() if jax.tree.leaves(x)} for kinds in (up, down))
+        info = client_round_info(answers.phase, ids, size, "parameters", reached)
+        messages = Traffic(
+            up=dict.fromkeys(("parameters", *up), info.messages.up["parameters"]),
+            down=dict.fromkeys(("parameters", *down), info.messages.down["parameters"]),
         )
-        weights = client_weights(ids, problem, reached, variant.equal_weights)
-        memory, counts = jax.tree.map(lambda leaf: leaf[ids], state.memory), problem.private_counts
+        return state, info._replace(messages=messages), Traffic(up=up, down=down)
+
+    def _train(self, turn: _Turn, train: Callable) -> _Answers:
+        keys, hooks, state, problem, ids, reached, start, _ = turn
+        learner, counts = self.group.learner, problem.private_counts
+        devices = replicate_tree(learner.restart(start), self._num_clients)
+        weights = client_weights(ids, problem, reached, self.variant.equal_weights)
         shares = weights / jnp.where(weights.any(), weights.sum(), 1)
+        memory = jax.tree.map(lambda leaf: leaf[ids], state.memory)
         clients = Clients(devices.params, memory, counts[ids], counts.mean(), shares)
-        clients.ids, clients.shared = jnp.arange(population.size)[ids], hooks.call("share", state.params, state.server)
-        clients.compute_losses = lambda params: compute_private_losses(group, params, problem, ids)
+        clients.ids = jnp.arange(self.population.size)[ids]
+        clients.shared = hooks.call("share", state.params, state.server)
+        clients.compute_losses = lambda params: compute_private_losses(self.group, params, problem, ids)
         options = hooks.local(clients)
         if "start" in options:
-            devices = jax.vmap(group.learner.restart)(options.pop("start"))
-        devices, phase = train(group, keys.train, state.round, devices, problem, ids, **options)
+            devices = jax.vmap(learner.restart)(options.pop("start"))
+        devices, phase = train(self.group, keys.train, state.round, devices, problem, ids, **options)
         sent, memory, reports = hooks.finish(clients, devices.params, phase.steps, phase.carried)
         if reached is not None:
             memory = select_devices(reached[ids], memory, clients.memory)
-        memory = jax.tree.map(lambda leaf, new: leaf.at[ids].set(new, unique_indices=True), state.memory, memory)
-        added = Traffic(up={"report": reports}, down={"shared arrays": replicate_tree(clients.shared, 1)})
+        return _Answers(clients, phase, sent, memory, reports)
 
-        link, model, server = server_link(compressor, problem, num_clients), without_frozen(start), state.server
-        arguments = population, link, keys, state.round, problem, reached, model, without_frozen(sent), state.lost, ids
-        if variant.aggregate:
-            received, residuals = _receive_at_server(population, link, keys, state.round, reached, *arguments[-4:])
-            if reached is not None:
-                received = select_devices(reached[ids], received, replicate_tree(model, num_clients))
-            losses = phase.loss / jnp.maximum(phase.steps, 1)
-            about = {"ids": clients.ids, "examples": clients.examples, "steps": phase.steps, "reports": reports}
-            uploads = Uploads(model, received, server, losses, answered=weights > 0, weights=shares, **about)
-            params, server, reads_losses = hooks.aggregate(uploads)
-            added.up["training loss"] = losses if reads_losses else ()
-        else:
-            params, residuals = aggregate_at_server(*arguments, variant.equal_weights)
-        params, optimizer = fill_missing(params, state.params), state.optimizer
-        server = hooks.call("remember", server, start, params, (weights > 0).sum())
+    def _aggregate(self, turn: _Turn, answers: _Answers) -> tuple[PyTree, PyTree, Residuals, PyTree]:
+        """Pass the uploads through compression, attacks, clipping, the robust rule and the hook, in this order.
+
+        Return the resulting model, the server's state, the new residuals, and the losses if clients had to send them.
+        """
+        keys, hooks, state, problem, ids, reached, start, link = turn
+        model, clipping = self._without_frozen(start), self.options.clipping
+        starts = replicate_tree(model, self._num_clients)
+        sent, residuals = link.up(keys.mix, starts, self._without_frozen(answers.sent), state.lost, ids, reached)
+        individual = hear_updates(self._attack, keys.mix, state.round, sent, reached, ids, starts=starts)
+        if clipping and not self._is_private and (self._rule or self.variant.aggregate):
+            individual, clipping = clipping.clip(individual, model), None
+        rule = self._rule and partial(self._rule, keys.mix, state.round, reached=reached, senders=ids)
+        received = rule(individual) if rule else individual
+        if not (clipping or self.variant.aggregate):
+            average = average_clients(received, model, ids, problem, reached, self.variant.equal_weights)
+            return average, state.server, residuals, ()
+
+        if reached is not None:
+            received, individual = (select_devices(reached[ids], x, starts) for x in (received, individual))
+        clients, phase = answers.clients, answers.phase
+        losses = phase.loss / jnp.maximum(phase.steps, 1)
+        about = {"ids": clients.ids, "examples": clients.examples, "steps": phase.steps, "reports": answers.reports}
+        about |= {"answered": clients.weights > 0, "weights": clients.weights, "rule": rule, "individual": individual}
+        uploads = Uploads(model, received, state.server, losses, **about)
+        if clipping:
+            if self.variant.aggregate and not _returns_fedavg_weights(hooks, uploads):
+                raise hooks.refuse(
+                    "aggregate", "changes the average, which the guarantee of client_epsilon does not cover"
+                )
+            hooks = hooks._replace(variant=self.variant._replace(aggregate=clipping))
+        average, server = hooks.aggregate(uploads)
+        return average, server, residuals, losses if "losses" in uploads._read else ()
+
+    def _update_server(
+        self, turn: _Turn, answers: _Answers, average: PyTree, server: PyTree, residuals: Residuals
+    ) -> State:
+        hooks, state = turn.hooks, turn.state
+        params, optimizer = fill_missing(average, state.params), state.optimizer
+        server = hooks.call("remember", server, turn.start, params, (answers.clients.weights > 0).sum())
         server = hooks.check_like("remember", "server", server, state.server)
-        if server_optimizer:
+        if self.options.server_optimizer:
             gradient = jax.tree.map(jnp.subtract, state.params, params)
-            params, optimizer = update_server(Device(state.params, optimizer), gradient)
-        params, residuals = link.down(keys.mix, without_frozen(state.params), without_frozen(params), residuals)
-
-        info = client_round_info(phase, ids, population.size, "parameters", reached)
-        added = Traffic(*({kind: x for kind, x in kinds.items() if jax.tree.leaves(x)} for kinds in added))
-        up, down = (
-            sent | dict.fromkeys(kinds, sent["parameters"])
-            for sent, kinds in zip(info.messages[1:], added[1:], strict=True)
+            params, optimizer = self._step_server(Device(state.params, optimizer), gradient)
+        before, after = self._without_frozen(state.params), self._without_frozen(params)
+        params, residuals = turn.link.down(turn.keys.mix, before, after, residuals)
+        memory = jax.tree.map(
+            lambda leaf, new: leaf.at[turn.ids].set(new, unique_indices=True), state.memory, answers.memory
         )
-        state = State(state.round + 1, fill_missing(params, state.params), residuals, optimizer, server, memory)
-        return state, info._replace(messages=Traffic(up=up, down=down)), added
+        return State(state.round + 1, fill_missing(params, state.params), residuals, optimizer, server, memory)
 
-    def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        return run_round(key, state, problem, population.train_group)[:2]
-
-    def message_bytes(problem: Problem) -> Traffic:
-        link = server_link(compressor, problem, num_clients)
-        sizes = link.message_bytes("parameters", without_frozen(population.parameters))
+    def message_bytes(self, problem: Problem) -> Traffic:
+        variant, link = self.variant, server_link(self.options.compressor, problem, self._num_clients)
+        sizes = link.message_bytes("parameters", self._without_frozen(self.population.parameters))
         sizes = jax.tree.map(lambda size: size + variant.extra_numbers * working_dtype().itemsize, sizes)
         if not (variant.aggregate or variant.report or variant.share):
             return sizes
 
         def rehearse(key: jax.Array, problem: Problem) -> Traffic:
-            return run_round(key, init(key, problem), problem, _skip_training)[2]
+            return self._run(key, self.init(key, problem), problem, _skip_training)[2]
 
         added = infer_shapes(rehearse, jax.random.key(0), problem)
         return Traffic(
             *(a | {kind: stacked_bytes(x) for kind, x in b.items()} for a, b in zip(sizes, added, strict=True))
         )
 
-    def personalize(state: State) -> tuple[Device, ...]:
-        hooks, stack = Hooks(variant), replicate_tree(state.params, population.size)
+    def personalize(self, state: State) -> tuple[Device, ...]:
+        hooks, stack = Hooks(self.variant), replicate_tree(state.params, self.population.size)
         params = hooks.call("personalize", state.params, state.server, state.memory)
         return (Device(hooks.check_like("personalize", "parameters", complete_parameters(params, stack), stack), ()),)
 
-    predict = make_server_predict(group, population.size)
-    extras: dict[str, Any] = {"shared": ("params", "lost", "optimizer", "server")}
-    if variant.personalize:
-        predict, extras["devices"] = lambda state, x: population.predict(personalize(state), x), personalize
-    return Algorithm(init, round, predict, message_bytes, population.check, extras)
 
-
-def _train_only(select: Callable[[PyTree], PyTree], learner: Learner) -> Learner:
-    """Wrap a learner so that it changes only the parameters that `select` does not replace by `None`."""
-
-    def update(device: Device, gradient: PyTree) -> Device:
-        trained = learner.update(device, gradient)
-        return trained._replace(params=fill_missing(select(trained.params), device.params))
-
-    return learner._replace(update=update)
+def _returns_fedavg_weights(hooks: Hooks, uploads: Uploads) -> bool:
+    result = hooks.ask_aggregate(uploads)
+    return isinstance(result, Weights) and result.weights is uploads.weights and result.server is None
 
 
 def _skip_training(
@@ -321,24 +432,10 @@ def aggregate_at_server(
     from the server. The messages pass through compression, the attacks of Byzantine devices, and the robust aggregation
     rule, in this order.
     """
-    sent, residuals = _receive_at_server(population, link, keys, round, reached, start, sent, residuals, ids)
+    starts = replicate_tree(start, len(jax.tree.leaves(sent)[0]))
+    sent, residuals = link.up(keys.mix, starts, sent, residuals, ids, reached)
+    sent = hear_updates(population.heard, keys.mix, round, sent, reached, ids, starts=starts)
     return average_clients(sent, start, ids, problem, reached, equal_weights), residuals
-
-
-def _receive_at_server(
-    population: Population,
-    link: ServerLink,
-    keys: RoundKeys,
-    round: jax.Array,
-    reached: jax.Array | None,
-    start: PyTree,
-    sent: PyTree,
-    residuals: Residuals,
-    ids: jax.Array | slice,
-) -> tuple[PyTree, Residuals]:
-    received = replicate_tree(start, len(jax.tree.leaves(sent)[0]))
-    sent, residuals = link.up(keys.mix, received, sent, residuals, ids, reached)
-    return hear_updates(population.heard, keys.mix, round, sent, reached, ids, starts=received), residuals
 
 
 def clients_per_round(population: Population, fraction: float) -> int:
@@ -419,24 +516,21 @@ def make_server_predict(group: Group, size: int) -> Callable:
     return predict
 
 
-def default_server_learning_rate(settings: Any) -> float:
-    """Return the default learning rate for the optimizer that `--server_optimizer` selects."""
-    return 1.0 if settings.server_optimizer in ("sgd", "momentum", "nesterov") else 0.01
-
-
 CLIENT_SETTINGS = {"fraction": "client_fraction", "compressor": "compressor"}
 # Entries of algorithms in which devices send parameters to a server.
-FEDERATED = partial(AlgorithmEntry, uses=SAMPLING, sends="parameters", family="parameters through a server")
+WITH_CLIENTS = partial(AlgorithmEntry, uses=SAMPLING, sends="parameters", family="parameters through a server")
+# Entries of users' algorithms that `build_fedavg` makes.
+FEDERATED = partial(WITH_CLIENTS, traits={"variant"})
 # Entries of variants with the hook `personalize`, whose devices make further passes over their examples.
 PERSONALIZED = partial(
-    FEDERATED,
+    WITH_CLIENTS,
     offers="",
     traits={"personal"},
     family="personalized models",
     refuses=UNTIMED | {"epsilon": "the accountant does not cover personalized models"},
 )
 _OPTIMIZED = partial(
-    FEDERATED,
+    WITH_CLIENTS,
     uses=(*SAMPLING, "client_epsilon", "server_learning_rate", "server_epsilon"),
     defaults={"server_learning_rate": default_server_learning_rate},
 )

@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms import events
-from ddjax.algorithms.fedavg import add_proximal_term, default_server_learning_rate, make_server_predict
-from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
+from ddjax.algorithms.fedavg import add_proximal_term, make_server_predict
+from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry, default_server_learning_rate
 from ddjax.backend.sharding import replicate_stacked
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, draw_without_replacement, round_keys, single_group

@@ -5,7 +5,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.fedavg import FEDERATED, Clients, Variant, build_fedavg, replicate_tree
+from ddjax.algorithms.fedavg import WITH_CLIENTS, Clients, Variant, build_fedavg, replicate_tree
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.errors import check_number
 from ddjax.learning import Population, single_group
@@ -74,7 +74,7 @@ def feddyn(population: Population, *, fraction: float = 1.0, proximal_weight: fl
 
 _SETTINGS = {"fraction": "client_fraction", "proximal_weight": "proximal_weight"}
 ALGORITHMS.add(
-    FEDERATED(
+    WITH_CLIENTS(
         "feddyn",
         feddyn,
         settings=_SETTINGS,

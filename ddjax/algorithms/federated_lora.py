@@ -10,7 +10,7 @@ from typing import Any
 
 import optax
 
-from ddjax.algorithms.fedavg import CLIENT_SETTINGS, FEDERATED, build_fedavg
+from ddjax.algorithms.fedavg import CLIENT_SETTINGS, WITH_CLIENTS, build_fedavg
 from ddjax.algorithms.personal import keep_local_layers
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.variants import Variant
@@ -95,7 +95,7 @@ ALGORITHMS.add(
     )
 )
 ALGORITHMS.add(
-    FEDERATED(
+    WITH_CLIENTS(
         "fedsa_lora",
         fedsa_lora,
         settings=CLIENT_SETTINGS,

@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.fedavg import CLIENT_SETTINGS, FEDERATED, Clients, Variant, build_fedavg
+from ddjax.algorithms.fedavg import CLIENT_SETTINGS, WITH_CLIENTS, Clients, Variant, build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.weaknesses import count_local_steps
 from ddjax.errors import InputError, check_number
@@ -72,7 +72,7 @@ def _warn_of_equal_steps(run: Any) -> str:
 
 
 ALGORITHMS.add(
-    FEDERATED(
+    WITH_CLIENTS(
         "fednova",
         _build_for_optimizer,
         settings=CLIENT_SETTINGS | {"optimizer": "optimizer"},

@@ -92,7 +92,7 @@ def fedrep(
         total = jax.tree.map(lambda passes, last: passes.sum(0) + last, head_phases, phase)
         return devices._replace(params=trained.params), body(trained.params, problem), total
 
-    algorithm = build_personalized(population, mixer, fraction, train, body, fill_missing, compressor)
+    algorithm = build_personalized(population, mixer, fraction, train, body, fill_missing, compressor, 1 + head_steps)
     return _needing_a_body(algorithm, mark_head, "fedrep")
 
 

@@ -8,7 +8,7 @@ import optax
 
 from ddjax.algorithms.fedavg import PERSONALIZED, build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS, SAMPLING
-from ddjax.algorithms.variants import Clients, Uploads, Variant
+from ddjax.algorithms.variants import Clients, Parameters, Uploads, Variant
 from ddjax.errors import check_number
 from ddjax.learning import Population, single_group
 from ddjax.registry import Argument, integer_in_range
@@ -62,11 +62,11 @@ def ifca(population: Population, clusters: int = 2, *, fraction: float = 1.0) ->
         choices = losses.argmin(0).astype(jnp.int32)
         return {"start": pick(models, choices), "carried": choices}
 
-    def aggregate(uploads: Uploads) -> tuple[PyTree, PyTree]:
+    def aggregate(uploads: Uploads) -> Parameters:
         members = (uploads.reports == jnp.arange(clusters)[:, None]) & uploads.answered
         means = weighted_sum(members / jnp.maximum(members.sum(1, keepdims=True), 1), uploads.parameters)
         models = select_devices(members.any(1), means, join(uploads.model, uploads.server))
-        return pick(models, 0), pick(models, slice(1, None))
+        return Parameters(pick(models, 0), pick(models, slice(1, None)))
 
     variant = Variant(
         init=init,

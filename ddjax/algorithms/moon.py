@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.fedavg import CLIENT_SETTINGS, FEDERATED, Variant, build_fedavg
+from ddjax.algorithms.fedavg import CLIENT_SETTINGS, WITH_CLIENTS, Variant, build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS, UNTIMED
 from ddjax.errors import check_number
 from ddjax.learning import LossTerm, Population, single_group
@@ -75,7 +75,7 @@ def moon(
 
 _SETTINGS = CLIENT_SETTINGS | {name: name for name in ("extra_loss_weight", "contrastive_temperature")}
 ALGORITHMS.add(
-    FEDERATED(
+    WITH_CLIENTS(
         "moon",
         moon,
         settings=_SETTINGS,

@@ -48,6 +48,7 @@ def build_personalized(
     part: Callable[[PyTree, Problem], PyTree] = lambda params, problem: params,
     join: Callable[[PyTree, PyTree], PyTree] = lambda common, params: params,
     compressor: Compressor | None = None,
+    passes: int = 1,
 ) -> Algorithm:
     """Make an algorithm with personalized models.
 
@@ -64,6 +65,7 @@ def build_personalized(
       join: `(common, params) → params`, which builds the personalized models at the end of a round from the averaged
         shared parameters and each device's own parameters.
       compressor: compression of messages to and from the server, as in `ServerLink`.
+      passes: how often `train` goes through the local steps.
 
     Raises:
       InputError: `C` is outside (0, 1], or a mixer is given and `C` is not 1.
@@ -135,7 +137,9 @@ def build_personalized(
     def predict(state: State, x: jax.Array) -> jax.Array:
         return population.predict(state.devices, x)
 
-    return Algorithm(init, round, predict, message_bytes, check, {"shared": () if mixer else ("common",)})
+    return Algorithm(
+        init, round, predict, message_bytes, check, {"shared": () if mixer else ("common",), "passes": passes}
+    )
 
 
 def keep_local_layers(

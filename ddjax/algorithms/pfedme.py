@@ -4,12 +4,12 @@ import jax
 
 from ddjax.algorithms.fedavg import CLIENT_SETTINGS, PERSONALIZED, build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS
-from ddjax.algorithms.variants import Uploads, Variant
+from ddjax.algorithms.variants import Update, Uploads, Variant
 from ddjax.errors import check_number
 from ddjax.learning import LocalStep, Population
 from ddjax.mixing import Compressor
 from ddjax.registry import Argument, integer_in_range, number_in_range
-from ddjax.stacked import add, fill_missing, replicate_tree, scale, subtract, weighted_sum, without_statistics
+from ddjax.stacked import fill_missing, replicate_tree, scale, subtract, weighted_sum, without_statistics
 from ddjax.types import Algorithm, Device, PyTree
 
 
@@ -61,8 +61,8 @@ def pfedme(
         personal = jax.lax.fori_loop(0, inner_steps, descend, personal)
         return tools.update(device, fill_missing(pull(personal), subtract(device.params, personal))), personal
 
-    def aggregate(uploads: Uploads) -> PyTree:
-        return add(uploads.model, weighted_sum(server_step_size * uploads.weights, uploads.updates))
+    def aggregate(uploads: Uploads) -> Update:
+        return Update(weighted_sum(server_step_size * uploads.weights, uploads.updates))
 
     variant = Variant(
         init=lambda key, params, problem: ((), replicate_tree(params, population.size)),

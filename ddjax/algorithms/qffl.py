@@ -6,14 +6,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.fedavg import CLIENT_SETTINGS, FEDERATED, build_fedavg
+from ddjax.algorithms.fedavg import CLIENT_SETTINGS, WITH_CLIENTS, build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS, UNTIMED
-from ddjax.algorithms.variants import Uploads, Variant
+from ddjax.algorithms.variants import Update, Uploads, Variant
 from ddjax.errors import check_number
 from ddjax.learning import Population
 from ddjax.mixing import Compressor
 from ddjax.registry import Argument, number_in_range
-from ddjax.stacked import add, norms, weighted_sum
+from ddjax.stacked import norms, scale, subtract, weighted_sum, without_statistics
 from ddjax.types import Algorithm, PyTree
 
 
@@ -30,7 +30,7 @@ def qffl(
     Each client uses all its examples to compute the loss `F` of the server's model. It sends `F` and its update `Δ`.
     The server adds `Σ F^q Δ / Σ (F^q + q F^(q−1) ‖Δ‖² / η)` to its model, where the sums are over clients and `η` is
     the local learning rate. To draw clients in proportion to their numbers of examples, as the authors do, use the
-    client selection rule `examples`.
+    client selection rule `examples`. A robust aggregation rule takes the place of both sums.
 
     Args:
       population: devices of one architecture, whose optimizer is SGD.
@@ -51,19 +51,23 @@ def qffl(
     def report(clients: Any, params: PyTree, steps: jax.Array) -> jax.Array:
         return clients.compute_losses(clients.received)
 
-    def aggregate(uploads: Uploads, round: jax.Array) -> PyTree:
+    def aggregate(uploads: Uploads, round: jax.Array) -> Update:
         rate = learning_rate(round) if callable(learning_rate) else learning_rate
         losses = uploads.reports + 1e-10
         weights = uploads.answered * (losses / losses.max()) ** q
-        curvatures = weights * (1 + q * norms(uploads.updates) ** 2 / (losses * jnp.maximum(rate, 1e-20)))
-        return add(uploads.model, weighted_sum(weights / curvatures.sum(), uploads.updates))
+        updates = subtract(without_statistics(uploads._individual), uploads.model)
+        curvatures = weights * (1 + q * norms(updates) ** 2 / (losses * jnp.maximum(rate, 1e-20)))
+        if not uploads._rule:
+            return Update(weighted_sum(weights / curvatures.sum(), updates))
+        update, curvature = jax.tree.map(lambda leaf: leaf[0], uploads._rule((scale(weights, updates), curvatures)))
+        return Update(scale(1 / curvature, update))
 
     variant = Variant(report=report, aggregate=aggregate, equal_weights=True)
     return build_fedavg(population, "qffl", variant, fraction=fraction, compressor=compressor)
 
 
 ALGORITHMS.add(
-    FEDERATED(
+    WITH_CLIENTS(
         "qffl",
         qffl,
         (Argument("Q", number_in_range(0, 100), optional=True),),

@@ -36,11 +36,19 @@ ATTACKABLE = (*SENDING, "liars")  # for algorithms that aggregate messages witho
 WITH_SERVER = (*ATTACKABLE, "mixing")  # with a server that can use a robust aggregation rule in place of the mean
 # With a server that draws devices by `fedavg.draw_clients`.
 SAMPLING = (*WITH_SERVER, "client_selection", "deadline", "over_selection")
+# The settings of each feature in `fedavg.ServerOptions`.
+_SERVER_FEATURES = (
+    ("client_fraction",),
+    ("compressor",),
+    ("server_optimizer", "server_learning_rate", "server_epsilon"),
+    ("update_clipping_norm", "client_epsilon"),
+)
 # For `AlgorithmEntry.refuses`, if a round has other passes over examples than those that the simulated time counts.
 UNTIMED = {"clock": "the simulated time does not count its further passes"}
 
 # Properties that an algorithm can declare.
 TRAITS = {
+    "variant": "`build_fedavg` makes the algorithm, and applies the settings in `AlgorithmEntry.supplied`.",
     "pooled": "It runs on the pooled data of all devices, as one device.",
     "labels": "Devices label the whole reference set in every round, and add as many of these examples to each "
     "minibatch as it has private ones.",
@@ -52,6 +60,11 @@ TRAITS = {
     "personal": "Each device keeps a personalized model, which is not meant for other devices. If the algorithm offers "
     "`parameters`, they are those of a complete global model, in the field `common` of the state.",
 }
+
+
+def default_server_learning_rate(settings: Any) -> float:
+    """Return the default learning rate for the optimizer that `--server_optimizer` selects."""
+    return 1.0 if settings.server_optimizer in ("sgd", "momentum", "nesterov") else 0.01
 
 
 @with_legacy_fields()
@@ -127,8 +140,15 @@ class AlgorithmEntry(ConfiguredEntry):
 
         They include `personal_steps` if the devices train on their own examples.
         """
-        names = with_link_rates(super().names)
+        names = (*with_link_rates(super().names), *self.supplied)
         return names if "pooled" in self.traits or "learning_rate" not in names else (*names, "personal_steps")
+
+    @property
+    def supplied(self) -> tuple[str, ...]:
+        """Names of the settings that reach `build_fedavg` directly, because the entry does not list them."""
+        features = _SERVER_FEATURES if "variant" in self.traits else ()
+        listed = {*self.taken, *self.uses, *self.refuses}
+        return tuple(name for names in features if listed.isdisjoint(names) for name in names)
 
     @property
     def averages(self) -> bool:

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.fedavg import (
     CLIENT_SETTINGS,
-    FEDERATED,
+    WITH_CLIENTS,
     client_round_info,
     clients_per_round,
     draw_clients,
@@ -135,4 +135,6 @@ def scaffold(
 
 
 _SETTINGS = CLIENT_SETTINGS | {"server_step_size": "server_step_size"}
-ALGORITHMS.add(FEDERATED("scaffold", scaffold, settings=_SETTINGS, title="SCAFFOLD", recommended={"local_epochs": 5}))
+ALGORITHMS.add(
+    WITH_CLIENTS("scaffold", scaffold, settings=_SETTINGS, title="SCAFFOLD", recommended={"local_epochs": 5})
+)

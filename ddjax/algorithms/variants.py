@@ -1,5 +1,6 @@
 """Hooks that turn FedAvg into a related algorithm, the types of their arguments, and checks of their results."""
 
+import dataclasses
 import inspect
 import warnings
 from collections.abc import Callable
@@ -12,11 +13,12 @@ from ddjax.backend.eager import is_eager
 from ddjax.backend.mistakes import is_users_file, locate_function
 from ddjax.errors import InputError
 from ddjax.phrases import format_count
-from ddjax.stacked import fill_missing, subtract, weighted_sum, without_statistics
+from ddjax.stacked import add, fill_missing, subtract, weighted_sum, without_statistics
 from ddjax.types import Problem, PyTree
 
 _LOCAL_OPTIONS: tuple[str, ...] = ("start", "correct", "corrections", "term", "arrays", "step", "carried")
 _LOCAL_OPTIONS += ("reference", "targets", "mask", "active")
+_UNFLATTEN = "unflatten_stacked(x, uploads.updates) turns a vector into an update"
 UNCOMPRESSED_KINDS = ("report", "shared arrays", "training loss")  # messages that hooks add to the parameters
 
 
@@ -48,7 +50,9 @@ class Clients(_ClientFields):
 
 
 class Uploads:
-    """What the server has received from the `m` clients of a round, after compression and attacks.
+    """What the server has received from the `m` clients of a round, after compression, attacks and clipping.
+
+    With a robust aggregation rule, each client's parameters are replaced by the result of that rule.
 
     Attributes:
       updates: each client's parameters minus `model`, stacked; zero for a client that did not answer. Running
@@ -67,6 +71,8 @@ class Uploads:
         self.updates = subtract(without_statistics(parameters), model)
         self.ids, self.examples, self.steps = fields["ids"], fields["examples"], fields["steps"]
         self.answered, self.weights, self.reports = fields["answered"], fields["weights"], fields["reports"]
+        # For q-FedAvg, which weights the updates first: the robust rule, and the parameters to which it was applied.
+        self._rule, self._individual = fields.get("rule"), fields.get("individual", parameters)
 
     def _get(self, name: str) -> Any:
         self._read.add(name)
@@ -93,6 +99,46 @@ class Uploads:
         return self._get("losses")
 
 
+@dataclasses.dataclass(frozen=True)
+class Weights:
+    """Result of the hook `aggregate` that makes the server average the clients' parameters.
+
+    Attributes:
+      weights: `[m]` weight of each client. The server normalizes the weights, so they cannot scale its step.
+      server: the server's new additional state; by default, the state stays as it is.
+    """
+
+    weights: jax.Array
+    server: PyTree = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Update:
+    """Result of the hook `aggregate` that the server adds to `Uploads.model`.
+
+    Attributes:
+      update: change of the parameters, without a device axis. The server averages each running statistic that is `None`
+        here, as it is in `Uploads.updates`.
+      server: the server's new additional state; by default, the state stays as it is.
+    """
+
+    update: PyTree
+    server: PyTree = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Parameters:
+    """Result of the hook `aggregate` that replaces the server's model.
+
+    Attributes:
+      parameters: the new parameters, without a device axis. The server averages each running statistic that is `None`.
+      server: the server's new additional state; by default, the state stays as it is.
+    """
+
+    parameters: PyTree
+    server: PyTree = None
+
+
 class Variant(NamedTuple):
     """Hooks that turn `fedavg` into a related algorithm; the defaults give plain `fedavg`.
 
@@ -117,10 +163,7 @@ class Variant(NamedTuple):
         which updates the server's additional state.
       equal_weights: whether the average gives all devices the same weight.
       extra_numbers: number of scalars that each message contains besides the parameters.
-      aggregate: `(Uploads) →` either the server's new parameters, or weights `[m]` that the server normalizes and uses
-        to average the clients' parameters. If the returned parameters have `None` in place of a running statistic, the
-        server averages that statistic. To change the server's state too, return the pair
-        `(weights or parameters, server)`.
+      aggregate: `(Uploads) →` an instance of `Weights`, `Update` or `Parameters`, in place of FedAvg's average.
       report: `(Clients, trained parameters, steps [m]) →` further arrays `[m, …]` that the clients send, uncompressed.
       share: `(params, server) →` further arrays that the server sends to every client, uncompressed.
       personalize: `(params, server, memory) →` the stacked parameters `[N, …]` with which the devices predict; `None`
@@ -251,30 +294,54 @@ class Hooks(NamedTuple):
             ),
         )
 
-    def aggregate(self, uploads: Uploads) -> tuple[PyTree, PyTree, bool]:
-        """Return the server's new parameters and state, and whether the hook has read the clients' losses."""
-        model, parameters, server = (uploads._values[name] for name in ("model", "parameters", "server"))
+    def ask_aggregate(self, uploads: Uploads) -> Weights | Update | Parameters:
+        """Call the hook `aggregate`, and return its result as one of the three result types."""
         result = self.call("aggregate", uploads)
-        if isinstance(result, tuple) and len(result) == 2:
-            result, server = result[0], self.check_like("aggregate", "server", result[1], server)
-        if isinstance(result, dict):
-            weights = uploads.weights
-            result = self.check_like(
-                "aggregate", "parameters", complete_parameters(result, weighted_sum(weights, parameters)), model
-            )
-            if not uploads._read - {"losses"}:
-                raise self.refuse(
-                    "aggregate", "must return new parameters, not an update; use add(uploads.model, update)"
-                )
-        elif getattr(result, "shape", None) == uploads.weights.shape:
-            weights = jnp.where(uploads.answered, result, 0)
-            result = weighted_sum(weights / jnp.where(weights.any(), weights.sum(), 1), parameters)
+        return result if isinstance(result, Weights | Update | Parameters) else self._classify_untyped(result, uploads)
+
+    def aggregate(self, uploads: Uploads) -> tuple[PyTree, PyTree]:
+        """Return the server's new parameters and state."""
+        result, weights = self.ask_aggregate(uploads), uploads.weights
+        model, parameters, server = uploads.model, uploads.parameters, uploads.server
+        if result.server is not None:
+            server = self.check_like("aggregate", "server", result.server, server)
+        if isinstance(result, Weights):
+            weights = jnp.where(uploads.answered, self.check_like("aggregate", "weights", result.weights, weights), 0)
+            params = weighted_sum(weights / jnp.where(weights.any(), weights.sum(), 1), parameters)
         else:
-            expected = f"weights {list(uploads.weights.shape)} or the server's new parameters"
-            remedy = "; unflatten_stacked(x, uploads.updates) turns a vector into an update" * hasattr(result, "shape")
-            raise self.refuse("aggregate", f"must return {expected}, but returned {_outline(result)}{remedy}")
-        params = jax.tree.map(lambda new, old: jnp.where(weights.any(), new, old).astype(old.dtype), result, model)
-        return params, server, "losses" in uploads._read
+            content, values = (
+                ("update", result.update) if isinstance(result, Update) else ("parameters", result.parameters)
+            )
+            if hasattr(values, "shape"):
+                raise self.refuse("aggregate", f"must return the {content} as {_outline(model)}; {_UNFLATTEN}")
+            self.check_like("aggregate", content, complete_parameters(values, model), model)
+            params = add(model, values) if isinstance(result, Update) else values
+            params = fill_missing(params, weighted_sum(weights, parameters))
+        return jax.tree.map(
+            lambda new, old: jnp.where(weights.any(), new, old).astype(old.dtype), params, model
+        ), server
+
+    def _classify_untyped(self, result: Any, uploads: Uploads) -> Weights | Parameters:
+        """Interpret the plain weights or parameters, alone or paired with a state, that hooks used to return."""
+        value, server = result if isinstance(result, tuple) and len(result) == 2 else (result, None)
+        place = locate_function(self.variant.aggregate)
+        if getattr(value, "shape", None) == uploads.weights.shape:
+            warnings.warn(f"{place}: return Weights(weights) from the hook aggregate", DeprecationWarning, stacklevel=1)
+            return Weights(value, server)
+        if not isinstance(value, dict):
+            remedy = f"; {_UNFLATTEN}" * hasattr(value, "shape")
+            raise self.refuse(
+                "aggregate",
+                f"must return Weights(…), Update(…) or Parameters(…), but returned {_outline(value)}{remedy}",
+            )
+        advice = "Update(update) to add a change to the model, or Parameters(parameters) to replace the model"
+        certain = bool(uploads._read & {"model", "parameters"})
+        # Without these two fields, a hook can know the model only from a state that follows the model.
+        if not certain and ("server" not in uploads._read or server is uploads._values["server"]):
+            raise self.refuse("aggregate", f"returned what seems to be an update, not parameters; return {advice}")
+        text = f"{place}: the result of the hook aggregate replaces the model; return {advice}"
+        warnings.warn(text, DeprecationWarning if certain else UserWarning, stacklevel=1)
+        return Parameters(value, server)
 
 
 def complete_parameters(part: PyTree, tree: PyTree) -> PyTree:

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from ddjax.learning.freezing import has_frozen_parameters, stop_frozen_gradients
 from ddjax.models import Dense
 from ddjax.stacked import flatten_stacked, weighted_sum
 from ddjax.types import Protection, PyTree
@@ -104,7 +105,7 @@ def make_clipped_gradient_sum(loss: Callable, graphdef: Any, clipping_norm: jax.
     """
 
     def losses(params: PyTree, x: jax.Array, y: jax.Array, squares: jax.Array | None = None) -> jax.Array:
-        model = nnx.merge(graphdef, nnx.State(params))
+        model = nnx.merge(graphdef, nnx.State(stop_frozen_gradients(params)))
         for _, layer in nnx.iter_modules(model):
             if isinstance(layer, Dense):
                 layer.squares = squares
@@ -115,7 +116,7 @@ def make_clipped_gradient_sum(loss: Callable, graphdef: Any, clipping_norm: jax.
 
         The function maps weights `[B]` to the weighted sum of the per-example gradients.
         """
-        if _supports_fast_clipping(nnx.merge(graphdef, nnx.State(params))):
+        if not has_frozen_parameters() and _supports_fast_clipping(nnx.merge(graphdef, nnx.State(params))):
             values, pullback = jax.vjp(lambda params, squares: losses(params, x, y, squares), params, jnp.zeros(len(x)))
             return values, pullback(jnp.ones_like(values))[1], lambda weight: pullback(weight)[0]
         differentiate = jax.value_and_grad(lambda params, x, y: losses(params, x[None], y[None])[0])

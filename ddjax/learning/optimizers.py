@@ -12,6 +12,7 @@ from ddjax.registry import Entry, Registry
 
 # Each of these needs function values, gives every device the same noise, or accepts no schedule.
 _UNUSABLE = {"lbfgs", "noisy_sgd", "optimistic_adam", "rprop", "sm3"}
+_PROBE = (1.0, 0.25, 0.5)  # gradients to which different optimizers respond differently
 
 
 # Optimizers of Optax whose first argument is a learning rate, under their Optax names; and `momentum` and `nesterov`,
@@ -60,22 +61,27 @@ def build_optimizer(name: str, learning_rate: optax.Schedule, weight_decay: Any 
     return optax.chain(optax.add_decayed_weights(weight_decay), choice.build(learning_rate))
 
 
-def build_server_optimizer(name: str, learning_rate: Any, momentum: Any, epsilon: Any) -> optax.GradientTransformation:
+def build_server_optimizer(
+    name: str, learning_rate: Any, momentum: Any, epsilon: Any, legacy: bool = False
+) -> optax.GradientTransformation:
     """Build a server's optimizer by name, with the conventions of the code of Reddi et al. (ICLR 2021).
 
-    Accumulators start at 0. As in Keras, `adam` and `yogi` add `epsilon` before they correct the bias of the second
-    moment.
+    Accumulators start at 0, and `epsilon` is added to their square root. As in Keras, `adam` and `yogi` add `epsilon`
+    before they correct the bias of the second moment.
 
     Args:
       name: name in `OPTIMIZERS`.
       learning_rate: step size.
       momentum: momentum coefficient, used by the optimizers named `momentum` and `nesterov`.
       epsilon: `τ`, which adaptive optimizers add to their denominator.
+      legacy: whether `adagrad` and `rmsprop` add `τ` under the root, as in a resumed run of revision 0.
     """
     choice = OPTIMIZERS.parse(name)
     if choice.entry in (OPTIMIZERS.own.get("momentum"), OPTIMIZERS.own.get("nesterov")):
         return optax.sgd(learning_rate, momentum, nesterov=choice.entry.name == "nesterov")
-    options = {"eps": epsilon, "initial_accumulator_value": 0.0}
+    options = {"eps": epsilon, "initial_accumulator_value": 0.0, "eps_in_sqrt": legacy}
+    if choice.entry.build is optax.adagrad and not legacy:
+        return optax.chain(_scale_by_adagrad(epsilon), optax.scale(-learning_rate))
     if (scale := {optax.adam: optax.scale_by_adam, optax.yogi: optax.scale_by_yogi}.get(choice.entry.build)) is None:
         bound = getattr(choice.entry.build, "keywords", {})  # by a user's `functools.partial`
         parameters = inspect.signature(choice.entry.build).parameters.keys() - bound.keys()
@@ -83,6 +89,48 @@ def build_server_optimizer(name: str, learning_rate: Any, momentum: Any, epsilon
     options["eps"] = lambda count: epsilon / jnp.sqrt(1 - 0.999 ** (count + 1.0))
     options = {name: options[name] for name in options.keys() & inspect.signature(scale).parameters}
     return optax.chain(optax.inject_hyperparams(scale)(**options), optax.scale(-learning_rate))
+
+
+def takes_epsilon(name: str) -> bool:
+    """Return whether `build_server_optimizer` passes `epsilon` to an optimizer; true for an unknown name."""
+    name = name.partition(":")[0]
+    return name not in OPTIMIZERS or "eps" in inspect.signature(OPTIMIZERS[name].build).parameters
+
+
+def _scale_by_adagrad(epsilon: Any) -> optax.GradientTransformation:
+    """Divide by `√v + epsilon`, where Optax divides by `√(v + epsilon)`."""
+
+    def update(gradient: Any, squares: Any, params: Any = None) -> tuple[Any, Any]:
+        squares = jax.tree.map(lambda v, g: v + g**2, squares, gradient)
+        return jax.tree.map(lambda g, v: g / (jnp.sqrt(v) + epsilon), gradient, squares), squares
+
+    return optax.GradientTransformation(optax.tree.zeros_like, update)
+
+
+def infer_learning_rate(optimizer: optax.GradientTransformation) -> optax.Schedule:
+    """Measure the learning rate of a complete optimizer, as a function of its step count.
+
+    The rate is the length of the first step for a gradient of 1. For the common optimizers whose first step differs
+    from their learning rate, that factor is removed.
+    """
+
+    def respond(optimizer: optax.GradientTransformation, count: Any) -> jax.Array:
+        params, steps = jnp.zeros(1), []
+        state = optimizer.init(params)
+        for gradient in _PROBE:
+            update, state = optimizer.update(jnp.full(1, gradient), set_schedule_count(state, count), params)
+            steps.append(-update[0])
+        return jnp.stack(steps)
+
+    @jax.jit
+    def rate(count: Any) -> jax.Array:
+        steps, factor = respond(optimizer, count), jnp.ones(())
+        for build in (OPTIMIZERS.own["nesterov"].build, optax.rmsprop, optax.adagrad):
+            unit = respond(build(1.0), count)
+            factor = jnp.where(jnp.allclose(steps * unit[0], unit * steps[0], rtol=1e-4, atol=0), unit[0], factor)
+        return steps[0] / factor
+
+    return rate
 
 
 def default_weight_decay(name: str) -> float:

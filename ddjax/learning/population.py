@@ -89,7 +89,7 @@ class LocalStep(NamedTuple):
     Attributes:
       gradient: gradient on this step's minibatch, at the device's parameters.
       gradient_at: `(params) →` the gradient on the same minibatch at other parameters.
-      update: `(Device, gradient) → Device`, a step of the optimizer.
+      update: `(Device, gradient) → Device`, a step of the optimizer, with the learning rate of this step.
     """
 
     gradient: PyTree
@@ -144,6 +144,9 @@ class Population:
     local_steps: int = 1
     local_epochs: int = 0
     heard: Callable[..., PyTree] = lambda key, round, x, reached, senders=None: x
+    _server: Any = dataclasses.field(default=None, kw_only=True, repr=False)  # see `fedavg.ServerOptions`
+    # Whether a run of revision 0 is resumed, which keeps the computations that were corrected since.
+    _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         check_number("batch_size", self.batch_size)
@@ -329,7 +332,13 @@ class Population:
                     def gradient_at(params: PyTree) -> PyTree:
                         return learner.gradient(step_key, params, batch, *public, **extra)[0]
 
-                    result = step(LocalStep(corrected, gradient_at, learner.update), device, carried)
+                    def update(
+                        model: Device, gradient: PyTree
+                    ) -> Device:  # also of a second model with a new optimizer
+                        optimizer = set_schedule_count(model.optimizer, round * steps + number)
+                        return learner.update(model if self._legacy else model._replace(optimizer=optimizer), gradient)
+
+                    result = step(LocalStep(corrected, gradient_at, update), device, carried)
                     new_device, carried = _check_result(step, "the pair (device, carried)", result, (device, carried))
                 else:
                     new_device = learner.update(device, corrected)

@@ -10,6 +10,7 @@ from flax import nnx
 
 from ddjax.errors import InputError
 from ddjax.learning.dataflow import returns_probabilities
+from ddjax.learning.freezing import stop_frozen_gradients
 from ddjax.learning.layers import find_normalization_layers
 from ddjax.models.kernels.operations import allow_kernels
 from ddjax.models.normalization import BatchNorm, weighted_examples
@@ -144,7 +145,7 @@ class PureModel:
           InputError: the model has a BatchNorm layer without running statistics. The error is also raised if `weight`
             is given for a model with running statistics, but no layer uses `weight`.
         """
-        module: Any = self._module(self._in_training, params, key, stream)
+        module: Any = self._module(self._in_training, stop_frozen_gradients(params), key, stream)
         with weighted_examples(weight) as readers, allow_kernels(self._allows_kernels):
             outputs = module.at_each_token(x) if at_each_token else module(x)
         if readers and not self.has_statistics:

@@ -71,12 +71,14 @@ class AttackEntry(Entry):
       trigger: `(x [M, …]) → x`, which adds a backdoor trigger to a NumPy array of inputs. Each Byzantine device then
         adds the trigger to every second one of its examples, and labels these examples as the first class. `build` may
         return `None`.
+      fewest: number of senders in a round, honest or not, below which the attack would change no message.
     """
 
     arguments: tuple[Argument, ...] = (Argument("FRACTION", number_in_range(0, 0.49)),)
     certain: bool = False
     relabel: Callable[[np.ndarray, int], np.ndarray] | None = None
     trigger: Callable[[np.ndarray], np.ndarray] | None = None
+    fewest: int = 1
 
 
 ATTACKS: Registry[AttackEntry] = Registry("attack")
@@ -298,7 +300,7 @@ def with_byzantine(inner: Mixer, lie: Attack, liars: jax.Array) -> Mixer:
 ATTACKS.add(AttackEntry("flip", flip_attack, certain=True))
 ATTACKS.add(AttackEntry("noise", noise_attack, certain=True))
 ATTACKS.add(AttackEntry("constant", constant_attack, certain=True))
-ATTACKS.add(AttackEntry("collude", little_is_enough_attack))
+ATTACKS.add(AttackEntry("collude", little_is_enough_attack, fewest=2))
 ATTACKS.add(AttackEntry("drift", drift_attack))
 ATTACKS.add(AttackEntry("dissensus", dissensus_attack))
 # As in Xie, Koyejo, Gupta (ICML 2019) and Fang et al. (USENIX Security 2020), the class `y` becomes `K − 1 − y`.

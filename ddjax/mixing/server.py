@@ -1,5 +1,6 @@
 """Averaging at a server."""
 
+import dataclasses
 import inspect
 from collections.abc import Callable
 from typing import Any
@@ -100,8 +101,17 @@ def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Call
       rule: robust aggregation rule, with the signature that `inboxes.mixer_from_rule` describes. Every message is
         replaced by the rule's result, so that the server's average equals this result. `None` for no rule.
     """
+    return _Receiver(lie, liars, rule)
 
-    def receive(
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Receiver:
+    attack: Attack | None
+    byzantine: jax.Array | None
+    rule: Callable | None
+
+    def __call__(
+        self,
         key: jax.Array,
         round: jax.Array,
         x: PyTree,
@@ -109,16 +119,21 @@ def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Call
         senders: Any = slice(None),
         starts: PyTree = None,
     ) -> PyTree:
-        if lie and liars is not None:
-            x = apply_attack(lie, liars[senders], jax.random.fold_in(key, len(liars)), x, round, starts)
-        if rule is None:
+        if self.attack and (byzantine := self.byzantine) is not None:
+            x = apply_attack(self.attack, byzantine[senders], jax.random.fold_in(key, len(byzantine)), x, round, starts)
+        if self.rule is None:
             return x
         values = flatten_stacked(x)
         arrived = jnp.ones(len(values), bool) if reached is None else reached[senders]
         order = jnp.argsort(~arrived)  # a rule assumes that the first value has arrived
-        return unflatten_stacked(jnp.broadcast_to(rule(values[order], arrived[order]), values.shape), x)
+        return unflatten_stacked(jnp.broadcast_to(self.rule(values[order], arrived[order]), values.shape), x)
 
-    return receive
+
+def split_receiver(heard: Callable[..., PyTree]) -> tuple[Callable[..., PyTree], Callable[..., PyTree] | None]:
+    """Split `Population.heard` into two such functions: the attack, and the robust rule (`None` without a rule)."""
+    if not (isinstance(heard, _Receiver) and heard.rule):
+        return heard, None
+    return dataclasses.replace(heard, rule=None), dataclasses.replace(heard, attack=None)
 
 
 def hear_updates(heard: Callable[..., PyTree], *arguments: Any, starts: PyTree) -> PyTree:

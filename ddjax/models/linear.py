@@ -24,4 +24,4 @@ class Linear(nnx.Module):
         return self.dense(flatten_inputs(x))
 
 
-MODELS.add(ModelEntry("linear", Linear, on_tokens=on_ngrams(Linear)))
+MODELS.add(ModelEntry("linear", Linear, on_tokens=on_ngrams(Linear), activates=False))

@@ -225,7 +225,7 @@ def module_entry(source: Any, name: str = "", causal: Callable | None = None) ->
     name = name or getattr(source, "__name__", type(source).__name__)
     build = functools.partial(_build_module, Source(source, name))
     causal = causal or functools.partial(build, tokens=True, causal=True)
-    return NetworkEntry(name, build, on_tokens=functools.partial(build, tokens=True), causal=causal)
+    return NetworkEntry(name, build, on_tokens=functools.partial(build, tokens=True), causal=causal, activates=False)
 
 
 @functools.cache

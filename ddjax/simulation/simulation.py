@@ -118,7 +118,8 @@ class Simulation:
         inspects: bool = False,
     ):
         self.mesh = mesh or sharding.make_device_mesh()
-        self._algorithm, self.hyperparameters = algorithm, hyperparameters
+        self._source = self._algorithm = algorithm
+        self.hyperparameters = hyperparameters
         self._faulty = isinstance(problem.network, Faulty)
         # A function that is mapped over several shards must not close over a traced value.
         self._compiles_values = compiles_values or self.mesh.size > 1
@@ -180,9 +181,10 @@ class Simulation:
 
     def takes(self, hyperparameters: Any) -> bool:
         """Return whether the compiled code can run with these hyperparameters, without recompilation."""
-        return not self._compiles_values or jax.tree.all(
-            jax.tree.map(np.array_equal, hyperparameters, self.hyperparameters)
-        )
+        if jax.tree.structure(hyperparameters) != jax.tree.structure(self.hyperparameters):
+            return False
+        agree = np.array_equal if self._compiles_values else lambda a, b: np.shape(a) == np.shape(b)
+        return jax.tree.all(jax.tree.map(agree, hyperparameters, self.hyperparameters))
 
     def _trace(self, state: Any) -> jax.stages.Traced:
         """Trace one round of the algorithm; only the shapes and dtypes of `state` are used."""
@@ -299,7 +301,7 @@ class Simulation:
         messages as the current one.
         """
         clone = copy.copy(self)
-        clone._algorithm, clone._faulty = algorithm, False
+        clone._source, clone._algorithm, clone._faulty = algorithm, algorithm, False
         clone.shapes, clone.layout = self.shapes._replace(state=state), sharding.stacked_shardings(self.mesh, state)
         clone._compile(clone._trace(state))
         return clone

@@ -3,16 +3,17 @@
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Any, NamedTuple, cast
 
 import jax
 
 from ddjax import data
+from ddjax.algorithms import AlgorithmEntry
 from ddjax.backend import host, sharding, strategies
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import capacity, execution, factory, inputs, pretrained, weights
 from ddjax.experiments.construction.autotuning import Strategies, Tuning, TuningOptions, autotune
+from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.byzantine import draw_byzantine_devices
 from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.experiments.construction.inputs import device_groups
@@ -25,11 +26,12 @@ from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.recommended import apply_recommended
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.options.stored import find_revision
 from ddjax.learning import Population, calibrate_dp_noise
 from ddjax.learning.views import choose_views
 from ddjax.models import MODELS
 from ddjax.networks import Topology
-from ddjax.registry import Registry
+from ddjax.registry import BoundSpec, Registry, bound_objects
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
 from ddjax.simulation.debugging import EagerSimulation
 from ddjax.stacked import tree_shapes
@@ -136,8 +138,8 @@ def build(
     Args:
       settings: settings of the experiment.
       mesh: mesh on which to run; all accelerators if `None`. A run uses at most one CPU device per simulated device.
-      like: simulation whose compiled programs are reused if the array shapes agree and neither `autotune` nor `augment`
-        is set. It must be on the same mesh, and its experiment may differ only in seed, hyperparameters and data.
+      like: simulation whose compiled programs are reused if this experiment would compile the same ones. This is
+        usually so if the two experiments differ only in seed, hyperparameters and data.
       entering: function that is called with `data` when loading begins, and with `compiling` when compilation begins.
       tuning_options: how `autotune` reports its progress; by default, it is silent.
       **keywords: settings as `ddjax.train` takes them, which replace those of `settings`.
@@ -154,21 +156,33 @@ def build(
     settings = apply_recommended(settings)
     settings = resolution.drop_unused_settings(bind_components(settings), settings._inherited)
     resolution.check_entries()
-    resolved = resolution.check_settings(settings)
     execution.check_backend(settings)
+    arguments = mesh, like, entering, tuning_options or TuningOptions()
     with execution.precision_scope(settings):
-        return _build_experiment(settings, resolved, mesh, like, entering, tuning_options or TuningOptions())
+        if find_revision(settings):
+            with contextlib.suppress(factory.NotAVariantError):
+                return _build_experiment(settings, *arguments)
+        return _build_experiment(_without_supplied_settings(settings), *arguments)
+
+
+def _without_supplied_settings(settings: Settings) -> Settings:
+    """Limit a user's algorithm to the settings that its entry lists (see `AlgorithmEntry.supplied`)."""
+    objects = [
+        named._replace(entry=dataclasses.replace(named.entry, traits=named.entry.traits - {"variant"}))
+        for named in bound_objects(settings.algorithm)
+        if isinstance(named.entry, AlgorithmEntry)
+    ]
+    return dataclasses.replace(settings, algorithm=BoundSpec(settings.algorithm, objects)) if objects else settings
 
 
 def _build_experiment(
     settings: Settings,
-    resolved: ResolvedSettings,
     mesh: jax.sharding.Mesh | None,
     like: Simulation | None,
     entering: Callable[[str], None],
     tuning_options: TuningOptions,
 ) -> Experiment:
-    entry, effective, _ = resolved
+    entry, effective, _ = resolved = resolution.check_settings(settings)
     hyperparameters = factory.collect_hyperparameters(resolved)
     if settings.weights:
         hyperparameters["weights"] = inputs.read_weights(settings)
@@ -194,7 +208,7 @@ def _build_experiment(
         views = choose_views(problem, convolutional and "sample_rate" not in facts["inputs"])
         effective = dataclasses.replace(effective, views=views)
         resolved = resolved._replace(settings=effective)
-    outputs, black = facts["outputs"], factory.black_pixel(facts)
+    outputs, black = facts["outputs"], factory.black_pixel(facts) if settings.augment else 0.0
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)
     if settings.weights and not pretrained.is_legacy():
         for name, path in inputs.weight_files(settings.values()).items():
@@ -223,9 +237,6 @@ def _build_experiment(
     def population(values: Hyperparameters, resolved: ResolvedSettings = resolved) -> Population:
         return factory.build_population(resolved, data_shapes, outputs, groups, values, black=black)
 
-    def make(resolved: ResolvedSettings, values: Hyperparameters) -> Algorithm:
-        return factory.build_algorithm(resolved, data_shapes, outputs, groups, values, black)
-
     if settings.epsilon:
         problem = calibrate_dp_noise(
             problem,
@@ -246,20 +257,22 @@ def _build_experiment(
             speeds = build_timing(resolved, problem, population(hyperparameters, plain), profiles)
         if resolution.is_timed(entry, settings):
             problem, speeds = problem._replace(timing=speeds), None
-        # With augmentation, the value of black is a constant of the program.
-        if like and not (settings.augment or settings.autotune) and like.fits(problem) and like.takes(hyperparameters):
+        debug, precision = settings.builtin("debug"), settings.precision
+        context = mesh, tree_shapes(speeds), resolved.settings.cuda_graph, debug, precision, pretrained.is_legacy()
+        make = Blueprint(resolved, data_shapes, outputs, groups, black, context)
+        if like and not settings.autotune and _is_reusable(like, make, problem, hyperparameters):
             simulation = like.with_problem(problem, hyperparameters, speeds)
         else:  # raises errors for a wrong combination of settings before any file is written
             with strategies.loop_in_cuda_graph(resolved.settings.cuda_graph):
-                simulation = (EagerSimulation if settings.builtin("debug") else Simulation)(
-                    partial(make, resolved),
+                simulation = (EagerSimulation if debug else Simulation)(
+                    make,
                     placed or problem,
                     mesh,
                     hyperparameters,
                     speeds,
                     inspects=_runs_users_code(effective),
                 )
-        algorithm, devices = make(resolved, hyperparameters), population(hyperparameters, resolved)
+        algorithm, devices = make(hyperparameters), population(hyperparameters, resolved)
         placed_problem = simulation.problem  # on the accelerators, so that the copy on the host can be freed
         return Experiment(
             settings, algorithm, placed_problem, simulation, devices, topology, step_size, rate, facts, resolved
@@ -289,6 +302,12 @@ def _build_experiment(
 
     fastest, tuning = autotune(experiment, rebuild, tuning_options)
     return fastest._replace(tuning=tuning)
+
+
+def _is_reusable(like: Simulation, make: Blueprint, problem: Problem, hyperparameters: Hyperparameters) -> bool:
+    """Return whether `like` has the programs that a new simulation of `make` would compile."""
+    built = isinstance(like._source, Blueprint) and like._source.serves(make)
+    return built and like.fits(problem) and like.takes(hyperparameters)
 
 
 def current_input_digest(settings: Settings) -> str:

@@ -13,6 +13,7 @@ import optax
 
 from ddjax import schedules
 from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms.fedavg import ServerOptions, find_server_options
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.backend.mistakes import locate_function
 from ddjax.data.labels import NEXT_TOKEN
@@ -24,7 +25,7 @@ from ddjax.experiments.construction.pretrained import adapter_spec, is_legacy
 from ddjax.experiments.options.fields import ADDED_SETTINGS, Role, setting_fields
 from ddjax.experiments.options.resolution import ResolvedSettings, entry_parameters, is_timed
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import has_legacy_inputs
+from ddjax.experiments.options.stored import find_revision, has_legacy_inputs
 from ddjax.learning import (
     CLASSIFICATION,
     Group,
@@ -40,7 +41,13 @@ from ddjax.learning import (
 )
 from ddjax.learning.draws import count_from_fraction
 from ddjax.learning.layers import mark_last_layer
-from ddjax.learning.optimizers import build_optimizer, build_server_optimizer
+from ddjax.learning.optimizers import (
+    OPTIMIZERS,
+    build_optimizer,
+    build_server_optimizer,
+    has_own_learning_rate,
+    infer_learning_rate,
+)
 from ddjax.learning.weights import find_unmatched_weights
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.checks import largest_step_size
@@ -57,6 +64,11 @@ from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
 
 Hyperparameters = Mapping[str, Any]
 _STEP = 0.05  # the default learning rate
+_OPTIONAL = ("weight_decay", "sam_radius")  # hyperparameters that are left out at 0, which saves their operations
+
+
+class NotAVariantError(InputError):
+    """An entry has the trait `variant`, but its function does not return what `build_fedavg` makes."""
 
 
 def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
@@ -71,6 +83,7 @@ def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
     def filled(names: Iterable[str], defaults: Mapping[str, Any]) -> dict[str, float]:
         return {name: getattr(settings, name) or defaults.get(name, getattr(settings, name)) for name in names}
 
+    names = [name for name in names if name not in _OPTIONAL or getattr(settings, name)]
     values: dict[str, Any] = filled(names, _mixer_defaults(entry.mixes, settings))
     if _exchanges_parameters(resolved):
         defaults = _mixer_defaults("parameters", for_parameters(settings))
@@ -106,22 +119,27 @@ def _mixer_defaults(mixes: str, settings: Settings) -> Mapping[str, Any]:
 
 def build_mixer(mixes: str, settings: Settings, values: Hyperparameters) -> Mixer | None:
     """Build the mixer; `mixes` says what is mixed, such as `parameters`. Return `None` if `mixes` is empty."""
-    if not mixes:
-        return None
-    choice = MIXERS.parse(settings.mixing)
-    compressor = settings.compressor or _mixer_defaults(mixes, settings).get("compressor", "")
-    arguments: dict[str, Any] = {}
-    for parameter, name in choice.entry.settings.items():
-        if name == "compressor":
-            arguments[parameter] = _build_compressor(compressor)
-        else:
-            arguments[parameter] = values.get(name, getattr(settings, name))
+    return _build_mixer(mixes, settings.mixing, settings.compressor, settings, values) if mixes else None
+
+
+def _build_mixer(mixes: str, mixing: str, compressor: str, settings: Settings, values: Hyperparameters) -> Mixer:
+    choice = MIXERS.parse(mixing)
+    compressor = compressor or choice.entry.usual.get(mixes, {}).get("compressor", "")
+    arguments = {
+        parameter: _build_compressor(compressor) if name == "compressor" else _look_up(name, settings, values)
+        for parameter, name in choice.entry.settings.items()
+    }
     inner = choice.build(**arguments)
     if inner.fewest > 1 and has_legacy_inputs(settings):
         inner = inner._replace(fewest=1)
     if compressor and "compressor" not in choice.entry.settings.values():
         inner = encoded(inner, COMPRESSORS.parse(compressor).build())
     return delayed(inner, settings.message_delay) if settings.message_delay else inner
+
+
+def _look_up(name: str, settings: Settings, values: Hyperparameters) -> Any:
+    """Return the value of a setting; a hyperparameter is not read from `settings`, so that programs can be shared."""
+    return values[name] if name in values else getattr(settings, name)
 
 
 def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topology:
@@ -234,9 +252,10 @@ def build_population(
         raise InputError(
             f"{settings.rounds} rounds of {steps} steps exceed the largest step count, 2^31 - 1; run fewer rounds"
         )
-    decay = values["weight_decay"] if settings.weight_decay else None
     optimizer = build_optimizer(
-        settings.optimizer, _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps), decay
+        settings.optimizer,
+        _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps),
+        values.get("weight_decay"),
     )
     tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
     distills = "reference_batch_size" in resolved.used
@@ -267,11 +286,11 @@ def build_population(
             temperature=values["temperature"],
             prior_adjustment=settings.prior_adjustment,
             micro_batch=settings.micro_batch or micro_batch_for(name, settings.convolution),
-            protected=settings.epsilon > 0,
+            protected="epsilon" in resolved.used,
         )
         if is_legacy():
             built = built._replace(normalization=None)
-        if settings.sam_radius:
+        if "sam_radius" in values:
             built = with_sharpness_awareness(built, values["sam_radius"])
         if settings.augment:
             built = with_augmentation(built, settings.augment, black)
@@ -297,7 +316,7 @@ def build_population(
             f"--mixing={settings.mixing} needs at least {fewest} devices in a round, but got {num_clients}"
         )
     heard = senders.heard(entry.sends == "soft_decisions", rule)
-    return Population(tuple(group(*spec) for spec in groups), *phase, heard)
+    return Population(tuple(group(*spec) for spec in groups), *phase, heard, _legacy=not find_revision(settings))
 
 
 def drop_last_layer(
@@ -338,16 +357,23 @@ def build_algorithm(
     entry, settings, _ = resolved
     senders = draw_byzantine_devices(settings, values.get("seed"))
     devices = build_population(resolved, problem, outputs, groups, values, senders, black)
-    arguments = _factory_arguments(resolved, problem, values, devices.steps_per_round(problem.private_indices.shape[1]))
+    steps = devices.steps_per_round(problem.private_indices.shape[1])
+    arguments = _factory_arguments(resolved, problem, values, steps)
+    options = _supply_server_options(resolved, values)
+    devices = dataclasses.replace(devices, _server=options)
     if _exchanges_parameters(resolved):
-        second = build_mixer("parameters", for_parameters(settings), {**values, **values[entry.parameter_mixer]})
-        arguments[entry.parameter_mixer] = senders.through(second) if second else None
+        specs = settings.parameter_mixing or settings.mixing, settings.parameter_compressor or settings.compressor
+        second = _build_mixer("parameters", *specs, settings, {**values, **values[entry.parameter_mixer]})
+        arguments[entry.parameter_mixer] = senders.through(second)
     first = build_mixer(entry.mixes, settings, values)
     decisions = entry.mixes == "soft_decisions" and infer_task(problem.y) is CLASSIFICATION
     mixers = [senders.through(first, decisions)] if first else []
     choice = ALGORITHMS.parse(settings.algorithm)
     _check_arguments(choice.entry.build, devices, *mixers, *choice.arguments, **arguments)
     built = choice.build(devices, *mixers, **arguments)
+    for supplied, applied, default in zip(options, find_server_options(built), ServerOptions(), strict=True):
+        if supplied not in (applied, default):
+            raise NotAVariantError(f"{entry.name} does not apply the settings that build_fedavg gets from a run")
     if is_timed(entry, settings) and "asynchronous" not in entry.traits:
         built = servers.add_deadline(built, devices, settings)
     if rule := SELECTIONS.parse(settings.client_selection).build():
@@ -378,15 +404,14 @@ def _factory_arguments(
     entry, settings, _ = resolved
     arguments: dict[str, Any] = {}
     for parameter, name in entry_parameters(entry, settings).items():
-        value = values.get(name, getattr(settings, name))
+        value = _look_up(name, settings, values)
         if name == "reference_batch_size":
             value = min(value or math.inf, problem.reference.shape[0])
         elif name == "compressor":
             value = _build_compressor(value)
-        elif name == "learning_rate" and schedules.is_complete_schedule(settings.learning_rate_schedule):
-            by_step = _build_step_sizes(settings, name, value, steps)
-            value = functools.partial(lambda schedule, round: schedule(round * steps), by_step)
-        elif name in ("consensus_step_size", "learning_rate"):
+        elif name == "learning_rate":
+            value = _schedule_rates_by_round(settings, value, steps)
+        elif name == "consensus_step_size":
             value = _build_step_sizes(settings, name, value)
         elif name == "client_fraction":
             value = servers.drawn_fraction(settings)
@@ -395,11 +420,39 @@ def _factory_arguments(
         elif name == "staleness_weight" and name not in ADDED_SETTINGS:
             value = STALENESS_WEIGHTS.parse(value).build()
         elif name == "server_optimizer":
-            numbers = (values[number] for number in ("server_learning_rate", "momentum", "server_epsilon"))
-            value = build_server_optimizer(value, *numbers) if value else None
+            value = _build_server_optimizer(settings, values)
         if value is not None or parameter != "aggregate":  # a user's entry may reuse the settings of `fedavg`
             arguments[parameter] = value
     return arguments
+
+
+def _schedule_rates_by_round(settings: Settings, initial: Any, steps: int) -> optax.Schedule:
+    """Return the learning rate with which the devices' optimizer begins each round; a round has `steps` steps."""
+    if has_own_learning_rate(settings.optimizer) and find_revision(settings):
+        by_step = infer_learning_rate(OPTIMIZERS.parse(settings.optimizer).build(initial))
+    elif schedules.is_complete_schedule(settings.learning_rate_schedule):
+        by_step = _build_step_sizes(settings, "learning_rate", initial, steps)
+    else:
+        return _build_step_sizes(settings, "learning_rate", initial)
+    return lambda round: by_step(round * steps)
+
+
+def _build_server_optimizer(settings: Settings, values: Hyperparameters) -> optax.GradientTransformation | None:
+    if not settings.server_optimizer:
+        return None
+    numbers = (values[name] for name in ("server_learning_rate", "momentum", "server_epsilon"))
+    return build_server_optimizer(settings.server_optimizer, *numbers, legacy=not find_revision(settings))
+
+
+def _supply_server_options(resolved: ResolvedSettings, values: Hyperparameters) -> ServerOptions:
+    """Build the features that `build_fedavg` applies although the algorithm's function has no parameters for them."""
+    settings, names = resolved.settings, resolved.entry.supplied
+    return ServerOptions(
+        servers.drawn_fraction(settings) if "client_fraction" in names else 1.0,
+        _build_compressor(settings.compressor) if "compressor" in names else None,
+        _build_server_optimizer(settings, values) if "server_optimizer" in names else None,
+        servers.build_clipping(settings) if "update_clipping_norm" in names else None,
+    )
 
 
 def _check_arguments(function: Callable, /, *arguments: Any, **keywords: Any) -> None:

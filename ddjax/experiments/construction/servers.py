@@ -1,10 +1,8 @@
 """Optional features of a server: clipping, client-level privacy, deadlines and over-selection."""
 
 import math
-from collections.abc import Callable
-from typing import Any
 
-from ddjax.algorithms.clipping import clipped_average
+from ddjax.algorithms.clipping import ClippedAverage, clipped_average
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population
 from ddjax.learning.accountant import calibrate_client_noise
@@ -37,7 +35,7 @@ def client_noise_multiplier(settings: Settings) -> float | None:
     )
 
 
-def build_clipping(settings: Settings) -> Callable[..., Any] | None:
+def build_clipping(settings: Settings) -> ClippedAverage | None:
     """Build the hook `aggregate` for `--update_clipping_norm` and `--client_epsilon`; `None` without them."""
     norm = settings.builtin("update_clipping_norm")
     return clipped_average(norm, client_noise_multiplier(settings)) if norm else None
@@ -46,4 +44,6 @@ def build_clipping(settings: Settings) -> Callable[..., Any] | None:
 def add_deadline(algorithm: Algorithm, population: Population, settings: Settings) -> Algorithm:
     """Wrap an algorithm so that its server ignores stragglers, according to `--deadline` and `--over_selection`."""
     awaited, drawn = count_clients(settings)
+    if not population._legacy:  # a server that cannot draw devices does not wait for those that sit out
+        awaited = min(awaited, count_from_fraction(settings.participation, settings.devices))
     return with_deadline(algorithm, population, drawn, awaited, settings.builtin("deadline") or math.inf)

@@ -51,9 +51,7 @@ def build_timing(
 def stage_order(resolved: ResolvedSettings) -> tuple[str, ...]:
     """Return the order in which devices train and communicate within a round, as the value for `Timing.order`."""
     entry, settings, _ = resolved
-    if (
-        "client_fraction" in entry.names or "reference_at_server" in entry.traits
-    ):  # the server samples devices, and sends them its model
+    if "client_fraction" in entry.names or "reference_at_server" in entry.traits:  # the server sends its model
         return SERVER_FIRST
     # Steps before the first exchange are an option only where the exchange precedes the local steps.
     first = "warmup_steps" in entry.names or ("consensus" in entry.names and settings.consensus == "neighbors")

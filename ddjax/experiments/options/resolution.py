@@ -8,15 +8,19 @@ from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
-from ddjax.algorithms.registry import TRAINING, AlgorithmEntry
+from ddjax.algorithms.registry import TRAINING, AlgorithmEntry, default_server_learning_rate
 from ddjax.data import DATASETS, PARTITIONS, find_dataset
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.fields import ADDED_SECTION, ADDED_SETTINGS, Field, Role, builtin_fields, setting_fields
 from ddjax.experiments.options.measurements import measurement_conflicts
 from ddjax.experiments.options.settings import Settings
-from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate
+from ddjax.experiments.options.stored import find_revision
+from ddjax.learning.draws import count_from_fraction
+from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate, takes_epsilon
 from ddjax.mixing import ATTACKS, MIXERS
+from ddjax.models import MODELS
+from ddjax.models.hub import is_pretrained
 from ddjax.registry import Registry
 from ddjax.schedules import is_complete_schedule
 
@@ -70,22 +74,14 @@ def check_entries() -> None:
     """Check the settings that the registered algorithms, mixers and other components refer to.
 
     Raises:
-      InputError: a component names an unknown setting, or takes a seed, data, evaluation or output setting as an
-        argument. Runs that differ in such a setting share one compiled program, which would keep the first value.
+      InputError: a component names an unknown setting.
     """
     settings = setting_fields(Settings)
-    baked = (Role.HYPERPARAMETER, Role.PROGRAM, Role.EXECUTION)
     for registry in _NAMING:
         for entry in registry.entries():
             for name in (*entry.names, *getattr(entry, "refuses", ()), *getattr(entry, "defaults", ())):
                 if name not in settings:
                     raise unknown_name_error(f"setting of {registry.kind} {entry.name!r}:", name, settings)
-            for name in entry.taken:
-                if settings[name].role not in baked:
-                    raise InputError(
-                        f"{registry.kind} {entry.name!r} cannot take the setting {name!r}, because runs "
-                        "that differ in it share one compiled program"
-                    )
 
 
 def entry_parameters(entry: AlgorithmEntry, settings: Settings) -> dict[str, str]:
@@ -122,7 +118,11 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
     for name, default in entry.defaults.items():
         if not getattr(effective, name):
             effective = dataclasses.replace(effective, **{name: default(effective) if callable(default) else default})
-    if "client_fraction" in entry.taken and settings.participation < 1:  # the server itself draws these devices
+    if "server_optimizer" in entry.supplied and not effective.server_learning_rate:
+        effective = dataclasses.replace(effective, server_learning_rate=default_server_learning_rate(effective))
+    if (
+        "client_fraction" in (*entry.taken, *entry.supplied) and settings.participation < 1
+    ):  # the server itself draws these devices
         effective = dataclasses.replace(effective, client_fraction=settings.participation, participation=1.0)
     if "client_epsilon" in entry.names and settings.builtin("client_epsilon") and not settings.update_clipping_norm:
         effective = dataclasses.replace(effective, update_clipping_norm=1.0)
@@ -148,6 +148,10 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         idle.append("server_learning_rate")
     if "server_optimizer" in names and has_own_learning_rate(effective.server_optimizer):
         idle += ["server_learning_rate", "server_epsilon"]
+    if effective.server_optimizer and not takes_epsilon(effective.server_optimizer):
+        idle.append("server_epsilon")
+    if not any(map(_applies_activation, filter(None, (*settings.models.split("+"), effective.proxy)))):
+        idle.append("activation")
     if has_own_learning_rate(settings.optimizer):
         idle += ["learning_rate", "learning_rate_schedule", "learning_rate_warmup"]
     idle += [
@@ -159,6 +163,12 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         idle.append("reference_dataset")
     used = (frozenset(builtin_fields(Settings)) - _builtin_entry_settings() | names) - {*entry.fixed, *idle}
     return ResolvedSettings(entry, effective, used)
+
+
+def _applies_activation(model: str) -> bool:
+    """Return whether a model, named as in `mlp:4`, applies `--activation`; no pretrained model is loaded for this."""
+    name = model.partition(":")[0]
+    return MODELS[name].activates if name in MODELS else not is_pretrained(name)
 
 
 def pin_added_settings(settings: Settings) -> Settings:
@@ -224,7 +234,9 @@ def destabilizing_settings(settings: Settings) -> list[str]:
 def describe_setting_users(name: str) -> str:
     """Return the algorithms and flag values that use the setting `name`, as text for help and error messages."""
     if name in _DEPENDENT:
-        return " and ".join(f"--{user}" for user in _DEPENDENT[name])
+        return " and ".join(f"--{user}" for user in _DEPENDENT[name]) + ", if it is adaptive" * (
+            name == "server_epsilon"
+        )
     names = [entry.name for entry in ALGORITHMS.entries() if name in entry.names and name not in entry.fixed]
     for setting, registry in _CHOOSING.items():
         names += [f"--{setting}={entry.name}" for entry in registry.entries() if name in entry.names]
@@ -290,8 +302,13 @@ def _find_server_conflicts(resolved: ResolvedSettings) -> Iterator[str]:
             yield f"a deadline or over-selection does not work with {settings.algorithm}, because {reason}"
         if settings.builtin("over_selection") and settings.client_fraction == 1:
             yield "--over_selection draws additional devices, so it needs --participation below 1"
+    attack = ATTACKS.parse(settings.liars).entry if settings.liars and "liars" in used else None
+    if attack and attack.fewest > (senders := _count_senders(resolved)) and find_revision(settings):
+        yield (
+            f"--byzantine={settings.liars} imitates the honest messages of the same round, so it needs {attack.fewest} "
+            f"senders in a round, but {settings.algorithm} has {senders}"
+        )
     if "client_epsilon" in used and settings.builtin("client_epsilon"):
-        attack = ATTACKS.parse(settings.liars).entry if settings.liars else None
         uncovered = {
             "a deadline or over-selection": timed,
             "--client_selection": settings.client_selection != "uniform",
@@ -300,6 +317,14 @@ def _find_server_conflicts(resolved: ResolvedSettings) -> Iterator[str]:
             "an attack that reads the honest updates": attack and not (attack.relabel or attack.trigger),
         }
         yield from (f"the guarantee of --client_epsilon does not cover {text}" for text in uncovered if uncovered[text])
+
+
+def _count_senders(resolved: ResolvedSettings) -> int:
+    """Return the number of messages that an attack sees at once."""
+    entry, settings, used = resolved
+    if "asynchronous" in entry.traits:
+        return settings.builtin("buffer_size") if "buffer_size" in used else 1
+    return count_from_fraction(settings.client_fraction, settings.devices)
 
 
 def _choice_ignoring(name: str, resolved: ResolvedSettings) -> str:

@@ -477,7 +477,11 @@ class Settings:
         kw_only=True,
     )
     server_epsilon: float = _weight(
-        1e-3, "τ: constant in the denominator of an adaptive --server_optimizer.", kw_only=True, positive=True
+        1e-3,
+        "τ: constant in the denominator of an adaptive --server_optimizer.",
+        kw_only=True,
+        positive=True,
+        shared=True,
     )
     server_epochs: int = _mixing(
         1, "Epochs for which the server trains in each round.", kw_only=True, minimum=0, positive=True

@@ -116,7 +116,7 @@ class SweepRun(NamedTuple):
 
     @property
     def program(self) -> tuple:
-        """Key of the run's compiled JAX code; runs with equal keys and array shapes can share that code."""
+        """Key by which runs are scheduled together, because they probably share compiled code; `Blueprint` decides."""
         program_roles = (Role.PROGRAM, Role.EXECUTION)
         settings = ((name, self.values.get(name)) for name, field in LISTED.items() if field.role in program_roles)
         present = [(name, getattr(self.settings, name) > 0) for name in ("epsilon", "weight_decay", "sam_radius")]

@@ -1,0 +1,79 @@
+"""What an algorithm was built from, which decides whether another run can reuse its compiled programs."""
+
+from functools import partial
+from typing import Any
+
+from ddjax.experiments.construction import factory
+from ddjax.experiments.construction.inputs import DeviceGroup
+from ddjax.experiments.options.resolution import ResolvedSettings
+from ddjax.experiments.options.settings import Settings
+from ddjax.registry import bound_objects
+from ddjax.types import Algorithm, Problem
+
+
+class Blueprint:
+    """Function from hyperparameters to an algorithm, which records every setting that it reads.
+
+    A setting that was never read cannot be part of a compiled program. Another run can therefore reuse the programs if
+    it agrees in the recorded settings, whatever their roles are.
+
+    Args:
+      resolved: settings of the run.
+      shapes: shapes of the problem, so that the blueprint does not keep the data in memory.
+      outputs: number of outputs of each model.
+      groups: groups of devices.
+      black: value of a black pixel, with which data augmentation pads images.
+      context: anything else on which the compiled programs depend; it is compared with `==`.
+    """
+
+    def __init__(
+        self,
+        resolved: ResolvedSettings,
+        shapes: Problem,
+        outputs: int,
+        groups: list[DeviceGroup],
+        black: float,
+        context: Any,
+    ):
+        self._resolved, self._recorder = resolved, _Recorder(resolved)
+        self._arguments = shapes, outputs, groups
+        self._black, self._given = black, (resolved.entry, outputs, groups, black, context)
+
+    def __call__(self, values: factory.Hyperparameters) -> Algorithm:
+        """Build the algorithm with these hyperparameters, which may be traced."""
+        recorder: Any = self._recorder
+        recorded = ResolvedSettings(self._resolved.entry, recorder, recorder)
+        return factory.build_algorithm(recorded, *self._arguments, values, self._black)
+
+    def serves(self, other: "Blueprint") -> bool:
+        """Return whether `other` would build the algorithm that this blueprint has built, given the same shapes."""
+        (_, settings, used), (_, other_settings, other_used) = self._resolved, other._resolved
+        return (
+            self._given == other._given
+            and all((name in used) == (name in other_used) for name in [*self._recorder._tested])
+            and all(_identify(settings, name) == _identify(other_settings, name) for name in [*self._recorder._read])
+        )
+
+
+class _Recorder:
+    """Stand-in for both `ResolvedSettings.settings` and `ResolvedSettings.used`, which notes the names asked for."""
+
+    def __init__(self, resolved: ResolvedSettings):
+        self._resolved, self._read, self._tested = resolved, set[str](), set[str]()
+        self.builtin = partial(Settings.builtin, self)  # type: ignore[arg-type]
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        self._read.add(name)
+        return getattr(self._resolved.settings, name)
+
+    def __contains__(self, name: str) -> bool:
+        self._tested.add(name)
+        return name in self._resolved.used
+
+
+def _identify(settings: Settings, name: str) -> tuple:
+    """Return the value of a setting, and what tells apart users' components of the same name."""
+    value = getattr(settings, name)
+    return value, [(named.digest, named.fingerprint or named.entry) for named in bound_objects(value)]

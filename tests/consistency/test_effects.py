@@ -1,0 +1,158 @@
+"""Check 2: every setting that a run accepts has an effect, or the run lists it as not used."""
+
+import dataclasses
+import functools
+
+import jax
+import pytest
+from variations import (
+    CHECKED,
+    FIELDS,
+    base_settings,
+    distinct_algorithms,
+    find_difference,
+    is_used,
+    sample,
+    try_build,
+    vary,
+)
+
+from ddjax import InputError
+from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
+from ddjax.algorithms.registry import SENDING
+from ddjax.data import PARTITIONS
+from ddjax.experiments import build
+from ddjax.learning import OPTIMIZERS
+from ddjax.mixing import ATTACKS, MIXERS, AttackEntry
+from ddjax.mixing.byzantine import PerReceiverAttack
+
+# These settings act on the data, the models or the last evaluation, before or after any algorithm.
+_GENERAL = {name for name in CHECKED if FIELDS[name].section in ("Data", "Run", "Output")} - {"reference_known"}
+_GENERAL |= {"devices", "models", "weights", "activation", "precision", "clipping_norm", "personal_steps"}
+# Accepted settings without an effect, with the reasons.
+EXCEPTIONS = {}
+
+
+@functools.lru_cache(maxsize=4)
+def _build_once(keywords):
+    return try_build(dict(keywords))
+
+
+def is_ignored(algorithm, name, value=None, **context):
+    """Return whether a run accepts another value of a setting, does not call it unused, and yet stays the same."""
+    first, second = vary(algorithm, name, **context)
+    second |= {name: value} if value else {}
+    if (algorithm, name) in EXCEPTIONS or not is_used(second, name):
+        return False
+    before = _build_once(tuple(first.items()))
+    after = before and try_build(second, like=before)
+    return bool(after) and not find_difference(before, after)
+
+
+def list_cases():
+    """Pair algorithms with settings; an algorithm that only presets another one skips what all algorithms share."""
+    distinct = distinct_algorithms()
+    for algorithm in ALGORITHMS.own:
+        skipped = {*_GENERAL} if algorithm not in ("fedavg", "distillation", "centralized", "corlsr") else set()
+        skipped |= set() if algorithm in distinct else {*SENDING, "link_rates", "device_chunk"}
+        yield algorithm, [name for name in CHECKED if name not in skipped]
+
+
+CASES = dict(list_cases())
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("algorithm", CASES)
+def test_every_setting_of_an_algorithm_has_an_effect(algorithm):
+    build(**base_settings(algorithm))  # otherwise, every setting would count as refused
+    assert not [name for name in CASES[algorithm] if is_ignored(algorithm, name)]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_sample_of_settings_has_an_effect(seed):
+    algorithm = [*CASES][11 * seed % len(CASES)]
+    names = [name for name in CASES[algorithm] if name in ALGORITHMS[algorithm].names]
+    assert not [name for name in names[seed :: len(names) // 2] if is_ignored(algorithm, name)]
+
+
+def _name_entries(registry):
+    """Name each entry that needs no file, with 1 or a quarter for the arguments that it requires."""
+    for entry in registry.own.values():
+        required = [argument for argument in entry.arguments if not argument.optional]
+        if all(argument.parse is not str for argument in required):
+            yield ":".join([entry.name, *("0.25" if a.name == "FRACTION" else "1" for a in required)])
+
+
+# Settings whose effect depends on the component that another setting chooses.
+_OF_MIXERS = sorted({name for entry in MIXERS.own.values() for name in entry.names} - {*SENDING} | {"compressor"})
+CHOICES = [
+    *(("dsgd", "mixing", spec, _OF_MIXERS) for spec in _name_entries(MIXERS)),
+    *(
+        ("distillation", "consensus", spec, ["consensus_step_size", "consensus_step_size_schedule"])
+        for spec in CONSENSUS.own
+    ),
+    *(("idkd", "detector", spec, ["confidence_threshold"]) for spec in DETECTORS.own),
+    *(("local", "partition", spec, ["dirichlet_alpha"]) for spec in _name_entries(PARTITIONS)),
+    *(("fedavg", "server_optimizer", spec, ["server_learning_rate", "server_epsilon"]) for spec in OPTIMIZERS.own),
+    *(("local", "models", spec, ["activation"]) for spec in ("linear", "mlp", base_settings("fedbn")["models"])),
+    ("dsgd", "epsilon", 8.0, ["delta"]),
+]
+
+
+@pytest.mark.parametrize(("algorithm", "chooser", "choice", "names"), sample(CHOICES, 3))
+def test_the_settings_of_a_component_have_an_effect(algorithm, chooser, choice, names):
+    assert not [name for name in names if is_ignored(algorithm, name, **{chooser: choice})]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["dsgd", "distillation", "fedavg", "fedmd"])
+def test_every_attack_and_aggregation_rule_changes_the_program(algorithm):
+    choices = [("liars", spec) for spec in _name_entries(ATTACKS)]
+    choices += [("mixing", spec) for spec in _name_entries(MIXERS) if spec != "average"]
+    assert not [spec for name, spec in choices if is_ignored(algorithm, name, spec, devices=8)]
+
+
+def find_idle_attacks(algorithm):
+    """Run an algorithm once, let every attack see the honest messages, and list those that would change none."""
+    specs = [spec for spec in _name_entries(ATTACKS) if is_used(base_settings(algorithm, liars=spec), "liars")]
+    attacks = {spec: ATTACKS.parse(spec).build() for spec in specs}
+    attacks = {spec: attack for spec, attack in attacks.items() if attack and not isinstance(attack, PerReceiverAttack)}
+    active = set()
+
+    def record(changes):
+        active.update(spec for spec, changed in changes.items() if changed)
+
+    def probe(key, honest):
+        jax.debug.callback(
+            record, {spec: (attack(key, honest) != honest.value).any() for spec, attack in attacks.items()}
+        )
+        return honest.value
+
+    with ATTACKS.lend(AttackEntry("probe", lambda share: probe)):
+        experiment = build(**base_settings(algorithm, liars="probe:0.25"))
+        key, simulation = jax.random.key(0), experiment.simulation
+        simulation.advance(key, simulation.init(key), simulation.zeros(), 4)
+    jax.effects_barrier()
+    return attacks.keys() - active
+
+
+ATTACKED = [name for name in distinct_algorithms() if "liars" in ALGORITHMS[name].names]
+
+
+@pytest.mark.parametrize("algorithm", sample(ATTACKED, 2))
+def test_every_attack_changes_the_messages(algorithm):
+    assert not find_idle_attacks(algorithm)
+
+
+@pytest.mark.slow
+def test_the_check_finds_collusion_without_honest_messages():
+    with pytest.raises(InputError, match="needs 2 senders in a round, but fedasync has 1"):
+        build(**base_settings("fedasync", liars="collude:0.25"))
+    with ATTACKS.lend(dataclasses.replace(ATTACKS["collude"], fewest=1)):
+        assert find_idle_attacks("fedasync") == {"collude:0.25"}
+
+
+def test_the_check_finds_a_setting_that_an_entry_lists_in_vain():
+    entry = ALGORITHMS["fedavg"]
+    with ALGORITHMS.lend(dataclasses.replace(entry, uses=(*entry.uses, "proximal_weight"))):
+        assert is_ignored("fedavg", "proximal_weight")

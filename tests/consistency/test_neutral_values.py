@@ -1,0 +1,174 @@
+"""Check 3: neutral values and other spellings change nothing, and a schedule reaches every optimizer."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from variations import (
+    BASE,
+    CHECKED,
+    base_settings,
+    distinct_algorithms,
+    find_difference,
+    is_used,
+    sample,
+    try_build,
+    vary,
+)
+
+import ddjax
+from ddjax.algorithms import ALGORITHMS, Variant, Weights, build_fedavg
+from ddjax.algorithms.fedavg import FEDERATED
+from ddjax.experiments import build
+from ddjax.experiments.construction import factory
+from ddjax.experiments.storage.records import metrics_row
+from ddjax.schedules import Schedule
+
+# Changes that must not change a run. A robust rule gives devices equal weights, so all devices hold equally much.
+NEUTRAL = {
+    "deadline": {"deadline": 1e6},
+    "mixing": {"mixing": "trimmed_mean:0"},
+    "compressor": {"compressor": "identity"},
+    "update_clipping_norm": {"update_clipping_norm": 1e6},
+    "server_optimizer": {"server_optimizer": "sgd"},
+    "liars": {"liars": "flip:0"},
+    "optimizer": {"optimizer": optax.sgd(BASE["learning_rate"]), "learning_rate": None},
+    "micro_batch": {"micro_batch": 8},
+    "device_chunk": {"device_chunk": 2},
+}
+# Algorithm and setting → why the value above is not neutral there.
+EXCEPTIONS = {}
+
+
+def measure(keywords):
+    """Return the numbers in the last row of `metrics.csv`, without the wall-clock times."""
+    experiment = build(**keywords)
+    row = metrics_row(experiment.settings, experiment.run()[-1])
+    wall = ("seconds_train", "rounds_per_second", "staleness_mean", "staleness_max")
+    return {name: float(value) for name, value in row.items() if value != "" and name not in wall}
+
+
+def list_changed_columns(first, second):
+    return [name for name in first if not np.isclose(first[name], second[name], rtol=2e-4, atol=1e-6)]
+
+
+def find_faults(algorithm, neutral=NEUTRAL, **context):
+    """Apply all neutral values that an algorithm accepts at once; only after a difference, try each of them."""
+    base = base_settings(
+        algorithm, local_steps=2 if is_used(base_settings(algorithm), "local_steps") else None, **context
+    )
+    base |= (
+        {"topology": "complete"}
+        if is_used(base | {"mixing": "trimmed_mean:0"}, "topology") and "topology" not in base
+        else {}
+    )
+    base |= {"clock": "phones:1"} if is_used(base | {"clock": "phones:1"}, "clock") else {}
+    changes = {name: change for name, change in neutral.items() if (algorithm, name) not in EXCEPTIONS}
+    accepted = {}
+    for name, change in changes.items():
+        if is_used(base | change, name):
+            accepted[name] = change
+    together = {name: value for change in accepted.values() for name, value in change.items()}
+    expected = measure(base)
+    if try_build(base | together) and not list_changed_columns(expected, measure(base | together)):
+        return {}
+    faults = {
+        name: list_changed_columns(expected, measure(base | change))
+        for name, change in accepted.items()
+        if try_build(base | change)
+    }
+    return {name: columns for name, columns in faults.items() if columns}
+
+
+@pytest.mark.parametrize("algorithm", sample(distinct_algorithms(), 2))
+def test_neutral_values_change_nothing(algorithm):
+    assert not find_faults(algorithm)
+
+
+@pytest.mark.slow
+def test_the_check_finds_the_faults_of_revision_0(monkeypatch):
+    monkeypatch.setattr(factory, "find_revision", lambda settings: 0)
+    assert "seconds_phones" in find_faults("ditto", {"deadline": NEUTRAL["deadline"]})["deadline"]
+    assert "loss" in find_faults("qffl", {"optimizer": NEUTRAL["optimizer"]})["optimizer"]
+    assert find_faults("fedavg", {"mixing": NEUTRAL["mixing"]}, **_CLIPPED)
+    assert depends_on_the_initial_rate("apfl")
+
+
+_CLIPPED = {"liars": "backdoor:0.25:50", "update_clipping_norm": 0.1}
+
+
+def test_updates_are_clipped_before_a_robust_rule():
+    assert not find_faults("fedavg", {"mixing": NEUTRAL["mixing"]}, **_CLIPPED)
+
+
+# A schedule whose step size no longer depends on the initial one from round 2 on.
+_FORGETFUL = Schedule(lambda initial, rounds: lambda t: jnp.where(t < 2, initial, 0.0625), False, 0.0)
+
+
+def depends_on_the_initial_rate(algorithm):
+    """Return whether a late round reads the learning rate of the first rounds."""
+    keywords, key = base_settings(algorithm, learning_rate_schedule=_FORGETFUL), jax.random.key(0)
+    simulation = build(**keywords).simulation
+    other = simulation.with_problem(simulation.problem, simulation.hyperparameters | {"learning_rate": 0.25})
+    start = simulation.init(key)._replace(round=jnp.int32(2))
+    ends = [s.advance(key, jax.tree.map(jnp.copy, start), s.zeros(), 4)[0] for s in (simulation, other)]
+    return not jax.tree.all(jax.tree.map(lambda a, b: np.array_equal(a, b, equal_nan=True), *ends))
+
+
+SCHEDULED = [name for name in distinct_algorithms() if "learning_rate_schedule" in ALGORITHMS[name].names]
+
+
+@pytest.mark.parametrize("algorithm", sample(SCHEDULED, 2))
+def test_a_schedule_reaches_every_optimizer(algorithm):
+    assert not depends_on_the_initial_rate(algorithm)
+
+
+def register_copy(**hooks):
+    """Register FedAvg as in the first example of docs/extending.md."""
+    ALGORITHMS.add(FEDERATED("mine", lambda population: build_fedavg(population, "mine", Variant(**hooks))))
+
+
+FEATURES = [name for name in CHECKED if name in {*ALGORITHMS["fedavg"].names, "clock", "epsilon", "delta", "audit"}]
+
+
+@pytest.mark.parametrize("name", sample(FEATURES, 3))
+def test_a_users_copy_of_fedavg_has_its_programs(name):
+    register_copy()
+    _, keywords = vary("fedavg", name)
+    theirs, mine = (try_build(keywords | {"algorithm": algorithm}) for algorithm in ("fedavg", "mine"))
+    assert (mine and find_difference(theirs, mine)) == (theirs and "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "features",
+    [
+        {"participation": 0.5, "over_selection": 0.5, "compressor": "uint8", "server_optimizer": "adam"},
+        {"participation": 0.75, "mixing": "median", "client_selection": "loss", "clock": "lan", **_CLIPPED},
+        {"participation": 0.5, "client_epsilon": 8.0, "update_clipping_norm": 0.1},
+    ],
+)
+def test_a_hook_that_returns_the_weights_of_fedavg_changes_nothing(features):
+    pytest.importorskip("dp_accounting")
+    register_copy(aggregate=lambda uploads: Weights(uploads.weights))
+    theirs, mine = (measure(base_settings(name, partition="class_shares", **features)) for name in ("fedavg", "mine"))
+    assert not list_changed_columns(theirs, mine)
+
+
+def test_client_privacy_refuses_a_hook_that_changes_the_average():
+    pytest.importorskip("dp_accounting")
+    register_copy(aggregate=lambda uploads: Weights(uploads.losses))
+    with pytest.raises(ddjax.InputError, match="changes the average, which the guarantee of client_epsilon"):
+        build(**base_settings("mine", client_epsilon=8.0))
+
+
+def test_an_algorithm_with_its_own_round_gets_only_the_settings_that_it_lists():
+    def mine(population):
+        inner = ddjax.fedavg(population)
+        return inner._replace(round=lambda *arguments: inner.round(*arguments))
+
+    ALGORITHMS.add(FEDERATED("mine", mine))
+    assert build(**base_settings("mine", participation=0.5)).problem.network.participation == 0.5
+    with pytest.raises(ddjax.InputError, match="--compressor is not used by mine"):
+        build(**base_settings("mine", compressor="uint8"))

@@ -1,0 +1,284 @@
+"""Tiny runs of every algorithm, a second value for every setting, and the means to compare two runs.
+
+The checks in `tests/consistency` are generated from these and from the registries. A new algorithm or setting is
+therefore checked without further work, unless it needs an entry in `NEEDS` or `VARIATIONS`.
+"""
+
+import functools
+import hashlib
+import random
+import tempfile
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+from flax import nnx
+from jax.extend.core import Jaxpr, Literal, jaxprs_in_params
+from jax.interpreters import partial_eval
+
+from ddjax import InputError
+from ddjax.algorithms import ALGORITHMS
+from ddjax.experiments import Settings, build
+from ddjax.experiments.options.fields import builtin_fields
+from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.resolution import check_settings
+from ddjax.models import by_name
+
+FIELDS = builtin_fields(Settings)
+_FOLDER = tempfile.TemporaryDirectory()
+FILES = Path(_FOLDER.name)
+
+
+def _write_files():
+    rng = np.random.default_rng(0)
+    y = np.arange(240) % 3
+    x = (rng.normal(size=(240, 4, 4)) + rng.normal(size=(3, 4, 4))[y]).astype(np.float32)
+    np.savez(FILES / "images.npz", x_train=x[:200], y_train=y[:200], x_test=x[200:], y_test=y[200:])
+    np.savez(FILES / "other.npz", x=x[::-1] + 1, y=y)
+    rows = [f"{a:.3f},{b:.3f},{n % 2},{label}" for n, (a, b, label) in enumerate(zip(*x[:, 0, :2].T, y, strict=True))]
+    (FILES / "table.csv").write_text("\n".join(["a,b,odd,y", *rows]))
+
+
+_write_files()
+
+
+class Small(nnx.Module):
+    """A model with what some algorithms need: LoRA's matrices, a normalization layer, and a head."""
+
+    def __init__(self, rngs):
+        self.lora_A, self.lora_B = nnx.Linear(16, 2, rngs=rngs), nnx.Linear(2, 3, rngs=rngs)
+        self.norm = nnx.LayerNorm(2, rngs=rngs)
+
+    def __call__(self, x):
+        return self.lora_B(self.norm(self.lora_A(x.reshape(len(x), -1))))
+
+
+BASE = {"dataset": str(FILES / "images.npz"), "devices": 4, "models": "linear", "rounds": 4, "eval_every": 4}
+BASE |= {"examples_per_device": 24, "reference_size": 16, "learning_rate": 0.125}
+_SMALL = Settings(models=Small).models
+# What an algorithm needs in order to run at all, or to differ from a simpler one.
+NEEDS = {
+    **{name: {"dataset": "synthetic_regression"} for name in ("co_regularization", "corlsr")},
+    **{name: {"models": _SMALL} for name in ("fedbn", "ffa_lora", "fedsa_lora")},
+    **{name: {"models": "mlp_4"} for name in ("fedper", "fedrep", "deprl", "lg_fedavg", "fedgh", "moon")},
+    **{name: {"models": "mlp_4"} for name in ("fedproto", "fedtgp")},
+    "relaysgd": {"topology": "path"},
+    "idkd": {"homogenize_after": 1},
+    "dynamic_averaging": {"check_every": 1},
+}
+
+_TABLE = {"dataset": str(FILES / "table.csv"), "target_column": "y"}
+_PRIVATE = {"epsilon": 8.0}
+# Setting → its second value, and the settings beside which it matters. Others get a value from `_guess_value`.
+VARIATIONS = {
+    "dataset": ("digits", {}),
+    "target_column": ("odd", _TABLE),
+    "ignore_columns": ("a", _TABLE),
+    "input_key": ("a", _TABLE),
+    "task": ("regression", _TABLE),
+    "standardize": ("whole", {}),
+    "feature_shift": ("noise:0.5", {}),
+    "reference_dataset": ("noise", {}),
+    "reference_classes": ("0+1", {}),
+    "reference_known": (0.75, {}),
+    "extra_test": (str(FILES / "other.npz"), {}),
+    "evaluate_on": ("validation", {"validation_examples": 12}),
+    "eval_examples": (12, {}),
+    "models": ("mlp_6", {}),
+    "activation": ("relu", {"models": "mlp_4"}),
+    "topology": ("star", {}),
+    "mixing_weights": ("lazy_uniform", {}),
+    "churn": ("3:2", {}),
+    "training_rates": ("2:2", {}),
+    "link_rates": ("2:2", {}),
+    "clock": ("lan", {}),
+    "liars": ("flip:0.25", {}),
+    "mixing": ("median", {}),
+    "parameter_mixing": ("median", {"parameters_every": 1}),
+    "compressor": ("uint8", {}),
+    "parameter_compressor": ("uint8", {"parameters_every": 1}),
+    "choco_step_size": (0.25, {"mixing": "choco"}),
+    "head": ("hidden_1", {"models": "mlp_4_4"}),
+    "client_selection": ("examples", {"participation": 0.5}),
+    "server_optimizer": ("adam", {}),
+    "server_epsilon": (0.5, {"server_optimizer": "adam"}),
+    "over_selection": (0.5, {"participation": 0.5}),
+    "deadline": (1000.0, {}),
+    "staleness_weight": ("constant", {}),
+    "consensus_step_size": (0.125, {}),
+    "consensus_step_size_schedule": ("cosine", {}),
+    "proxy": ("mlp_4", {}),
+    "ablate": ("duals", {}),
+    "views": ("plain", {}),
+    "reference_batch_size": (8, {}),
+    "optimizer": ("momentum", {}),
+    "learning_rate_schedule": ("cosine", {}),
+    "augment": ("flip", {}),
+    "personal_steps": (2, {"private_test": 0.25}),
+    "audit": (True, {"private_test": 0.25}),
+    "clipping_norm": (0.5, _PRIVATE),
+    "epsilon": (8.0, {}),
+    "client_epsilon": (8.0, {}),
+    "delta": (1e-3, {"client_epsilon": 8.0}),
+    "metrics": ("f1_macro", {}),
+    "mixing_product": ("gather", {}),
+    "precision": ("float64", {}),
+    "weights": (str(FILES / "linear.safetensors"), {}),
+    "rounds": (6, {"learning_rate_schedule": "cosine"}),
+}
+# Settings that these checks leave to other tests, with the reasons.
+UNCHECKED = {
+    "algorithm": "every check is repeated for each algorithm",
+    **dict.fromkeys(("include", "recommended"), "it changes a run only through other settings"),
+    **dict.fromkeys(("target_key", "data_dir", "encoding", "comment", "sample_rate"), "only a reader gets it"),
+    "adapters": "it needs PyTorch",
+    **dict.fromkeys(("eval_every", "target_accuracy"), "it acts on the host, in the same way for all algorithms"),
+    **dict.fromkeys(
+        ("output_dir", "checkpoint_every", "model_megabytes", "resume", "tensorboard"), "it concerns only the files"
+    ),
+    **dict.fromkeys(
+        (
+            "debug",
+            "host_devices",
+            "coordinator_address",
+            "num_processes",
+            "process_id",
+            "autotune",
+            "cuda_graph",
+            "convolution",
+        ),
+        "it says how a program runs, and must not change the results",
+    ),
+}
+CHECKED = [name for name in FIELDS if name not in UNCHECKED]
+
+
+def _guess_value(field, present):
+    if field.kind is bool:
+        return not present
+    if field.registry:
+        return next(
+            entry.name for entry in field.registry.own.values() if entry.name != present and not entry.arguments
+        )
+    assert field.kind in (int, float), f"add a second value of {field.name} to VARIATIONS"
+    return (present / 2 or 0.25) if field.kind is float else 3 if present == 2 else 6 if present == 4 else 2
+
+
+def base_settings(algorithm, **changes):
+    return BASE | {"algorithm": algorithm} | NEEDS.get(algorithm, {}) | changes
+
+
+def vary(algorithm, name, **context):
+    """Return the keywords of two runs that differ only in the setting `name`."""
+    value, beside = VARIATIONS.get(name, (None, {}))
+    applicable = {*ALGORITHMS[algorithm].names, *check_settings(Settings(**base_settings(algorithm))).used, "epsilon"}
+    beside = {key: value for key, value in beside.items() if key in applicable or FIELDS[key].section == "Data"}
+    first = base_settings(algorithm, **beside | context)
+    if name == "weights":
+        _write_weights()
+    return first, first | {name: value or _guess_value(FIELDS[name], first.get(name, FIELDS[name].default))}
+
+
+@functools.cache
+def _write_weights():
+    from safetensors.numpy import save_file
+
+    start = build(**base_settings("local")).population.groups[0].learner.init(jax.random.key(5)).params
+    save_file(jax.tree.map(np.array, by_name(start)), FILES / "linear.safetensors")
+
+
+def is_used(keywords, name):
+    """Return whether a run accepts its settings, and does not list `name` as not used."""
+    try:
+        return name in check_settings(Settings(**keywords)).used
+    except InputError:
+        return False
+
+
+def try_build(keywords, like=None):
+    """Build an experiment, or return `None` if the run refuses its settings."""
+    if keywords.get("epsilon") or keywords.get("client_epsilon") or keywords.get("audit"):
+        pytest.importorskip("dp_accounting")
+    try:
+        return build(like=like and like.simulation, **keywords)
+    except InputError:
+        return None
+
+
+def sample(cases, count):
+    """Mark all but a seeded sample of the cases as slow, so that README's `pytest` runs only the sample."""
+    quick = random.Random(0).sample(range(len(cases)), count)
+    cases = [case if isinstance(case, tuple) else (case,) for case in cases]
+    return [pytest.param(*case, marks=() if n in quick else pytest.mark.slow) for n, case in enumerate(cases)]
+
+
+def distinct_algorithms():
+    """List one algorithm for each function that builds algorithms."""
+    return [*{entry.build: name for name, entry in reversed(ALGORITHMS.own.items())}.values()][::-1]
+
+
+def _describe_array(array):
+    if isinstance(array, jax.Array) and jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key):
+        array = jax.random.key_data(array)
+    return hashlib.sha1(np.asarray(array).tobytes()).hexdigest()
+
+
+def _describe_equations(jaxpr):
+    numbers = {variable: n for n, variable in enumerate([*jaxpr.constvars, *jaxpr.invars])}
+
+    def name(atom):
+        return _describe_array(atom.val) if isinstance(atom, Literal) else numbers.setdefault(atom, len(numbers))
+
+    for equation in jaxpr.eqns:
+        plain = [value for value in equation.params.values() if isinstance(value, int | float | tuple)]
+        yield (
+            equation.primitive.name,
+            [value for value in plain if "0x" not in (text := repr(value)) and "{" not in text],
+        )
+        yield (
+            [*map(name, equation.invars)],
+            [(name(variable), variable.aval.str_short()) for variable in equation.outvars],
+        )
+        for inner in jaxprs_in_params(equation.params):
+            yield from _describe_equations(inner)
+    yield [*map(name, jaxpr.outvars)]
+
+
+def _describe_program(closed, inputs):
+    """Describe the operations that reach a result, and the values of the inputs that they read."""
+    whole = closed.jaxpr
+    jaxpr = Jaxpr(
+        [],
+        [*whole.constvars, *whole.invars],
+        whole.outvars,
+        whole.eqns,
+        whole.effects,
+        whole.debug_info.with_unknown_names(),
+    )
+    jaxpr, live = partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+    values = [value for value, read in zip([*closed.consts, *jax.tree.leaves(inputs)], live, strict=True) if read]
+    arrays = [_describe_array(value) for value in values if not isinstance(value, jax.ShapeDtypeStruct)]
+    return hashlib.sha1(repr([*_describe_equations(jaxpr), *arrays]).encode()).hexdigest()
+
+
+def describe_run(experiment):
+    """Yield, without compiling, everything that determines a run's results; the cheap parts come first."""
+    simulation, settings = experiment.simulation, experiment.settings
+    key, state = jax.random.key(settings.seed), simulation.shapes.state
+    inputs = simulation.problem, simulation.hyperparameters
+    yield "round", _describe_program(simulation.traced.jaxpr, (key, state, *inputs))
+    yield "bytes", simulation.message_bytes
+    yield "time", jax.tree.map(_describe_array, simulation.timing)
+    yield "measurements", [choice.spec for choice in enabled_measurements(settings)]
+    with jax.enable_x64(settings.precision == "float64"), jax.set_mesh(simulation.mesh):
+        start = _describe_program(simulation._init._jitted.trace(key, *inputs).jaxpr, (key, *inputs))
+        scores = _describe_program(simulation._measure._jitted.trace(state, *inputs, None).jaxpr, (state, *inputs))
+    yield "initialization", start
+    yield "evaluation", scores
+
+
+def find_difference(first, second):
+    """Return the name of the first part in which two experiments differ, or an empty string."""
+    pairs = zip(describe_run(first), describe_run(second), strict=True)
+    return next((a[0] for a, b in pairs if a != b), "")
