@@ -103,8 +103,9 @@ def _load_file(path: str) -> Any:
                 return {Path(name).stem: _load_npy(archive.read(name), path) for name in archive.namelist()}
         if suffix in (".pt", ".pth"):
             raise ValueError("open it with torch.load, and save the indices of each device as a list in a .json")
-        lines = [line.replace(",", " ").split() for line in read_text(path, "text file").strip().splitlines()]
-        rows = [[int(word) for word in line] for line in lines]
+        lines = [line for line in read_text(path, "text file").splitlines() if not line.startswith("#")]
+        # By default, `numpy.savetxt` writes integers as floating-point numbers, and its header after a `#`.
+        rows = [[*map(float, line.replace(",", " ").split())] for line in "\n".join(lines).strip().splitlines()]
         return [row[0] for row in rows] if all(len(row) == 1 for row in rows) else rows
     except FileNotFoundError:
         raise missing_file_error(path) from None

@@ -18,8 +18,10 @@ def _make_scalar(dtype: np.dtype, content: bytes | str) -> Any:
     return np.frombuffer(content.encode("latin-1") if isinstance(content, str) else content, dtype)[0]
 
 
-def _make_array(content: bytes, dtype: np.dtype, shape: tuple[int, ...], order: Any) -> np.ndarray:
-    return np.frombuffer(content, dtype).reshape(shape, order=order)
+def _make_array(content: bytes, dtype: np.dtype, shape: tuple[int, ...], order: Any, axes: Any = None) -> np.ndarray:
+    """Make an array of protocol 5; one with permuted `axes` is stored as the array that it is a transpose of."""
+    array = np.frombuffer(content, dtype)
+    return array.reshape(shape, order=order) if axes is None else array.reshape(shape).transpose(axes)
 
 
 _ADMITTED = {

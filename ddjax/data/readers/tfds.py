@@ -137,7 +137,8 @@ def _load_builder(request: ReadOptions, name: str) -> Any:
 
         plain, _, version = name.partition(":")
         folder = os.path.expanduser(request.data_dir) or str(tfds.core.constants.DATA_DIR)
-        prepare = f"tfds build {plain} --file_format=array_record --data_dir={shlex.quote(folder)}"
+        command = f"tfds build {plain} --file_format=array_record"
+        prepare = f"{command} --data_dir={shlex.quote(folder)}"
         remedy = f"prepare it with `{prepare}`, which needs the network and TensorFlow ({install_hint('tfds-prepare')})"
         _check_feature_classes(Path(folder).expanduser() / plain)
         try:
@@ -158,9 +159,12 @@ def _load_builder(request: ReadOptions, name: str) -> Any:
         try:
             builder.as_data_source(split=next(iter(builder.info.splits)))
         except NotImplementedError:
+            # `tfds build` does nothing in a folder that already has the dataset.
+            elsewhere = f"--data_dir={shlex.quote(f'{os.path.abspath(folder)}_array_record')}"
             raise InputError(
                 f"tfds:{name} is prepared in {builder.data_path} as {builder.info.file_format.value}, which does not "
-                f"allow random access; prepare the dataset in another folder with `{prepare}`"
+                f"allow random access; prepare the dataset in another folder with `{command} {elsewhere}`, and then "
+                f"set {elsewhere}"
             ) from None
         except Exception as error:
             raise InputError(f"tfds:{name} cannot be read: {_summarize_error(error)}") from None
