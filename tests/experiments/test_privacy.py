@@ -2,12 +2,14 @@
 
 import sys
 
+import numpy as np
 import pandas
 import pytest
 from commands import FAST, call, cells, summary
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
+from ddjax.experiments.descriptions.privacy import list_unprotected
 from ddjax.experiments.reports.curves import find_curves
 from ddjax.experiments.reports.read import Sweep
 from ddjax.learning import accountant
@@ -55,3 +57,10 @@ def test_a_report_tells_runs_without_a_budget_apart():
     curves = find_curves(Sweep("accuracy", [], list(table)[:2], table, table, [], {}), "epsilon")
     assert curves.labels == ["D-SGD, no epsilon", "D-SGD"]
     assert curves.cells.curve.tolist() == [0, 1, 1]
+
+
+@pytest.mark.parametrize(("reference", "listed"), [("none", True), ("", False)])
+def test_a_pixel_scale_from_private_images_is_not_covered(reference, listed):
+    images = np.random.default_rng(0).integers(0, 256, (40, 4, 4), np.uint8), np.arange(40) % 2
+    experiment = build(algorithm="fedavg", models="linear", devices=2, dataset=images, reference_dataset=reference)
+    assert any("pixels" in text for text in list_unprotected(experiment)) == listed

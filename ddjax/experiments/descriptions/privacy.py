@@ -67,14 +67,24 @@ def _rounded_range(values: np.ndarray) -> list[float]:
 def list_unprotected(experiment: Experiment) -> list[str]:
     """List what the privacy guarantee does not cover: quantities computed from private examples outside DP-SGD."""
     metadata, entry = experiment.facts, experiment.resolved.entry
-    # Pixels are scaled by the reference set, which is public.
-    by_column = metadata["columns"] or any(scaling["how"] == "columns" for scaling in metadata["standardized"].values())
+    inputs, scaling = metadata["inputs"], metadata["standardized"]["inputs"]["how"]
+    by_column = metadata["columns"] or any(record["how"] == "columns" for record in metadata["standardized"].values())
     noise = metadata["reference"]["source"] == "noise"
+    # Pixels are scaled by the reference set, which is public; without one, they are scaled by private examples.
+    private_scale = scaling == "whole" and not metadata["examples"]["reference"]
     reasons = {
         "the size of each local dataset": True,
         "the mean, median and standard deviation of each column": by_column,
         "the names of categories and classes": bool(metadata["columns"]),
-        "the mean and standard deviation of the inputs, which the noise reference set matches": noise,
+        "the mean and standard deviation of the pixels or other inputs, by which they are scaled": private_scale,
+        "the value of white, which follows from the largest pixel": scaling == "pixels" and inputs["dtype"] != "uint8",
+        "the length to which texts are padded": inputs["tokens"] and "vocabulary_size" not in inputs,
+        "the length to which audio clips are cut or padded": "samples" in inputs,
+        "the most frequent words, which name the tokens": "next_token" in inputs and not inputs.get("tokenizer"),
+        "the mean and standard deviation of the inputs, which the noise reference set matches": (
+            noise and not inputs["tokens"]
+        ),
+        "the private tokens from which the noise reference set is drawn": noise and inputs["tokens"],
         "hyperparameter selection, as each trial spends its own ε": experiment.settings.evaluate_on == "validation",
         f"what {entry.name} reads from private examples outside its local steps": not (
             entry.build.__module__.startswith("ddjax.")
