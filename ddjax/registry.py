@@ -9,6 +9,7 @@ that it uses. Users choose a component by a *specification*: its name followed b
 import contextlib
 import dataclasses
 import math
+import pickle
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Generic, NamedTuple, TypeVar, cast
@@ -161,12 +162,18 @@ class NamedObject(NamedTuple):
         use different objects with the same name. Empty for a registered component.
       fingerprint: hash like `digest` that also covers the values that the component's code reads from other modules and
         objects, such as `args.width`. Empty if `digest` or the hash of an `--include` file already covers everything.
+      configuration: hash like `fingerprint` that also covers fields that code does not name, as in `asdict(config)`.
     """
 
     registry: "Registry"
     entry: Entry
     digest: str = ""
     fingerprint: str = ""
+    configuration: str = ""
+
+
+class _Detached(Entry):
+    """Stand-in for a user's registered component in an unpickled `BoundSpec`; each process registers its own."""
 
 
 class BoundSpec(str):
@@ -205,15 +212,56 @@ class BoundSpec(str):
 
     __hash__ = str.__hash__
 
+    def __copy__(self) -> "BoundSpec":
+        return self
+
     def __deepcopy__(self, memo: Any) -> "BoundSpec":
         return self
 
     def __reduce__(self) -> tuple:
-        """Pickle only the text; another process finds the components by including the same files."""
-        return str, (str(self),)
+        """Pickle the objects that were passed as settings, and the names and hashes of registered components."""
+        objects = [(named.registry.kind, _pack_entry(named), *named[2:]) for named in self.objects.values()]
+        return _unpickle_spec, (str(self), objects)
 
-    def _digests(self) -> dict[str, tuple[str, str]]:
-        return {name: (named.digest, named.fingerprint) for name, named in self.objects.items()}
+    def _digests(self) -> dict[str, tuple]:
+        return {name: named[2:] for name, named in self.objects.items()}
+
+
+class _Discard:
+    """File that discards what is written to it."""
+
+    def write(self, content: Any) -> None:
+        pass
+
+
+def _pack_entry(named: NamedObject) -> Entry | bytes:
+    """Return what a pickle stores for a component; raise `InputError` if the component cannot be pickled."""
+    if not named.digest:
+        return _Detached(named.entry.name, NotImplementedError)
+    with contextlib.suppress(Exception):  # of any type, from the user's objects
+        pickle.Pickler(_Discard(), pickle.HIGHEST_PROTOCOL).dump(named.entry)
+        return named.entry
+    try:
+        import cloudpickle  # optional; it also pickles local functions, such as those of an Optax optimizer
+
+        return cloudpickle.dumps(named.entry)
+    except Exception as error:
+        reason = "install cloudpickle" if isinstance(error, ImportError) else " ".join(str(error).split())
+        raise InputError(
+            f"the {named.registry.kind} {named.entry.name!r} cannot be pickled ({reason}); pass this object in the "
+            "process that needs it"
+        ) from None
+
+
+def _unpickle_spec(text: str, objects: Collection[tuple]) -> BoundSpec:
+    registries = {registry.kind: registry for registry in reversed(_registries)}
+    return BoundSpec(
+        text,
+        [
+            NamedObject(registries[kind], pickle.loads(entry) if isinstance(entry, bytes) else entry, *hashes)
+            for kind, entry, *hashes in objects
+        ],
+    )
 
 
 def as_spec(value: Any) -> str:
@@ -367,6 +415,13 @@ class Registry(Generic[E]):
         entry = named.entry if named and named.registry is self else self._entries.get(name) or self.find(name)
         if entry is None:
             raise unknown_name_error(self.kind, name, self._entries)
+        if isinstance(entry, _Detached):
+            if self.is_builtin(entry.name):
+                raise InputError(
+                    f"the pickled settings name a user's {self.kind} {entry.name!r}, which this process has not "
+                    "registered; include or import the file that registers it"
+                )
+            return self._entries[entry.name]
         return cast(E, entry)
 
     __setitem__ = assign_entry  # deprecated

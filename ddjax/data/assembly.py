@@ -15,6 +15,7 @@ from ddjax.data.preprocessing.audio import equalize_lengths
 from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.missing import impute_median
 from ddjax.data.preprocessing.next_tokens import from_documents
+from ddjax.data.preprocessing.padding import pad_to_longest
 from ddjax.data.preprocessing.sentinels import sentinel_notes
 from ddjax.data.preprocessing.tokens import text_attributes
 from ddjax.data.registry import ReadOptions
@@ -180,6 +181,9 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     elif train.kind == "audio":
         x, x_test, input_notes = equalize_lengths(train.x, x_test, source["sample_rate"])
         train, test, notes = train._replace(x=x), test and test._replace(x=x_test), notes + input_notes
+    elif test and "vocabulary_size" in source:
+        x, x_test = pad_to_longest([train.x, x_test])
+        train, test = train._replace(x=x), test._replace(x=x_test)
     if options.unlabeled:
         check_inputs(path, "train", train)
         return convert_inputs(path, unlabeled_dataset(train.x, notes=notes), train.kind, source)

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.data.labels import join_names
+from ddjax.data.preprocessing.padding import pad_to_longest
 from ddjax.data.tabular.table import Table
 from ddjax.errors import InputError
 
@@ -115,6 +116,7 @@ def concatenate_examples(path: str, parts: Sequence[Examples]) -> Examples:
 
     def join(field: str) -> Any:
         arrays = [getattr(part, field) for part in parts]
+        arrays = pad_to_longest(arrays) if field == "x" and "vocabulary_size" in first.source else arrays
         forms = [None if a is None else (list(a.shape[1:]), "texts" if a.dtype.kind in "UST" else "") for a in arrays]
         for part, form in zip(parts, forms, strict=True):
             if form != forms[0]:

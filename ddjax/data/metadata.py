@@ -8,10 +8,13 @@ import numpy as np
 from ddjax.data.dataset import Dataset
 from ddjax.data.labels import join_names
 from ddjax.data.partitioning.options import SplitOptions
+from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
 from ddjax.data.rows import locate_rows
 from ddjax.phrases import format_count
 from ddjax.types import Problem
+
+_PADDED_SAMPLE = 10_000  # texts from which the padding is inferred
 
 
 class Inputs(TypedDict):
@@ -25,6 +28,7 @@ class Inputs(TypedDict):
         empty name means that the ids are hashes of words.
       next_token: present if the target of an example is the token that follows it.
       vocabulary_size: number of possible token ids, if the data came as token ids.
+      padding: id with which these token ids are padded, and whether it precedes the text; absent for 0 after the text.
       sample_rate: sample rate of audio, in Hz.
       samples: number of samples to which an audio clip is cut or padded.
       full_scale: largest possible amplitude of an audio sample.
@@ -39,6 +43,7 @@ class Inputs(TypedDict):
     tokenizer: NotRequired[str]
     next_token: NotRequired[bool]
     vocabulary_size: NotRequired[int]
+    padding: NotRequired[list[Any]]
     sample_rate: NotRequired[int]
     samples: NotRequired[int]
     full_scale: NotRequired[int]
@@ -205,7 +210,10 @@ def describe_problem(
 def describe_inputs(dataset: Dataset) -> Inputs:
     """Describe the inputs of a dataset."""
     x = dataset.x_train
-    return cast(Inputs, {"shape": list(x.shape[1:]), "dtype": str(x.dtype), "tokens": dataset.tokens, **dataset.source})
+    inputs = {"shape": list(x.shape[1:]), "dtype": str(x.dtype), "tokens": dataset.tokens, **dataset.source}
+    if "vocabulary_size" in inputs and (padding := infer_padding([x[:_PADDED_SAMPLE]]) or Padding()) != Padding():
+        inputs["padding"] = [*padding]
+    return cast(Inputs, inputs)
 
 
 def describe_owners(

@@ -139,10 +139,11 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     fitted = Preprocessing.from_metadata(describe_unscaled(dataset))
     options = fitted.read_options(ReadOptions(**attributes))._replace(unlabeled=True)
     tabular = fitted.columns and not dataset.tokens
+    encodes = tabular or fitted.extractor or fitted.inputs.keys() & {"sample_rate", "names"}
     with report_memory_errors(spec):
-        if (tabular or fitted.extractor or "sample_rate" in fitted.inputs) and (splits := open_dataset(spec, options)):
+        if encodes and (splits := open_dataset(spec, options)):
             examples = splits.readers[splits.training_split()]()
-            if isinstance(examples, Table) or not tabular:
+            if isinstance(examples, Table) or not (tabular or "names" in fitted.inputs):
                 x, notes, _, missing = fitted.encode(
                     examples.without_empty_rows() if isinstance(examples, Table) else examples, options
                 )

@@ -48,8 +48,8 @@ def draw_image_views(key: jax.Array, problem: Problem, count: int) -> jax.Array:
 def choose_views(problem: Problem, shifts_help: bool = True) -> str:
     """Choose the kind of views that suits the inputs: `images`, `mixtures` or `plain`.
 
-    If `shifts_help` is false, the result is never `images`. This suits spectrograms, which must not be flipped. It also
-    suits models without convolutions, which treat a shifted image as a different example.
+    If `shifts_help` is false, the result is never `images`. This suits spectrograms and signals, which must not be
+    flipped. It also suits models without convolutions, which treat a shifted image as a different example.
     """
     _, *shape = problem.reference.shape
     if jnp.issubdtype(problem.reference.dtype, jnp.integer):

@@ -376,11 +376,13 @@ class ModelTraits(NamedTuple):
       convolutional: whether the model has convolutions.
       embedding_rows: number of rows of its largest embedding; 0 if it has none.
       has_trained_weights: whether the model comes with weights that are not PyTorch's random initialization.
+      reads_signals: whether its convolutions and poolings all slide along one axis, as those of `Conv1d` do.
     """
 
     convolutional: bool = False
     embedding_rows: int = 0
     has_trained_weights: bool = False
+    reads_signals: bool = False
 
 
 def inspect_model(name: str) -> ModelTraits:
@@ -399,7 +401,8 @@ def _inspect_source(source: Source) -> ModelTraits:
         model = nnx.eval_shape(lambda: source._call(channels, 10, nnx.Rngs(0)))
         layers = [layer for _, layer in nnx.iter_modules(model)]
         rows = max((layer.num_embeddings for layer in layers if isinstance(layer, nnx.Embed)), default=0)
-        return ModelTraits(any(isinstance(layer, nnx.Conv) for layer in layers), rows)
+        kernels = [layer.kernel_size for layer in layers if isinstance(layer, nnx.Conv)]
+        return ModelTraits(bool(kernels), rows, reads_signals=_slide_along_one_axis(kernels))
     with torch_state():
         # A second call reveals a constructor whose later models differ from its first.
         first, model = (source._call(channels, 10) for _ in range(2))
@@ -408,9 +411,23 @@ def _inspect_source(source: Source) -> ModelTraits:
         from ddjax.models.pytorch.wrappers import has_trained_weights
 
         rows = max(getattr(layer, "num_embeddings", 0) for layer in model.modules())
-        return ModelTraits(
-            any(hasattr(layer, "kernel_size") for layer in model.modules()), rows, has_trained_weights(first, model)
-        )
+        sliding = [layer for layer in model.modules() if hasattr(layer, "kernel_size")]
+        # A pooling stores a square kernel as one number.
+        kernels = [
+            (layer.kernel_size,) * (1 if type(layer).__name__.endswith("1d") else 2)
+            if isinstance(layer.kernel_size, int)
+            else layer.kernel_size
+            for layer in sliding
+            if type(layer).__module__.startswith("torch.") or hasattr(layer, "weight")
+        ]
+        return ModelTraits(bool(sliding), rows, has_trained_weights(first, model), _slide_along_one_axis(kernels))
+
+
+def _slide_along_one_axis(kernels: Sequence[Any]) -> bool:
+    """Return whether kernels of these sizes are all one-dimensional, or all extend along the same single axis."""
+    sizes = [np.atleast_1d(kernel) for kernel in kernels]
+    axes = {axis - len(size) for size in sizes for axis in np.flatnonzero(size > 1)}
+    return len(axes) == 1 or {*map(len, sizes)} == {1}
 
 
 @functools.lru_cache(maxsize=64)

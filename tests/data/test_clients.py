@@ -1,5 +1,6 @@
 """Device n is client n, whatever the seed and the container."""
 
+import io
 import json
 import pickle
 
@@ -8,6 +9,8 @@ import pandas as pd
 import pytest
 
 import ddjax
+from ddjax.data.partitioning.index_files import read_index_file
+from ddjax.data.readers.plain_pickles import load_plain_pickle
 from ddjax.experiments import Settings
 from ddjax.experiments.construction.inputs import prepare_inputs
 
@@ -182,3 +185,10 @@ def test_a_dataset_of_hugging_face_is_read_as_it_is_indexed(form):
     problem, metadata = prepare(dataset=data, devices=2)
     assert (problem.x.shape[1], metadata["classes"]) == (1, ["x", "y", "z"])
     assert (np.asarray(problem.x_test) >= 1000).all() == (form == "transform")
+
+
+def test_indices_may_come_from_savetxt_or_a_transposed_pickle(tmp_path):
+    np.savetxt(tmp_path / "parts.txt", THIRDS, header="three devices")
+    np.testing.assert_equal(read_index_file(str(tmp_path / "parts.txt"), 120, 3), THIRDS)
+    array = ROWS.reshape(4, 5, 6).transpose(1, 2, 0)
+    np.testing.assert_equal(load_plain_pickle(io.BytesIO(pickle.dumps(array, 5)), "array"), array)

@@ -14,6 +14,7 @@ from ddjax.data.preprocessing.arrays import as_array, as_token_ids, channels_fir
 from ddjax.data.preprocessing.audio import log_mel_as_trained, pad_audio
 from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.missing import fill_missing
+from ddjax.data.preprocessing.padding import Padding, fit_length, infer_padding
 from ddjax.data.preprocessing.pretrained import FeatureExtractor, compute_features
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.data.preprocessing.tokens import token_ids, truncation_notes
@@ -212,6 +213,11 @@ class Preprocessing(NamedTuple):
             x = x[..., None] if shape[2:] == (1,) else x
         elif "vocabulary_size" in inputs:
             x = as_token_ids(x, inputs["vocabulary_size"], f"{path}: x")
+            if x.shape[1:] != shape:
+                padding = Padding(*inputs["padding"]) if "padding" in inputs else infer_padding([x]) or Padding()
+                tokens, x = (x != padding.token).sum(1), fit_length(x, shape[0], padding)
+                if cut := int(((x != padding.token).sum(1) < tokens).sum()):
+                    notes = (f"{cut:,} of {len(x):,} texts are cut to {shape[0]} tokens, the length in training",)
         elif inputs["tokens"] and x.dtype.kind in "UST" and x.ndim == 1:
             texts, tokenizer, ends = decode_utf8(x, path).tolist(), inputs.get("tokenizer", ""), "next_token" in inputs
             x = token_ids(texts, shape[0], tokenizer, ends)

@@ -16,9 +16,11 @@ from ddjax.data.digests import digest_arrays, digest_dataset
 from ddjax.data.examples import Examples, Splits, concatenate_examples
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.arrays import as_array
+from ddjax.data.preprocessing.padding import may_be_tokens, pad_to_longest
 from ddjax.data.readers.containers import DATASET_KINDS, Piece, flatten_container, is_instance, is_per_device, kind_of
-from ddjax.data.readers.items import read_items, tensor_to_numpy, to_numpy
-from ddjax.data.registry import DATASETS, DatasetEntry
+from ddjax.data.readers.items import find_batch_size, is_loader, read_items, tensor_to_numpy, to_numpy
+from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
+from ddjax.data.tabular.array_columns import read_array
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
 from ddjax.errors import InputError
 
@@ -27,6 +29,7 @@ TABLE_USES = ("target_column", "task", "ignore_columns", "input_key", "sample_ra
 _TARGET_KEYS = {"label", "labels", "target", "y"}
 _INPUT_KEYS = {"pixel_values", "input_ids", "image", "img", "x", "input", "inputs", "features"}
 _TARGET = "target"  # name of the column for `y`, if `x` is a table
+PADDED_NOTE = "the integers of the clients or splits differ in length, so they are padded as token ids"
 
 
 class WrappedDataset(NamedTuple):
@@ -36,54 +39,66 @@ class WrappedDataset(NamedTuple):
       entry: entry for the registry `DATASETS`; it builds the dataset from the data.
       digest: hash of the content of the data.
       implied: settings that follow from the data, such as `devices` for a list of clients.
+      unclear_batch_size: why the data's DataLoaders imply no batch size; empty if they do, or if there are none.
     """
 
     entry: DatasetEntry
     digest: str
     implied: dict[str, Any]
+    unclear_batch_size: str = ""
 
 
-def wrap_dataset(data: Any, choose_name: Callable[[str], str]) -> WrappedDataset:
+def wrap_dataset(
+    data: Any, choose_name: Callable[[str], str], *, reference: bool = False, legacy: bool = False
+) -> WrappedDataset:
     """Wrap in-memory data in an entry for the dataset registry `DATASETS`.
 
     Args:
       data: the data; `ddjax.train` lists the accepted types.
       choose_name: function that takes the type of the data, such as `arrays` or `dataframe`, and returns the name of
         the entry.
+      reference: whether the data are a reference set, which needs no targets.
+      legacy: whether to read DataLoaders as runs of the revision 0 did (see `read_items`).
 
     Raises:
       InputError: the data have an unsupported type, or mix incompatible types, such as arrays and DataFrames.
     """
     if isinstance(data, Dataset):
-        entry = DatasetEntry(choose_name("dataset"), lambda options: data, read=lambda options: open_objects(data))
+        entry = DatasetEntry(choose_name("dataset"), partial(_keep_dataset, data), read=partial(_open_dataset, data))
         return WrappedDataset(entry, digest_dataset(data)[:12], {})
-    objects = _collect(data)
+    objects = _pad_texts(_collect_reference(data, legacy) if reference else _collect(data, legacy=legacy))
     parts = [piece.data for piece in objects.pieces if piece.split in objects.split_names[:2]]  # a run reads only these
     if isinstance(parts[0], Examples):
-        arrays = (array for part in parts for array in (part.x, part.y))
+        arrays = (array for part in parts for array in (part.x, part.y) if array is not None)
         digest = digest_arrays(array.astype(str) if array.dtype.kind in "OT" else array for array in arrays)
         uses = DATASETS["npz"].uses
     elif kind_of(data) == "dataframe":
         digest, uses = _digest_frame(data) or _digest_tables(parts), (*DATASETS["csv"].uses, "sample_rate")
     else:
         digest, uses = _digest_tables(parts), TABLE_USES
-    entry = DatasetEntry(
-        choose_name(objects.kind),
-        lambda options: assemble_dataset(objects.splits(options.ignore_columns), options),
-        uses=uses,
-        read=lambda options: objects.splits(options.ignore_columns),
-    )
+    entry = DatasetEntry(choose_name(objects.kind), objects.build, uses=uses, read=objects.read)
+    if reference:
+        return WrappedDataset(entry, digest[:12], {})
     implied: dict[str, Any] = {"devices": len(objects.clients), "partition": "natural"} if objects.clients else {}
     training = [piece.data for piece in flatten_container(data) if piece.split == "train"]
-    sizes = {part.batch_size if is_instance(part, "torch.utils.data", "DataLoader") else None for part in training}
-    if len(sizes) == 1 and None not in sizes:
-        implied["batch_size"] = sizes.pop()
+    sizes = {part.batch_size if is_loader(part) else None for part in training}
+    size = "" if legacy and (len(sizes) > 1 or None in sizes) else find_batch_size([*filter(is_loader, training)])
+    if isinstance(size, int):
+        implied["batch_size"] = size
     if objects.target:
         implied["target_column"] = objects.target
     if objects.kind == "pytorch" and not isinstance(parts[0], Examples):
         inputs = [field.name for field in parts[0].schema if field.name in _INPUT_KEYS and hasattr(field.type, "shape")]
         implied |= {"input_key": inputs[0]} if len(inputs) == 1 else {}
-    return WrappedDataset(entry, digest[:12], implied)
+    return WrappedDataset(entry, digest[:12], implied, size if isinstance(size, str) else "")
+
+
+def _keep_dataset(dataset: Dataset, options: ReadOptions) -> Dataset:
+    return dataset
+
+
+def _open_dataset(dataset: Dataset, options: ReadOptions) -> Splits:
+    return open_objects(dataset)
 
 
 def open_objects(data: Any, ignore_columns: str = "") -> Splits:
@@ -112,7 +127,7 @@ def open_inputs(data: Any) -> Splits:
         kind_of(part) in datasets or isinstance(part, tuple | Mapping) for part in data
     )
     if labeled or clients or isinstance(data, Mapping) or kind_of(data) in datasets:
-        return _collect(data, unlabeled=True).splits("")
+        return _pad_texts(_collect(data, unlabeled=True, predicting=True)).splits("")
     examples = Examples("the new examples", to_numpy(data, batched=True))
     return Splits(examples.path, {"train": lambda: examples})
 
@@ -132,11 +147,21 @@ class _Objects(NamedTuple):
       kind: type of the user's data: `arrays`, `dataframe`, `pytorch` or `huggingface`.
       pieces: the converted datasets, in the order of `split_names`, and within a split in the order of `clients`.
       clients: keys of the clients that hold the training data; empty if there is a single training set.
+      notes: messages to the user about anything that may be unexpected.
     """
 
     kind: str
     pieces: list[Piece]
     clients: list[Any]
+    notes: tuple[str, ...] = ()
+
+    def read(self, options: ReadOptions) -> Splits:
+        """Return the splits, as `DatasetEntry.read` does."""
+        return self.splits(options.ignore_columns)
+
+    def build(self, options: ReadOptions) -> Dataset:
+        """Make the dataset, as `DatasetEntry.build` does."""
+        return assemble_dataset(self.read(options), options)
 
     @property
     def split_names(self) -> list[str]:
@@ -166,6 +191,7 @@ class _Objects(NamedTuple):
         return Splits(
             "the arrays" if arrays else "the table",
             {name: partial(join, name) for name in self.split_names},
+            notes=self.notes,
             clients=tuple(map(str, self.clients)),
             target=self.target,
             test_owner=np.repeat([places.get(piece.client, -1) for piece in tests], sizes)
@@ -193,10 +219,64 @@ class _Objects(NamedTuple):
         return concatenate_tables(path, tables)
 
 
-def _collect(data: Any, unlabeled: bool = False) -> _Objects:
+def _collect_reference(data: Any, legacy: bool) -> _Objects:
+    """Collect the examples of a reference set, which may have targets or not."""
+    if isinstance(data, Mapping) and len(data) == 1 and data.keys() & {"train", "x", "x_train"}:
+        return _collect_reference(next(iter(data.values())), legacy)
+    is_single = isinstance(data, tuple | list) and (len(data) == 1 or (len(data) == 2 and data[1] is None))
+    if is_single and (isinstance(data, tuple) or kind_of(data[0]) in ("ndarray", "Tensor")):
+        return _collect_reference(data[0], legacy)
+    try:
+        kinds = {kind_of(piece.data) for piece in flatten_container(data)}
+    except InputError:
+        if isinstance(data, Mapping) or not (isinstance(data, list) or hasattr(data, "shape")):
+            raise
+        is_batch = not isinstance(data, list) or not all(is_instance(item, "torch", "Tensor") for item in data)
+        x = to_numpy(data, batched=True) if is_batch else as_array([*map(to_numpy, data)])
+        return _Objects("arrays", [Piece("train", None, Examples("the arrays", x))], [])
+    return _collect(data, unlabeled="pytorch" in kinds, legacy=legacy)
+
+
+def _pad_texts(objects: _Objects) -> _Objects:
+    """Pad the token ids of all clients and splits to one length, if they were padded to different lengths."""
+    parts = [piece.data for piece in objects.pieces]
+    if len(parts) == 1:
+        return objects
+    if isinstance(parts[0], Examples):
+        arrays = [part.x for part in parts]
+        if parts[0].source or not all(map(may_be_tokens, arrays)) or len({x.shape[1] for x in arrays}) == 1:
+            return objects
+        parts = [part._replace(x=x) for part, x in zip(parts, pad_to_longest(arrays), strict=True)]
+    else:
+        parts = _pad_columns(parts)
+        if all(part is piece.data for part, piece in zip(parts, objects.pieces, strict=True)):
+            return objects
+    pieces = [piece._replace(data=part) for piece, part in zip(objects.pieces, parts, strict=True)]
+    return objects._replace(pieces=pieces, notes=(PADDED_NOTE,))
+
+
+def _pad_columns(tables: list[Any]) -> list[Any]:
+    """Pad each column of Arrow tables whose lists of integers have one length per table, but not in all tables."""
+    for name in set.intersection(*({*table.column_names} for table in tables)):
+        columns = [table.column(table.column_names.index(name)) for table in tables]
+        types = [getattr(column.type, "value_type", None) for column in columns]
+        if not all(len(column) and "int" in str(kind)[:4] for column, kind in zip(columns, types, strict=True)):
+            continue
+        with contextlib.suppress(InputError):  # lists that differ within a table are refused when they are read
+            arrays = [read_array(make_table("", table.select([name]), ""), name, len(table)) for table in tables]
+            if all(map(may_be_tokens, arrays)) and len({x.shape[1] for x in arrays}) > 1:
+                tables = [
+                    table.set_column(table.column_names.index(name), name, _fields_to_arrow({name: x})[name])
+                    for table, x in zip(tables, pad_to_longest(arrays), strict=True)
+                ]
+    return tables
+
+
+def _collect(data: Any, unlabeled: bool = False, predicting: bool = False, legacy: bool = False) -> _Objects:
     """Separate in-memory data into splits and clients, and convert each dataset to `Examples` or to an Arrow table.
 
-    If `unlabeled` is true, the items of a PyTorch dataset need not contain targets.
+    If `unlabeled` is true, the items of a PyTorch dataset need not contain targets. `read_items` explains the other
+    arguments.
     """
     pieces = [*flatten_container(data)]
     clients = [piece.client for piece in pieces if piece.split == "train" and piece.client is not None]
@@ -207,10 +287,12 @@ def _collect(data: Any, unlabeled: bool = False) -> _Objects:
     columns = [*first.columns] if is_instance(first, "pandas", "DataFrame") else []  # type: ignore[union-attr]
     as_tables = any(_has_text_columns(piece.data) for piece in pieces)
     converted = []
+    predicted = next((piece.split for piece in pieces if piece.split != "train"), "train") if predicting else None
     for piece in pieces:
+        read = partial(read_items, predicting=piece.split == predicted, legacy=legacy)
         try:
             if piece.client is None or piece.split == "train" or _count_examples(piece.data):
-                converted.append(piece._replace(data=_convert(piece.data, unlabeled, columns, as_tables)))
+                converted.append(piece._replace(data=_convert(piece.data, unlabeled, columns, as_tables, read)))
             if piece.client is not None and piece.split == "train" and not _count_examples(piece.data):
                 raise InputError("it has no example; remove this client")
         except InputError as error:
@@ -232,24 +314,24 @@ def _has_text_columns(data: Any) -> bool:
     return is_frame and any(dtype.kind not in "biuf" for dtype in data[0].dtypes)
 
 
-def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool) -> Any:
+def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool, read: Callable[[Any], Any]) -> Any:
     """Convert one dataset to `Examples`, or to an Arrow table if its fields have names.
 
     If `data` is a pair `(x, y)` and `x` is a DataFrame, its columns are put into the order of `columns`. With
-    `as_table`, such a pair becomes a table, so that its categories are encoded.
+    `as_table`, such a pair becomes a table, so that its categories are encoded. `read` reads a PyTorch dataset.
     """
     if (kind := kind_of(data)) == "dataframe":
         return _frame_to_arrow(data)
     if kind == "huggingface":
         return _hub_dataset_to_arrow(data)
     if kind == "pytorch":
-        if isinstance(fields := read_items(data), dict):
+        if isinstance(fields := read(data), dict):
             return _fields_to_arrow(fields)
         if len(fields) != 2 and not unlabeled:
             raise InputError(
                 f"each item of a PyTorch dataset must be a pair (input, target), but one has {len(fields)}"
             )
-        return Examples("the arrays", fields[0], None if unlabeled else fields[1])
+        return Examples("the arrays", fields[0], fields[1] if len(fields) == 2 else None)
     inputs, targets = data
     if columns and kind_of(inputs) == "dataframe" and [*inputs.columns] != columns:
         if different := {*inputs.columns} ^ {*columns}:

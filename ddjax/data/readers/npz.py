@@ -83,7 +83,7 @@ def _open_npz(options: ReadOptions, path: Any) -> Splits:
         names = [name.removesuffix(".npy") for name in archive.namelist()]
     if options.new:
         suffixes = {"test": "_test" if "x_test" in names else ""}
-    elif "x_train" not in names and ("x" in names or names == ["data"]):
+    elif "x_train" not in names and ("x" in names or names == ["data"] or (options.unlabeled and len(names) == 1)):
         suffixes = {"train": ""}
     else:
         suffixes = {"train": "_train", **({} if options.unlabeled else {"test": "_test"})}
@@ -126,6 +126,8 @@ def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
         if [*members] == ["data"]:
             check_memory(path, 2 * members["data"].file_size)
             arrays = _read_pickled_dictionary(path, archive.open(members.pop("data")))
+        elif options.unlabeled and len(members) == 1:  # such as `arr_0`
+            members = {f"x{suffix}": next(iter(members.values()))}
         names = [*members, *arrays]
         _check_names(path, required, names)
         if owner and options.owner_key and owner not in names:

@@ -191,7 +191,8 @@ def _build_experiment(
     entering("compiling")
     if "views" in entry.taken and not effective.views and "views" not in ADDED_SETTINGS:
         convolutional = all(MODELS[group.model].convolutional for group in groups)
-        views = choose_views(problem, convolutional and "sample_rate" not in facts["inputs"])
+        signals = "sample_rate" in facts["inputs"] or inputs.find_signal_model(settings)
+        views = choose_views(problem, convolutional and not signals)
         effective = dataclasses.replace(effective, views=views)
         resolved = resolved._replace(settings=effective)
     outputs, black = facts["outputs"], factory.black_pixel(facts)

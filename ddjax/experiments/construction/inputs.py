@@ -9,21 +9,24 @@ import numpy as np
 
 from ddjax import data
 from ddjax.commands import command_invocation
+from ddjax.data.metadata import describe_inputs
 from ddjax.data.new_examples import read_reference
 from ddjax.data.partitioning.holdings import count_new_devices
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.arrays import as_token_ids
+from ddjax.data.preprocessing.padding import Padding, fit_length
 from ddjax.data.preprocessing.pretrained import raw_examples
 from ddjax.data.preprocessing.tokens import apply_tokenizers
 from ddjax.data.problem import NoReferenceError
+from ddjax.data.readers.memory import PADDED_NOTE
 from ddjax.errors import InputError
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.options.fields import setting_fields
 from ddjax.experiments.options.resolution import needs_reference, required_datasets, resolve_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import began_with_whole_owners, has_legacy_inputs
+from ddjax.experiments.options.stored import began_with_whole_owners, find_revision, has_legacy_inputs
 from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
-from ddjax.models import parse_models
+from ddjax.models import MODELS, parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.modules import check_embeddings, inspect_model
 from ddjax.models.parameters import load_weights
@@ -131,15 +134,21 @@ def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str)
 
 
 def _adapt_to_embeddings(settings: Settings, dataset: data.Dataset) -> data.Dataset:
-    """Treat integers `[M, L]` as token ids if every model is a user's model with an embedding."""
+    """Treat integers `[M, L]` as token ids if every model has an embedding."""
     x = dataset.x_train
     if dataset.tokens or x.ndim != 2 or x.dtype.kind not in "iu" or settings.standardize or has_legacy_inputs(settings):
         return dataset
-    if not (rows := min(inspect_model(name).embedding_rows for name in _model_names(settings))):
+    if not (rows := min(map(_count_token_ids, _model_names(settings)))):
         return dataset
     place = f"for an embedding of {rows} rows, {settings.dataset}"
     x, x_test = (as_token_ids(np.asarray(x), rows, place) for x in (x, dataset.x_test))
     return dataset._replace(x_train=x, x_test=x_test, tokens=True, source={"vocabulary_size": rows})
+
+
+def _count_token_ids(model: str) -> int:
+    """Return how many token ids a model can embed; the built-in models of texts hash any id."""
+    hashes = not is_pretrained(model) and MODELS[model].tokens and MODELS.is_builtin(model)
+    return 2**31 - 1 if hashes else inspect_model(model).embedding_rows
 
 
 def _scale_for_trained_weights(settings: Settings, dataset: data.Dataset) -> tuple[str, list[str]]:
@@ -152,6 +161,29 @@ def _scale_for_trained_weights(settings: Settings, dataset: data.Dataset) -> tup
     scale = "pixels run from 0 to 1, as after ToTensor" if pixels else "the data are taken as they are"
     note = f"{trained[0]} brings its own weights, so nothing is standardized, and {scale}; --standardize changes this"
     return "pixels" if pixels else "none", [note]
+
+
+def find_signal_model(settings: Settings) -> str:
+    """Return the name of a model that takes its inputs for signals `[channels, length]`; empty if there is none.
+
+    A run of the revision 0 took all such inputs for images, and keeps doing so.
+    """
+    names = _model_names(settings) if find_revision(settings) else ()
+    return next((name for name in names if inspect_model(name).reads_signals), "")
+
+
+def _check_image_settings(settings: Settings, dataset: data.Dataset) -> None:
+    """Raise `InputError` if a setting would shift, flip or rotate signals; square inputs may be images."""
+    shape = dataset.x_train.shape[1:]
+    if len(shape) != 2 or shape[0] == shape[1]:
+        return
+    for name, kinds in {"augment": {"crop", "flip"}, "views": {"images"}, "feature_shift": {"rotation"}}.items():
+        value = settings.builtin(name)
+        if kinds.intersection(re.split("[:+]", value)) and (model := find_signal_model(settings)):
+            raise InputError(
+                f"--{name}={value} is for images, but {model} convolves along one axis, so the inputs {[*shape]} are "
+                "signals; leave this flag out"
+            )
 
 
 def read_options(flags: Mapping[str, Any]) -> data.ReadOptions:
@@ -171,6 +203,11 @@ def load_device_dataset(settings: Settings) -> data.Dataset:
     if has_legacy_inputs(settings) or not settings.partition:
         attributes["partition"] = "iid"  # which asks nothing of a drawn test set
     dataset = _adapt_to_embeddings(settings, data.load_dataset(settings.dataset, **attributes))
+    if PADDED_NOTE in dataset.notes and not dataset.tokens:
+        raise InputError(
+            "the examples of the clients or splits differ in length, but all examples must have the same shape; only "
+            "token ids are padded, for models with an embedding"
+        )
     return _adapt_to_pretrained(settings, dataset, settings.dataset)._replace(raw=None)  # large, and of no further use
 
 
@@ -186,8 +223,12 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     attributes = {name: getattr(settings, name) for name in names if name in setting_fields(Settings)}
     attributes |= {"devices": settings.devices, "seed": settings.seed, "train": settings.reference_size or 2000}
     attributes |= {"owner_key": data.owner_key(settings.partition)}
-    reference = read_reference(settings.reference_dataset, dataset or load_device_dataset(settings), **attributes)
-    reference = _adapt_to_embeddings(settings, reference)
+    dataset = dataset or load_device_dataset(settings)
+    reference = _adapt_to_embeddings(settings, read_reference(settings.reference_dataset, dataset, **attributes))
+    # Otherwise, `draw_external_reference` appends the id 0.
+    if reference.tokens and (padding := describe_inputs(dataset).get("padding")) and find_revision(settings):
+        x = fit_length(np.asarray(reference.x_train), dataset.x_train.shape[1], Padding(*padding))
+        reference = reference._replace(x_train=x)
     return _adapt_to_pretrained(settings, reference, settings.reference_dataset)._replace(raw=None)
 
 
@@ -199,6 +240,7 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
     """
     dataset = load_device_dataset(settings)
     reference = load_reference(settings, dataset)
+    _check_image_settings(settings, dataset)
     names = setting_fields(Settings)
     choices = {name: getattr(settings, name) for name in data.SplitOptions._fields if name in names}
     if dataset.tokens and settings.feature_views > 1:

@@ -16,8 +16,12 @@ from typing import Any
 import numpy as np
 
 from ddjax.models.modules import is_torch
+from ddjax.registry import Entry
 
 _PLAIN = (str, bytes, int, float, complex, type(None), np.generic)
+# Code that has one of these names may read all fields of an object without naming them.
+_READ_ALL = {"asdict", "astuple", "fields", "vars", "__dict__", "__slots__", "model_dump", "to_dict"}
+_SPECIAL_METHODS = ("__post_init__", "__attrs_post_init__", "__new__", "__getattr__", "__getitem__", "__iter__")
 _LIBRARIES = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]) + "/")
 
 
@@ -35,9 +39,22 @@ def fingerprint_code(value: Any) -> str:
     """Compute a digest as `digest_code` does, but also cover the user's other modules and configuration objects.
 
     For a configuration object such as `args`, only the attributes that appear in the code are hashed. If the code never
-    mentions `rounds`, for example, changing `args.rounds` does not change the digest.
+    mentions `rounds`, for example, changing `args.rounds` does not change the digest. Stored runs are compared with
+    this digest, so the way it is computed must not change.
     """
-    walk = _WideWalk()
+    return _digest_until_complete(_WideWalk(), value)
+
+
+def fingerprint_configuration(value: Any) -> str:
+    """Compute a digest as `fingerprint_code` does, but also cover the values that code reads in less direct ways.
+
+    These are slots, properties, the attributes of PyTorch modules, and all fields of a configuration object if the
+    code calls a function such as `asdict` or `vars`.
+    """
+    return _digest_until_complete(_ConfigurationWalk(), value)
+
+
+def _digest_until_complete(walk: "_WideWalk", value: Any) -> str:
     while True:  # an attribute can lead to further code, which names further attributes
         names, walk.seen = len(walk.names), set()
         digest = walk.digest(value)
@@ -161,6 +178,81 @@ class _WideWalk(_Walk):
     def array_bytes(self, array: Any) -> bytes:
         array = np.asarray(array)
         return (array.astype(str) if array.dtype.hasobject else array).tobytes()
+
+
+class _ConfigurationWalk(_WideWalk):
+    """Traversal that also follows the values that code reads without an attribute of that name in a `__dict__`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._texts: set[str] = set()
+
+    def describe(self, value: Any) -> Iterator[str | bytes]:
+        is_new, parts = id(value) not in self.seen, list[Any]()
+        if isinstance(value, str) and value.isidentifier():  # `getattr` may get it as a name, or as a part of one
+            self._texts.add(value)
+            self.names.add(f"'{value}")  # so that the traversal is repeated
+        elif isinstance(value, types.CodeType):
+            self.names.update(_READ_ALL.intersection(value.co_names))
+        elif isinstance(value, type):
+            if is_new and not _is_library(value):
+                parts = [getattr(value, name, None) for name in _SPECIAL_METHODS]
+                parts += [field.default for field in getattr(value, "__pydantic_fields__", {}).values()]
+        elif is_torch(value) and is_new:
+            parts = [part for layer in value.modules() for part in self._describe_layer(layer)]
+        yield from super().describe(value)
+        if parts:
+            self.seen.add(id(value))
+        for part in parts:
+            yield from self.describe(part)
+
+    def attributes(self, value: Any) -> list[Any]:
+        parts, kind = super().attributes(value), type(value)
+        if isinstance(value, property | functools.cached_property):
+            return [value.fget if isinstance(value, property) else value.func]
+        if isinstance(value, functools._lru_cache_wrapper):
+            return [value.__wrapped__]
+        if isinstance(value, types.ModuleType | types.MethodType | enum.Enum | Entry):
+            return parts
+        is_record = dataclasses.is_dataclass(value) or hasattr(kind, "__attrs_attrs__")
+        if _is_library(kind) and not (is_record or kind.__name__.endswith(("Namespace", "Config", "ConfigDict"))):
+            return parts
+        fields = _read_fields(value)
+        # A library's configuration, such as `BertConfig`, is read by the library's code, which is not traversed.
+        if self.names & _READ_ALL or (kind.__name__.endswith("Config") and _is_library(kind) and not is_record):
+            return [*parts, *(item for item in fields.items() if self._is_read(item[0]) or item[0][0] != "_")]
+        return [*parts, *(item for item in fields.items() if self._is_read(item[0]))]
+
+    def _is_read(self, name: str) -> bool:
+        if name in self.names:
+            return True
+        texts = self._texts if "getattr" in self.names else ()
+        return any(name == text or (len(text) > 2 and (name.startswith(text) or name.endswith(text))) for text in texts)
+
+    def _describe_layer(self, layer: Any) -> list[Any]:
+        """List the class and the options of a user's PyTorch module, but not the tensors that a forward pass leaves."""
+        if _is_library(type(layer)):
+            return []
+        options = {name: item for name, item in vars(layer).items() if name != "training" and self._is_read(name)}
+        return [type(layer), *(item for item in options.items() if item[0][0] != "_" and _is_option(item[1]))]
+
+
+def _read_fields(value: Any) -> dict[str, Any]:
+    """Return the attributes of an object that are in its `__dict__` or in its slots, sorted by name."""
+    fields = dict(getattr(value, "__dict__", {}))
+    for base in type(value).__mro__:
+        for name, member in vars(base).items():
+            if isinstance(member, types.MemberDescriptorType) and hasattr(value, name):
+                fields[name] = getattr(value, name)
+    cached = {name for name in fields if isinstance(getattr(type(value), name, None), functools.cached_property)}
+    return {name: fields[name] for name in sorted(fields.keys() - cached) if not name.startswith("__")}
+
+
+def _is_option(value: Any) -> bool:
+    """Return whether a value is neither a tensor nor a place for tensors, such as `None` or an empty list."""
+    if isinstance(value, Mapping | list | tuple):
+        return bool(value) and all(map(_is_option, value.values() if isinstance(value, Mapping) else value))
+    return value is not None and not hasattr(value, "detach")
 
 
 def _is_library(value: Any) -> bool:

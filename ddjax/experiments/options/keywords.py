@@ -1,7 +1,9 @@
 """Conversion of Python keywords, whose values may be objects, paths or lists, into the values of settings."""
 
+import json
 import os
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -59,8 +61,10 @@ def convert_keywords(
             if not all(map(callable, axes[name])) or axes.get(f"{name}_schedule", ["constant"]) != ["constant"]:
                 raise InputError(f"a schedule as {name} cannot be combined with numbers, or with {name}_schedule")
             axes[f"{name}_schedule"] = axes.pop(name)
-    names, models = ObjectNames(), axes.pop("models", None)
+    names, models = ObjectNames(_resumes_revision_0(from_file | keywords)), axes.pop("models", None)
     axes = {name: [_convert(fields[name], item, names) for item in axis] for name, axis in axes.items()}
+    if names.unclear_batch_size and "batch_size" not in {*axes, *from_file}:
+        raise InputError(f"{names.unclear_batch_size}, but all devices use one batch size; set batch_size")
     axes |= {name: [value] for name, value in names.implied.items() if axes.get(name, [""]) == [""]}
     if models is not None:
         counts = axes.get("devices") or np.ravel(from_file.get("devices", fields["devices"].default)).tolist()
@@ -72,6 +76,15 @@ def convert_keywords(
     values = {name: axis if name in listed else axis[0] for name, axis in axes.items()}
     inherited = from_file.keys() - values.keys() if from_file.keys() & values.keys() else ()
     return from_file | values, frozenset(inherited)
+
+
+def _resumes_revision_0(keywords: Mapping[str, Any]) -> bool:
+    """Return whether the keywords resume a run of the revision 0; `stored.find_revision` needs finished settings."""
+    try:
+        path = Path(keywords["output_dir"]).expanduser() / "config.json"
+        return bool(keywords["resume"]) and not json.loads(path.read_text()).get("revision")
+    except (KeyError, TypeError, OSError, ValueError, RuntimeError, AttributeError):  # reported when the run begins
+        return False
 
 
 def _check_complete_objects(axes: Mapping[str, list[Any]], fields: Mapping[str, Field]) -> None:

@@ -13,7 +13,7 @@ from flax import nnx
 from ddjax.data import DATASETS
 from ddjax.data.readers.memory import wrap_dataset
 from ddjax.errors import InputError
-from ddjax.experiments.options.code_digests import digest_code, fingerprint_code
+from ddjax.experiments.options.code_digests import digest_code, fingerprint_code, fingerprint_configuration
 from ddjax.experiments.options.extensions import INCLUDING, is_included, pin_files
 from ddjax.experiments.options.fields import setting_fields
 from ddjax.learning import OPTIMIZERS
@@ -48,13 +48,29 @@ def bind_components(settings: Any) -> Any:
 
 
 def bind_registered(spec: str, registry: Registry) -> str:
-    """Attach to `spec` each user-registered component whose name appears in it; other names stay as they are."""
+    """Attach to `spec` each user-registered component whose name appears in it; other names stay as they are.
+
+    Raises:
+      InputError: `spec` was unpickled, and this process has not registered the components that it had.
+    """
     objects = {named.entry.name: named for named in bound_objects(spec)}
+    for name, named in objects.items():
+        if (entry := named.registry[BoundSpec(name, [named])]) is not named.entry:  # a pickle holds only its name
+            objects[name] = _bind_entry(named.registry, entry)
+            if named.fingerprint and objects[name].fingerprint not in ("", named.fingerprint):
+                raise InputError(f"the {registry.kind} {name!r} has changed since the settings were pickled")
     for entry in registry.additions():
         if entry.name not in objects and entry.name in re.split("[:+]", spec):
-            fingerprint = "" if is_included(entry) else fingerprint_code(entry)
-            objects[entry.name] = NamedObject(registry, entry, fingerprint=fingerprint)
+            objects[entry.name] = _bind_entry(registry, entry)
     return BoundSpec(spec, objects.values()) if objects else spec
+
+
+def _bind_entry(registry: Registry, entry: Entry) -> NamedObject:
+    return NamedObject(registry, entry, "", *(() if is_included(entry) else _fingerprints(entry)))
+
+
+def _fingerprints(code: Any) -> tuple[str, str]:
+    return fingerprint_code(code), fingerprint_configuration(code)
 
 
 def object_digests(values: Mapping[str, Any]) -> str:
@@ -65,23 +81,37 @@ def object_digests(values: Mapping[str, Any]) -> str:
 
 
 def code_fingerprints(values: Mapping[str, Any]) -> dict[str, str]:
-    """Map each component attached to the settings, named as in `model Net`, to its `NamedObject.fingerprint`."""
-    objects = bound_objects(*values.values())
-    return {f"{named.registry.kind} {named.entry.name}": named.fingerprint for named in objects if named.fingerprint}
+    """Return the hashes of the code of the components that are attached to the settings.
+
+    The key `model Net` has the `NamedObject.fingerprint` of that model. The key `configuration of the model Net` has
+    its `NamedObject.configuration`; runs of the revision 0 did not store this key.
+    """
+    return {
+        f"{prefix}{named.registry.kind} {named.entry.name}": fingerprint
+        for named in bound_objects(*values.values())
+        for prefix, fingerprint in (("", named.fingerprint), ("configuration of the ", named.configuration))
+        if fingerprint
+    }
 
 
 class ObjectNames:
     """Assigns names to the Python objects, such as models or datasets, that one library call passes as settings.
 
+    Args:
+      legacy: whether the call resumes a run of the revision 0, which reads DataLoaders as it did at its start.
+
     Attributes:
       objects: the objects that have been named.
+      unclear_batch_size: why the DataLoaders of the dataset imply no batch size; empty unless they conflict.
       implied: settings that follow from the objects, such as the number of `devices` of a graph.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, legacy: bool = False) -> None:
+        self._legacy, self.unclear_batch_size = legacy, ""
         self.objects: list[NamedObject] = []
         self.implied: dict[str, Any] = {}
         self._specs: dict[tuple[str, int], str] = {}
+        self._reserved: set[str] = set()
 
     def name(self, setting: str, value: Any) -> Any:
         """Return the specification that stands for a Python object in a setting; return a plain value unchanged.
@@ -95,7 +125,7 @@ class ObjectNames:
         kind = "models" if kind == "proxy" else "schedule" if kind.endswith("_schedule") else kind
         namers: dict[str, Callable[[Any], str]] = {
             "dataset": self._name_dataset,
-            "reference_dataset": functools.partial(self._name_dataset, private=False),
+            "reference_dataset": functools.partial(self._name_dataset, private=False, reference=True),
             "extra_test": functools.partial(self._name_dataset, private=False),
             "models": self._name_model,
             "optimizer": self._name_optimizer,
@@ -118,6 +148,8 @@ class ObjectNames:
 
         With a list, the `devices` are divided evenly among the models.
         """
+        if isinstance(models, Mapping | list | tuple):  # a class `mlp` must not stand for the name "mlp" beside it
+            self._reserved = {model for model in models if type(model) is str}
         if isinstance(models, Mapping):
             return BoundSpec("+".join(f"{self.name('models', m)}:{count}" for m, count in models.items()), self.objects)
         if not isinstance(models, list | tuple):
@@ -131,7 +163,7 @@ class ObjectNames:
         for place, model in enumerate(models):
             if is_torch(model) and not isinstance(model, type):  # copies of one module are one architecture
                 with torch_state():
-                    model = modules.setdefault(fingerprint_code(model), model)
+                    model = modules.setdefault(fingerprint_configuration(model), model)
             name, count = self.name("models", model), devices // len(models) + (place < devices % len(models))
             if groups and groups[-1][0] == name:
                 groups[-1][1] += count
@@ -141,21 +173,23 @@ class ObjectNames:
 
     def _free_name(self, name: str) -> str:
         stem = re.sub(r"\W", "", name)
-        names = {named.entry.name for named in self.objects}
+        names = {named.entry.name for named in self.objects} | self._reserved
         return next(name for name in (stem, *(f"{stem}_{n}" for n in range(2, len(names) + 2))) if name not in names)
 
     def _add(self, registry: Registry, entry: Entry, code: Any) -> str:
         with torch_state():  # the conversion in another thread may have replaced a module's parameters
-            self.objects.append(NamedObject(registry, entry, digest_code(code), fingerprint_code(code)))
+            self.objects.append(NamedObject(registry, entry, digest_code(code), *_fingerprints(code)))
         return entry.name
 
     def _imply(self, setting: str, value: Any) -> None:
         if self.implied.setdefault(setting, value) != value:
             raise InputError(f"the data and graphs imply both {setting}={self.implied[setting]} and {setting}={value}")
 
-    def _name_dataset(self, data: Any, private: bool = True) -> str:
+    def _name_dataset(self, data: Any, private: bool = True, reference: bool = False) -> str:
         with torch_state():
-            wrapped = wrap_dataset(data, self._free_name)
+            wrapped = wrap_dataset(data, self._free_name, reference=reference, legacy=self._legacy)
+        if private:
+            self.unclear_batch_size = self.unclear_batch_size or wrapped.unclear_batch_size
         for setting, value in wrapped.implied.items() if private else ():
             self._imply(setting, value)
         self.objects.append(NamedObject(DATASETS, wrapped.entry, wrapped.digest))

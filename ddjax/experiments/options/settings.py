@@ -26,6 +26,7 @@ from ddjax.mixing import ATTACKS, COMPRESSORS, MIXERS
 from ddjax.models import ACTIVATIONS, ADAPTERS, MODELS
 from ddjax.networks import MIXING_WEIGHTS, TOPOLOGIES
 from ddjax.phrases import install_hint
+from ddjax.registry import bound_objects
 from ddjax.schedules import SCHEDULES
 from ddjax.simulation import SELECTIONS
 
@@ -903,6 +904,17 @@ class Settings:
             if name not in values:
                 raise AttributeError(f"'Settings' object has no attribute {name!r}", name=name, obj=self)
             return values[name]
+
+    def __eq__(self, settings: object) -> bool:
+        """Compare all fields; a Python object differs from a registered component of the same name."""
+
+        def identify(value: Any) -> tuple:
+            return value, {named.digest for named in bound_objects(value) if named.digest}
+
+        return type(settings) is type(self) and all(
+            identify(getattr(self, field.name)) == identify(getattr(settings, field.name))
+            for field in dataclasses.fields(self)
+        )
 
     def builtin(self, name: str) -> Any:
         """Return a built-in setting's value, or its default if a user has added a setting with the same name."""

@@ -21,7 +21,7 @@ from ddjax.experiments.construction.inputs import read_options
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.options.extensions import INCLUDING, include_digests
-from ddjax.experiments.options.objects import ObjectNames, bind_registered
+from ddjax.experiments.options.objects import ObjectNames, bind_registered, code_fingerprints
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
@@ -91,8 +91,11 @@ class TrainedRun:
         for named in () if contents else objects:
             if (name := named.entry.name) not in recorded:
                 raise InputError(f"the run has no model {name!r}; its models are {self._flags['models']}")
-            fingerprint = self._config.get("code", {}).get(f"model {name}", named.fingerprint)
-            if (named.digest, named.fingerprint) != (recorded[name], fingerprint):
+            present = code_fingerprints({"models": BoundSpec(name, [named])})
+            if named.digest != recorded[name] or any(
+                self._config.get("code", {}).get(key, fingerprint) != fingerprint
+                for key, fingerprint in present.items()
+            ):
                 say(f"the code of {name} differs from the code with which the run was trained")
         of_features = self._metadata["inputs"].get("feature_extractor", {}).get("include", "").split(",")
         with INCLUDING:

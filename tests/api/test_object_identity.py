@@ -1,0 +1,126 @@
+"""The objects in settings keep their meaning in a pickle, and stored results notice when they change."""
+
+import copy
+import dataclasses
+import json
+import pickle
+import sys
+import threading
+import types
+
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import ddjax
+from ddjax.experiments import Settings
+from ddjax.experiments.options.objects import bind_components, code_fingerprints
+from ddjax.learning import OPTIMIZERS
+from ddjax.models import MODELS
+from ddjax.models.modules import module_entry
+
+X, Y = np.random.default_rng(0).random((40, 4), "f"), np.arange(40) % 2
+
+
+def mlp(rngs):
+    return nnx.Linear(4, 2, rngs=rngs)
+
+
+def repickle(value):
+    return pickle.loads(pickle.dumps(value))
+
+
+@pytest.mark.parametrize("duplicate", [repickle, copy.copy, copy.deepcopy])
+def test_settings_keep_their_objects(duplicate):
+    settings = Settings(models=mlp, dataset=(X, Y))
+    restored = duplicate(settings)
+    assert restored == settings != dataclasses.replace(settings, models="mlp")
+    assert MODELS[duplicate(settings.models)].source.source is mlp
+    np.testing.assert_equal(*(ddjax.load_dataset(data).x_train for data in (restored.dataset, (X, Y))))
+
+
+def test_a_pickle_keeps_local_functions_or_refuses(monkeypatch):
+    pytest.importorskip("cloudpickle")
+    settings = Settings(optimizer=optax.sgd(0.5))
+    optimizer = OPTIMIZERS[repickle(settings).optimizer].build(0)
+    assert optimizer.update(2.0, optimizer.init(0.0))[0] == -1
+    with pytest.raises(ddjax.InputError, match=r"model 'lambda' cannot be pickled.*lock"):
+        pickle.dumps(Settings(models=lambda rngs, lock=threading.Lock(): mlp(rngs)))  # noqa: B008
+    monkeypatch.setitem(sys.modules, "cloudpickle", None)
+    with pytest.raises(ddjax.InputError, match="install cloudpickle"):
+        pickle.dumps(settings)
+
+
+def test_a_registered_component_does_not_come_back_as_the_builtin_one():
+    with MODELS.lend(entry := module_entry(mlp)):
+        restored = repickle(bind_components(Settings(models="mlp")))
+        assert MODELS[bind_components(restored).models] is entry
+    with pytest.raises(ddjax.InputError, match="user's model 'mlp', which this process has not registered"):
+        bind_components(restored)
+
+
+def test_a_function_does_not_replace_the_name_beside_it():
+    assert Settings(models=[mlp, "mlp"], devices=2).models == "mlp_2:1+mlp:1"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Slots:
+    width: object
+
+
+@dataclasses.dataclass
+class ModelConfig:
+    width: int
+    rounds: int = 1
+
+
+class Computed:
+    def __init__(self, hidden):
+        self._hidden = hidden
+
+    @property
+    def size(self):
+        return self._hidden
+
+
+def hashes(config, read):
+    return code_fingerprints(Settings(models=lambda: read(config)).values())
+
+
+@pytest.mark.parametrize(
+    ("make", "read"),
+    [
+        (Slots, lambda config: config.width),
+        (lambda width: ModelConfig(Slots(width)), lambda config: config.width.width),
+        (ModelConfig, lambda config: dataclasses.asdict(config)),
+        (ModelConfig, lambda config: config.__dict__),
+        (lambda width: types.SimpleNamespace(width=width), lambda config: vars(config)),
+        (lambda width: types.SimpleNamespace(size_1=width), lambda config, n=1: getattr(config, f"size_{n}")),
+        (dataclasses.make_dataclass("Made", ["width"]), lambda config: config.width),
+        (Computed, lambda config: config.size),
+    ],
+)
+def test_a_changed_field_changes_the_hashes(make, read):
+    assert hashes(make(3), read) == hashes(make(3), read) != hashes(make(4), read)
+
+
+def test_a_field_that_no_code_reads_may_change():
+    assert hashes(ModelConfig(3, 1), read := lambda config: config.width) == hashes(ModelConfig(3, 2), read)
+
+
+@pytest.mark.slow
+def test_a_sweep_notices_a_changed_slot_and_continues_released_runs(tmp_path):
+    def sweep(config):
+        ddjax.sweep(
+            models=lambda rngs: nnx.Linear(4, 2, use_bias=config.width, rngs=rngs), dataset=(X, Y), algorithm="local",
+            devices=2, rounds=1, output_dir=tmp_path, verbose=False,
+        )  # fmt: skip
+
+    sweep(Slots(True))
+    with pytest.raises(ddjax.InputError, match=r"configuration of the model lambda.* has changed"):
+        sweep(Slots(False))
+    config = json.loads((path := next(tmp_path.glob("cells/*/config.json"))).read_text())
+    del config["revision"], config["code"]["configuration of the model lambda"]
+    path.write_text(json.dumps(config))
+    sweep(Slots(True))
