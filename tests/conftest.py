@@ -11,6 +11,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from importlib.metadata import version
+from pathlib import Path
 from unittest import mock
 
 # Tests compile much and compute little, so less optimized programs are faster overall.
@@ -47,6 +48,27 @@ _SHARED = {"deadline": None, "suppress_health_check": list(hypothesis.HealthChec
 hypothesis.settings.register_profile("ci", max_examples=60, derandomize=True, **_SHARED)
 hypothesis.settings.register_profile("full", max_examples=2500, **_SHARED)
 hypothesis.settings.load_profile("ci")
+
+
+# With this variable, a second call of pytest leaves out the tests that have passed in the first.
+_PASSED = Path(os.environ["DDJAX_PASSED_TESTS"]) if "DDJAX_PASSED_TESTS" in os.environ else None
+_passed = []
+
+
+def pytest_collection_modifyitems(items):
+    if _PASSED and _PASSED.exists():
+        done = set(_PASSED.read_text().splitlines())
+        items[:] = [item for item in items if item.nodeid not in done]
+
+
+def pytest_runtest_logreport(report):
+    if report.when == "call" and report.passed:
+        _passed.append(report.nodeid)
+
+
+def pytest_sessionfinish():
+    if _PASSED and "PYTEST_XDIST_WORKER" not in os.environ:
+        _PASSED.write_text("\n".join(_passed))
 
 
 @pytest.fixture

@@ -62,7 +62,7 @@ NEEDS = {
     **{name: {"dataset": "synthetic_regression"} for name in ("co_regularization", "corlsr")},
     **{name: {"models": _SMALL} for name in ("fedbn", "ffa_lora", "fedsa_lora")},
     **{name: {"models": "mlp_4"} for name in ("fedper", "fedrep", "deprl", "lg_fedavg", "fedgh", "moon")},
-    **{name: {"models": "mlp_4"} for name in ("fedproto", "fedtgp")},
+    **{name: {"models": "mlp_4"} for name in ("fedproto", "fedtgp", "feddf")},
     "relaysgd": {"topology": "path"},
     "idkd": {"homogenize_after": 1},
     "dynamic_averaging": {"check_every": 1},
@@ -99,7 +99,7 @@ VARIATIONS = {
     "compressor": ("uint8", {}),
     "parameter_compressor": ("uint8", {"parameters_every": 1}),
     "choco_step_size": (0.25, {"mixing": "choco"}),
-    "head": ("hidden_1", {"models": "mlp_4_4"}),
+    "head": ("norm", {"models": _SMALL}),
     "client_selection": ("examples", {"participation": 0.5}),
     "server_optimizer": ("adam", {}),
     "server_epsilon": (0.5, {"server_optimizer": "adam"}),
@@ -122,7 +122,7 @@ VARIATIONS = {
     "client_epsilon": (8.0, {}),
     "delta": (1e-3, {"client_epsilon": 8.0}),
     "metrics": ("f1_macro", {}),
-    "mixing_product": ("gather", {}),
+    "mixing_product": ("gather", {"mixing_product": "dense"}),
     "precision": ("float64", {}),
     "weights": (str(FILES / "linear.safetensors"), {}),
     "rounds": (6, {"learning_rate_schedule": "cosine"}),
@@ -276,6 +276,8 @@ def describe_run(experiment):
         scores = _describe_program(simulation._measure._jitted.trace(state, *inputs, None).jaxpr, (state, *inputs))
     yield "initialization", start
     yield "evaluation", scores
+    if "start" in experiment.algorithm.extras:  # a step on the host, which has no program
+        yield "start", jax.tree.map(_describe_array, simulation.init(key))
 
 
 def find_difference(first, second):

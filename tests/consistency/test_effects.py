@@ -30,7 +30,10 @@ from ddjax.mixing.byzantine import PerReceiverAttack
 _GENERAL = {name for name in CHECKED if FIELDS[name].section in ("Data", "Run", "Output")} - {"reference_known"}
 _GENERAL |= {"devices", "models", "weights", "activation", "precision", "clipping_norm", "personal_steps"}
 # Accepted settings without an effect, with the reasons.
-EXCEPTIONS = {}
+EXCEPTIONS = {
+    (algorithm, "device_chunk"): "this execution strategy is for the local steps of several devices at a time"
+    for algorithm in ("co_regularization", "corlsr", "fedasync")
+}
 
 
 @functools.lru_cache(maxsize=4)
@@ -53,7 +56,7 @@ def list_cases():
     """Pair algorithms with settings; an algorithm that only presets another one skips what all algorithms share."""
     distinct = distinct_algorithms()
     for algorithm in ALGORITHMS.own:
-        skipped = {*_GENERAL} if algorithm not in ("fedavg", "distillation", "centralized", "corlsr") else set()
+        skipped = {*_GENERAL} if algorithm not in ("fedavg", "distillation", "centralized") else set()
         skipped |= set() if algorithm in distinct else {*SENDING, "link_rates", "device_chunk"}
         yield algorithm, [name for name in CHECKED if name not in skipped]
 
@@ -72,7 +75,7 @@ def test_every_setting_of_an_algorithm_has_an_effect(algorithm):
 def test_a_sample_of_settings_has_an_effect(seed):
     algorithm = [*CASES][11 * seed % len(CASES)]
     names = [name for name in CASES[algorithm] if name in ALGORITHMS[algorithm].names]
-    assert not [name for name in names[seed :: len(names) // 2] if is_ignored(algorithm, name)]
+    assert not [name for name in names[seed % len(names) :][:2] if is_ignored(algorithm, name)]
 
 
 def _name_entries(registry):

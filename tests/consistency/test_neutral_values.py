@@ -38,7 +38,7 @@ NEUTRAL = {
     "device_chunk": {"device_chunk": 2},
 }
 # Algorithm and setting → why the value above is not neutral there.
-EXCEPTIONS = {}
+EXCEPTIONS = {("dual_distillation", "mixing"): "its duals leak under every robust rule, which need not keep the mean"}
 
 
 def measure(keywords):
@@ -89,7 +89,7 @@ def test_neutral_values_change_nothing(algorithm):
 @pytest.mark.slow
 def test_the_check_finds_the_faults_of_revision_0(monkeypatch):
     monkeypatch.setattr(factory, "find_revision", lambda settings: 0)
-    assert "seconds_phones" in find_faults("ditto", {"deadline": NEUTRAL["deadline"]})["deadline"]
+    assert "joules_phones" in find_faults("ditto", {"deadline": NEUTRAL["deadline"]})["deadline"]
     assert "loss" in find_faults("qffl", {"optimizer": NEUTRAL["optimizer"]})["optimizer"]
     assert find_faults("fedavg", {"mixing": NEUTRAL["mixing"]}, **_CLIPPED)
     assert depends_on_the_initial_rate("apfl")

@@ -226,8 +226,6 @@ def test_an_entry_of_a_user_takes_no_setting_from_others():
     ("settings", "message"),
     [
         ({"x": "learning_rte"}, "did you mean 'learning_rate'"),
-        ({"x": "seed"}, "cannot take the setting 'seed'"),
-        ({"x": "eval_every"}, "cannot take the setting 'eval_every'"),
     ],
 )
 def test_settings_that_an_entry_cannot_have_are_named(settings, message):

@@ -234,9 +234,7 @@ def destabilizing_settings(settings: Settings) -> list[str]:
 def describe_setting_users(name: str) -> str:
     """Return the algorithms and flag values that use the setting `name`, as text for help and error messages."""
     if name in _DEPENDENT:
-        return " and ".join(f"--{user}" for user in _DEPENDENT[name]) + ", if it is adaptive" * (
-            name == "server_epsilon"
-        )
+        return " and ".join(f"--{user}" for user in _DEPENDENT[name])
     names = [entry.name for entry in ALGORITHMS.entries() if name in entry.names and name not in entry.fixed]
     for setting, registry in _CHOOSING.items():
         names += [f"--{setting}={entry.name}" for entry in registry.entries() if name in entry.names]
