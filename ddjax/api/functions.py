@@ -229,7 +229,10 @@ def report(*results: Any, x: str = "", target_accuracy: float | Sequence[float] 
         raise InputError("ddjax.report needs results: what ddjax.sweep or ddjax.train returned, or their folders")
     targets = ",".join(map(str, target_accuracy if isinstance(target_accuracy, list | tuple) else [target_accuracy]))
     with errors_in_keywords():
-        return Report(read_sweeps(sources), stored_name(x), Settings(target_accuracy=targets).target_accuracies())
+        runs = read_sweeps(sources)
+        for warning in runs.warnings:
+            _warn(warning)
+        return Report(runs, stored_name(x), Settings(target_accuracy=targets).target_accuracies())
 
 
 def _document_keywords(function: Any, settings: Mapping[str, Field]) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from ddjax.cli import sweep
 from ddjax.cli.flags import CommandLine, parse_command_line, run_with_flags
-from ddjax.commands import command_invocation
+from ddjax.commands import command_invocation, message_prefix
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.formatting.units import format_number
@@ -24,7 +24,7 @@ from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files
 from ddjax.experiments.sweeps import plan, selection
-from ddjax.experiments.sweeps.course import plan_from_command_line
+from ddjax.experiments.sweeps.course import plan_from_command_line, read_stored_runs
 from ddjax.experiments.sweeps.plan import LISTED, SweepRun, SweepSettings
 from ddjax.experiments.sweeps.recommendation import (
     Limits,
@@ -102,15 +102,26 @@ def run_advise(command_line: CommandLine) -> int:
         field.check(getattr(limits, name))
     line = add_search_defaults(command_line)
     execution.configure_jax(Settings(host_devices=line.values["host_devices"]))
-    runs, metric = adapt_to_task(plan_from_command_line(line, line.take(SweepSettings)), command_line.present)
+    settings = line.take(SweepSettings, select="accuracy_mean@validation", select_megabytes="inf")
+    runs = plan_from_command_line(
+        line,
+        settings,
+        warn=lambda text: print(f"{message_prefix('advise')}: {text}", file=sys.stderr),
+        stored=functools.partial(read_stored_runs, settings),
+    )
+    # A folder may have runs of algorithms that cannot apply the privacy or the attack; they are never recommended.
+    eligible = {run.settings.algorithm for run in plan_from_command_line(line, settings, warn=lambda text: None)}
+    runs, metric = adapt_to_task(runs, command_line.present)
     if flags := format_assumed_flags(runs, metric, limits, command_line.present):
         print(f"assumed by default: {flags}", flush=True)
     runs, seconds = fit_rounds_to_limits(runs, limits, say=functools.partial(print, flush=True))
-    settings = line.take(SweepSettings, select=f"{metric}_mean@validation", select_megabytes="inf")
+    settings = dataclasses.replace(settings, select=f"{metric}_mean@validation")
     column = plan.selection_column(settings, runs)
     print(describe_search(runs, settings, seconds), flush=True)
     selected = sweep.select(runs, column, line, settings)
     answers = collect_answers(selected.path, selected.choices, selected.tested, selection.seeds_of(runs), metric)
+    if not (answers := [answer for answer in answers if answer.settings.algorithm in eligible]):
+        raise InputError(f"no run of {', '.join(sorted(eligible))} finished; see failures.csv in {selected.path}")
     answers, verdict = rank_answers(answers, metric)
     for answer in answers:
         print(answer.text)

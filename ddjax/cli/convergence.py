@@ -33,7 +33,12 @@ def plan_study_runs(command_line: CommandLine) -> list[SweepRun]:
     Omitted flags take the defaults of `ddjax convergence`, which differ from those of `ddjax sweep`.
     """
     lists = DEFAULTS | {name: command_line.values[name] for name in LISTED if name in command_line.present}
-    cells = plan.plan_runs(lists, shared_settings(command_line.values), command_line.take(SweepSettings))
+    cells = plan.plan_runs(
+        lists,
+        shared_settings(command_line.values),
+        command_line.take(SweepSettings),
+        warn=lambda text: print(f"{message_prefix('convergence')}: {text}", file=sys.stderr),
+    )
     for cell in cells:
         check_algorithm(cell.settings.algorithm)
     return cells

@@ -26,6 +26,7 @@ from ddjax.experiments.options.resolution import (
     describe_replaced_zeros,
     drop_unused_settings,
     pin_added_settings,
+    unmet_conditions,
     unused_settings,
 )
 from ddjax.experiments.options.settings import Settings
@@ -119,7 +120,11 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
         settings = apply_recommended(settings, request.present)
     idle = unused_settings(settings, request.inherited)
     settings = drop_unused_settings(settings, idle)
+    unmet = unmet_conditions(settings)
     with recorded_models(restore_saved_settings(settings, request.present - {*idle})) as settings:
+        for name in unmet:
+            if not getattr(settings, name):  # the stored run, which takes precedence over a flag file, lacks it
+                caller.warn(f"{settings.algorithm} cannot apply --{name}; the run continues without it, as it began")
         settings.check()
         settings = pin_added_settings(bind_components(settings))  # a resumed run may name further components
         stores = caller.own_process or settings.output_dir

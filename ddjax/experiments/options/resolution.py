@@ -12,6 +12,7 @@ from ddjax.algorithms.registry import TRAINING, AlgorithmEntry, default_server_l
 from ddjax.data import DATASETS, PARTITIONS, find_dataset
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.experiments.options.conditions import BINDING, escapes_condition
 from ddjax.experiments.options.fields import ADDED_SECTION, ADDED_SETTINGS, Field, Role, builtin_fields, setting_fields
 from ddjax.experiments.options.measurements import measurement_conflicts
 from ddjax.experiments.options.settings import Settings
@@ -215,10 +216,19 @@ def unused_settings(settings: Settings, names: Collection[str]) -> list[str]:
     return [name for name in setting_fields(Settings) if name in names and name not in used]
 
 
+def unmet_conditions(settings: Settings) -> list[str]:
+    """Return the settings of privacy and attacks that are given, but that the algorithm cannot apply."""
+    names = [name for name in BINDING if escapes_condition(settings.algorithm, name, settings.builtin(name))]
+    return unused_settings(settings, names) if names else []
+
+
 def drop_unused_settings(settings: Settings, names: Collection[str]) -> Settings:
-    """Reset each setting in `names` to its default if it has no effect on the run."""
-    fields = setting_fields(Settings)
-    return dataclasses.replace(settings, **{name: fields[name].default for name in unused_settings(settings, names)})
+    """Reset each setting in `names` to its default if it has no effect on the run.
+
+    Settings of privacy and attacks that the algorithm cannot apply stay, so that `check_settings` refuses them.
+    """
+    fields, dropped = setting_fields(Settings), {*unused_settings(settings, names)} - {*unmet_conditions(settings)}
+    return dataclasses.replace(settings, **{name: fields[name].default for name in dropped})
 
 
 def destabilizing_settings(settings: Settings) -> list[str]:

@@ -132,6 +132,8 @@ def _pair_with_local(sweep: Sweep, runs: pd.DataFrame) -> dict[str, Pair]:
     pairs = {}
     for run, values in flags.drop(local.index).iterrows():
         agree = ((local == values) | (local == "") | (values == "")).all(axis=1)
+        if "epsilon" in local:  # a blank is no wildcard here, but stands for training without DP-SGD
+            agree &= local["epsilon"] == values["epsilon"]
         match = next(iter(local.index[agree]), None)
         if match and len(scores[match]) == len(scores[run]):  # centralized training has one model for all devices
             folders = sweep.folders[match], sweep.folders[str(run)]

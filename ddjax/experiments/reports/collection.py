@@ -16,7 +16,15 @@ from ddjax.experiments.figures.line_figure import Panel, draw_figure, draw_panel
 from ddjax.experiments.formatting.titles import value_title
 from ddjax.experiments.reports.alone import compare_with_local
 from ddjax.experiments.reports.comparison import Comparison, compare_runs
-from ddjax.experiments.reports.curves import Curves, add_bytes_to_target, find_curves, pick_target, summarize_seeds
+from ddjax.experiments.reports.curves import (
+    Curves,
+    add_bytes_to_target,
+    find_curves,
+    mark_missing_conditions,
+    pick_target,
+    summarize_seeds,
+)
+from ddjax.experiments.reports.labels import setting_title
 from ddjax.experiments.reports.measures import report_measures
 from ddjax.experiments.reports.networks import draw_graphs
 from ddjax.experiments.reports.page import MARK, render_page
@@ -37,7 +45,7 @@ class Report:
         `target_accuracy` of the runs.
 
     Attributes:
-      note: a warning about how to read the results; usually empty.
+      note: warnings about how to read the results; usually empty.
 
     Raises:
       InputError: `x` or the targets do not apply to the runs.
@@ -50,13 +58,14 @@ class Report:
                 "out"
             )
         self._sweep = sweep = sweep._replace(targets=list(target_accuracies) or sweep.targets)
-        curves = find_curves(sweep, x)
+        curves = mark_missing_conditions(sweep, find_curves(sweep, x))
         self._picks_target = not sweep.targets and sweep.metric == "accuracy"
         self._goals = pick_target(curves.cells) if self._picks_target else sweep.targets
         self._curves, self._against_local = compare_with_local(sweep, add_bytes_to_target(sweep, curves, self._goals))
         columns = [*report_measures(sweep.metric), *["devices_harmed"] * bool(self._against_local), "megabytes"]
         self._summary = summarize_seeds(self._curves.cells, [*columns, *(f"to {goal:g}" for goal in self._goals)])
-        self.note = _shrinking_data_note(sweep, self._curves)
+        sentences = [f"{text[0].upper()}{text[1:]}." for text in sweep.warnings]
+        self.note = " ".join(filter(None, [*sentences, _shrinking_data_note(sweep, self._curves)]))
 
     def __repr__(self) -> str:
         counts = ", ".join(f"{count} {status}" for status, count in self._sweep.cells["status"].value_counts().items())
@@ -175,7 +184,7 @@ class Report:
             for panel in report._panels:
                 stem, _, condition = panel.name.partition("-")
                 if name in (stem, panel.name):
-                    title = value_title(*condition.split("=")) if condition else ""
+                    title = setting_title(cells, *condition.split("=")) if condition else ""
                     panels[", ".join(filter(None, (dataset, title)))] = panel, report._curves.labels
         if not panels:
             raise unknown_name_error("figure", name, {panel.name.partition("-")[0] for panel in self._panels})

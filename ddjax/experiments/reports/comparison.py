@@ -1,8 +1,9 @@
 """The main table of a paper: algorithms in rows, conditions in columns, and the mean and spread over seeds in cells."""
 
+import functools
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -10,18 +11,22 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.formatting.titles import value_title
+from ddjax.experiments.formatting.titles import algorithm_title
+from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, escapes_condition, is_immune, is_in_force
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, setting_fields, stored_name
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.reports.curves import Curves, is_determined_by
+from ddjax.experiments.reports.curves import Curves, is_determined_by, must_be_stated
+from ddjax.experiments.reports.labels import LEVELS, privacy_in_force, setting_title, values_as_run
 from ddjax.experiments.reports.measures import report_measures
-from ddjax.experiments.reports.read import Sweep
+from ddjax.experiments.reports.read import VERSION, Sweep
 from ddjax.experiments.reports.tables import Table, escape_latex
 from ddjax.experiments.sweeps.statistics import confidence_interval
 from ddjax.phrases import format_count
 
 _SPREADS = {"std": "standard deviation", "ci": "half-width of the 95 % t-interval"}
 _CONDITIONS = [name for name, field in setting_fields(Settings).items() if field.section in ("Data", "Privacy")]
+# Settings in which a blank stands for a value of its own, so that such a run is not repeated under other values.
+_NEVER_REPEATED = {*ABSENT, "clock", "partition", "feature_shift", "augment", "proxy", "adapters", "weights"}
 _HIGHER_IS_BETTER = re.compile(r"(?!.*_std$).*(accuracy|f1|auc|r2)")
 _COLUMN_WIDTH = 52  # characters that fit into one column of a two-column page
 
@@ -133,16 +138,19 @@ def compare_runs(
         raise unknown_name_error("spread", spread, _SPREADS)
     if decimals is not None and not 0 <= decimals <= 12:
         raise InputError(f"decimals must lie between 0 and 12, got {decimals}")
-    values, quantity, sign = _measure_runs(sweep, metric, target)
+    values, measured, quantity, sign = _measure_runs(sweep, metric, target)
     runs = curves.cells[sweep.names].assign(status=curves.cells["status"], value=values)
+    runs["lacking"] = (runs["status"] == "done") & ~runs.index.isin(measured)
     row_names, column_names = _choose_axes(
         sweep, curves, _parse_names(sweep, rows), None if columns is None else _parse_names(sweep, columns)
     )
     runs["row"] = _title_rows(runs, row_names)
-    cells = []
-    for column, members in _split_columns(runs, column_names, quantity):
+    cells, lacking = [], set()
+    for column, members in _split_columns(sweep, runs, column_names, quantity):
         groups = dict(list(members.groupby("row", sort=False)))
-        best = _find_best({row: sign * group.set_index("seed")["value"] for row, group in groups.items()})
+        lacking |= {(row, column) for row, group in groups.items() if group["lacking"].any()}
+        rivals = {row: group for row, group in groups.items() if (row, column) not in lacking}
+        best = _find_best({row: sign * group.set_index("seed")["value"] for row, group in rivals.items()})
         for row, group in groups.items():
             done = group.loc[group["status"] == "done", "value"].to_numpy(float)
             mean, half = confidence_interval(done)
@@ -155,17 +163,32 @@ def compare_runs(
         typical = numbers["mean"].abs().median()
         decimals = 1 if "(%)" in quantity else max(0, 2 - math.floor(math.log10(typical))) if typical > 0 else 0
     texts = {(cell["row"], cell["column"]): _format_cell(cell, decimals) for cell in cells}
+    missed = {key for key, text in texts.items() if text == "–"} - lacking
+    reason = "had no such clock" if quantity.startswith("Simulated") else "lack this metric"
+    marks = ["A dash means that some run missed the target."] * bool(missed)
+    if lacking:
+        texts |= dict.fromkeys(lacking, "n/a" if missed else "–")
+        marks.append(f"{'n/a' if missed else 'A dash'} means that the runs {reason}.")
     index, headings = runs["row"].unique(), list(dict.fromkeys(numbers["column"]))
     table = pd.DataFrame(
         [[texts.get((row, column), "not run") for column in headings] for row in index],
-        pd.Index(index, name=", ".join(name.replace("_", " ") for name in row_names).capitalize()),
-        pd.MultiIndex.from_tuples(headings) if len(column_names) > 1 else [column for (column,) in headings],
+        pd.Index(
+            index,
+            name=", ".join(ESTABLISHED_NAMES.get(name, name) for name in row_names).replace("_", " ").capitalize(),
+        ),
+        pd.MultiIndex.from_tuples(headings) if len(headings[0]) > 1 else [column for (column,) in headings],
     )
-    return Comparison(numbers, table, _write_caption(sweep, numbers, quantity, spread))
+    conditions = _describe_conditions(sweep, runs, [*row_names, *column_names])
+    return Comparison(numbers, table, " ".join([_write_caption(sweep, numbers, quantity, spread), *marks, *conditions]))
 
 
-def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.Series, str, int]:
-    """Return each run's value of a metric, the name of this quantity, and 1 if higher values are better, else −1."""
+def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.Series, pd.Index, str, int]:
+    """Measure a metric for each run.
+
+    Returns:
+      The values; the runs that recorded the metric, among which only those that missed the target have no value; the
+      name of the quantity; and 1 if higher values are better, else −1.
+    """
     times = [name for name in simulated_cost_labels(sweep.evaluations) if name.startswith("seconds_")]
     costs = {"rounds": ("round", "Rounds"), "bytes": ("megabytes", "MB per device")}
     costs |= {name: (name, f"Simulated seconds on {name.removeprefix('seconds_')}") for name in times}
@@ -176,10 +199,11 @@ def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.S
         raise InputError("a target is an accuracy in (0, 1], and needs the metric rounds, bytes or time")
     if metric in costs:
         (column, name), rows = costs[metric], sweep.evaluations
+        measured = pd.Index(rows.loc[rows[column].notna(), "cell"].unique())
         if (target := max(sweep.targets, default=None) if target is None else target) is None:
-            return rows.groupby("cell")[column].last(), f"{name} of the whole run", -1
+            return rows.groupby("cell")[column].last(), measured, f"{name} of the whole run", -1
         first = rows[rows["accuracy"] >= target].groupby("cell")[column].first()
-        return first, f"{name} until the {sweep.measured} first reaches {100 * target:g} %", -1
+        return first, measured, f"{name} until the {sweep.measured} first reaches {100 * target:g} %", -1
     measures = report_measures(sweep.metric, sweep.measured)
     column = measures[metric].column if metric in measures else metric or f"{sweep.metric}_mean"
     available = [name for name in sweep.evaluations if name != "cell" and sweep.evaluations[name].notna().any()]
@@ -188,7 +212,8 @@ def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.S
     name = next((measure.label for measure in measures.values() if measure.column == column), column.replace("_", " "))
     name, percent = name.removeprefix("mean "), "accuracy" in column or column == "attack_success_rate"
     quantity = f"{name[:1].upper()}{name[1:]}{' (%)' * percent} after the last round"
-    return sweep.cells[column] * (100 if percent else 1), quantity, 1 if _HIGHER_IS_BETTER.match(column) else -1
+    values = sweep.cells[column] * (100 if percent else 1)
+    return values, values.dropna().index, quantity, 1 if _HIGHER_IS_BETTER.match(column) else -1
 
 
 def _parse_names(sweep: Sweep, names: str | Sequence[str]) -> list[str]:
@@ -206,12 +231,15 @@ def _choose_axes(
     """Complete the settings of rows and columns, so that the runs of a cell differ only in their seed."""
     runs = curves.cells
     if columns is None:
-        varying = [name for name in dict.fromkeys((*_CONDITIONS, curves.x)) if name in (*curves.naming, curves.x)]
+        varying = [
+            name for name in dict.fromkeys((VERSION, *_CONDITIONS, curves.x)) if name in (*curves.naming, curves.x)
+        ]
         columns = [name for name in varying if name and name not in rows and name not in sweep.picked]
         columns += ["algorithm"] * bool(rows and "algorithm" not in rows and runs["algorithm"].nunique() > 1)
     rows = [name for name in rows or ["algorithm"] if name not in columns]
     for name in filter(None, (*curves.naming, curves.x)):
-        if not is_determined_by(runs, name, [*rows, *columns]):
+        stated = name not in (*rows, *columns) and must_be_stated(sweep.cells, name)
+        if stated or not is_determined_by(runs, name, [*rows, *columns]):
             rows.append(name)
     if (twins := runs.duplicated([*rows, *columns, "seed"])).any():
         raise InputError(
@@ -222,31 +250,109 @@ def _choose_axes(
 
 def _title_values(runs: pd.DataFrame, name: str) -> dict[str, str]:
     """Map each value of a setting to its heading; values keep their full text if two would get the same heading."""
-    titles = {value: value_title(name, value, ESTABLISHED_NAMES.get(name, "")) for value in runs[name].unique()}
+    values = dict.fromkeys([*runs[name], *values_as_run(runs, name)])
+    titles = {
+        value: value or "any version" if name == VERSION else setting_title(runs, name, value) for value in values
+    }
     return titles if len({*titles.values()}) == len(titles) else {value: value or "none" for value in titles}
 
 
+def _title_privacy(runs: pd.DataFrame, names: list[str]) -> pd.Series:
+    """Return one title per run for the settings of `PRIVACY` among `names`, so that `no privacy` means neither."""
+    titles = {name: _title_values(runs, name) for name in PRIVACY if name in names}
+    absent = ABSENT["epsilon"] if len(titles) > 1 else setting_title(runs, next(iter(titles)), "")
+    texts = [", ".join(titles[name][run[name]] for name in titles if run[name]) for run in runs.to_dict("records")]
+    return pd.Series([text or absent for text in texts], runs.index)
+
+
 def _title_rows(runs: pd.DataFrame, names: list[str]) -> list[str]:
-    titles = {name: _title_values(runs, name) for name in names}
-    labels = [", ".join(titles[name][run[name]] for name in names if run[name]) for run in runs.to_dict("records")]
-    return [label or "default" for label in labels]
+    """Return the title of each run's row; it omits settings that the run does not use, except privacy and attacks."""
+    parts, privacy = [], [name for name in names if name in PRIVACY]
+    for name in names:
+        if name in privacy:
+            parts += [_title_privacy(runs, names)] if name == privacy[0] else []
+            continue
+        # Without the algorithm, a row needs the value that ran.
+        values = runs[name] if "algorithm" in names else values_as_run(runs, name)
+        shown = values != ""
+        if name == "liars":
+            shown |= ~shown.groupby(runs["algorithm"]).transform("any") | ("algorithm" not in names)
+        parts.append(values.map(_title_values(runs, name)).where(shown, ""))
+    return [", ".join(filter(None, texts)) or "default" for _, *texts in zip(runs.index, *parts, strict=True)]
 
 
-def _split_columns(runs: pd.DataFrame, names: list[str], quantity: str) -> list[tuple[tuple[str, ...], pd.DataFrame]]:
-    """List the headings and the runs of each column; a row that does not use a setting repeats across its values."""
+def _split_columns(
+    sweep: Sweep, runs: pd.DataFrame, names: list[str], quantity: str
+) -> list[tuple[tuple[str, ...], pd.DataFrame]]:
+    """List the headings and the runs of each column.
+
+    A row that does not use a setting, such as the graph, repeats across its values. If the setting is a condition that
+    would have affected the row, such as privacy, the row instead stands under the value that it ran with.
+    """
     if not names:
         return [((quantity.removesuffix(" after the last round").partition(" until ")[0],), runs)]
     parts: list[tuple[tuple[str, ...], pd.DataFrame]] = [((), runs)]
+    privacy = [name for name in names if name in PRIVACY]
     for name in names:
-        titles, split = _title_values(runs, name), []
-        for heading, part in parts:
-            unused = (part[name] == "").groupby(part["row"]).transform("all")
-            values = list(part.loc[~unused, name].unique()) or [""]
-            if pd.to_numeric(pd.Series(values).replace("", "0"), errors="coerce").notna().all():
-                values.sort(key=lambda value: float(value or 0))
-            split += [((*heading, titles[value]), part[unused | (part[name] == value)]) for value in values]
-        parts = split
+        if name in privacy[1:]:
+            continue
+        if name in privacy:
+            titles = _title_privacy(runs, names)
+            order = runs[privacy[::-1]].replace("", "0").astype(float).sort_values(privacy[::-1]).index
+            parts = [
+                ((*heading, title), members)
+                for heading, part in parts
+                for title in titles[order].unique()
+                if len(members := part[titles[part.index] == title])
+            ]
+            continue
+        # The values on the x axis are numbers, such as 0.2 for flip:0.2.
+        specs = dict(zip(runs[name], sweep.cells.loc[runs.index, name], strict=True))
+        texts = _title_values(runs, name)
+        parts = [
+            ((*heading, texts[value]), members)
+            for heading, part in parts
+            for value, members in _split_by_setting(part, name, specs).items()
+        ]
     return parts
+
+
+def _split_by_setting(runs: pd.DataFrame, name: str, specs: Mapping[str, str]) -> dict[str, pd.DataFrame]:
+    """Return value → the runs that stand under this value of a setting; `specs` maps each value to its full text."""
+    ran, unused = values_as_run(runs, name), (runs[name] == "").groupby(runs["row"]).transform("all")
+    members, placed = {}, ~unused
+    for value in ran[~unused].unique():
+        spec, repeats = specs.get(value, value), unused
+        if name in _NEVER_REPEATED:
+            repeats = unused & runs["algorithm"].map(functools.partial(is_immune, name=name, value=spec))
+        if name == "liars" and not is_in_force(name, spec):
+            repeats = unused
+        members[value], placed = repeats | (ran == value), placed | repeats
+    members = {value: ran == value for value in ran[~placed].unique()} | members
+    values = [*members]
+    if pd.to_numeric(pd.Series(values).replace("", "0"), errors="coerce").notna().all():
+        values.sort(key=lambda value: float(value or 0))
+    return {value: runs[members[value]] for value in values}
+
+
+def _describe_conditions(sweep: Sweep, runs: pd.DataFrame, axes: list[str]) -> list[str]:
+    """Return sentences on the meaning of ε, and on rows that lack a condition which no heading of the table states."""
+    kinds = privacy_in_force(runs)
+    sentences = [f"ε is the {LEVELS[kinds[0]]} privacy guarantee."] if len(kinds) == 1 and kinds[0] in axes else []
+    for name in ABSENT:
+        if name in (*axes, *sweep.picked, *BINDING, "delta", "clipping_norm") or name not in runs:
+            continue
+        values, ran = {*sweep.cells[name]}, values_as_run(runs, name)
+        without = runs[(runs[name] == "") & (ran == str(getattr(Settings, name)))]
+        algorithms = [
+            algorithm_title(algorithm)
+            for algorithm in without["algorithm"].unique()
+            if algorithm not in {*runs.drop(without.index)["algorithm"]}
+            and any(escapes_condition(algorithm, name, value) for value in values)
+        ]
+        if algorithms:
+            sentences.append(f"{', '.join(algorithms)} ran with {ABSENT[name]}.")
+    return sentences
 
 
 def _find_best(scores: dict[Any, pd.Series]) -> Any:
@@ -285,9 +391,4 @@ def _write_caption(sweep: Sweep, numbers: pd.DataFrame, quantity: str, spread: s
         sentences.append("Bold marks a row that beats every other in its column (t-test paired by seed, p < 0.05).")
     if ((numbers["seeds"] > 0) & (numbers["seeds"] < attempted)).any():
         sentences.append("† Some runs diverged or failed, and are left out.")
-    if ((numbers["seeds"] > 0) & numbers["mean"].isna()).any():
-        sentences.append(
-            "A dash means that "
-            f"{'some run missed the target' if ' until ' in quantity else 'the runs lack this metric'}."
-        )
     return " ".join(sentences)

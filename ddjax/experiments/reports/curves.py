@@ -11,13 +11,15 @@ import pandas as pd
 from ddjax.errors import InputError
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures.figure_style import choose_looks
+from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, escapes_condition, is_immune
 from ddjax.experiments.options.fields import setting_fields
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.reports.read import Sweep
+from ddjax.experiments.reports.labels import describe_absence, privacy_in_force
+from ddjax.experiments.reports.read import VERSION, Sweep
 from ddjax.experiments.sweeps.statistics import confidence_interval
 
 # Flags whose values appear in a label without the flag's name.
-_PLAIN = ("algorithm", "consensus", "topology", "models")
+_PLAIN = ("algorithm", "consensus", "topology", "models", VERSION)
 _EXECUTION = {name for name, field in setting_fields(Settings).items() if field.section == "Execution"}
 
 
@@ -48,6 +50,40 @@ def _to_finite_numbers(column: pd.Series) -> pd.Series:
 def is_determined_by(runs: pd.DataFrame, name: str, by: list[str]) -> bool:
     """Return whether runs with the same values of the flags `by` also have the same value of the flag `name`."""
     return len(runs.drop_duplicates([*by, name])) == (len(runs.drop_duplicates(by)) if by else 1)
+
+
+def must_be_stated(runs: pd.DataFrame, name: str) -> bool:
+    """Return whether runs differ in privacy, attack or version of an input, which even the algorithm must not imply."""
+    if name not in (VERSION, *BINDING):
+        return False
+    values = {*runs[name]} - {""}
+    without = {*runs.loc[runs[name] == "", "algorithm"]}
+    return len(values) > 1 or any(escapes_condition(spec, name, value) for spec in without for value in values)
+
+
+def mark_missing_conditions(sweep: Sweep, curves: Curves) -> Curves:
+    """Add words such as `no privacy` to the label of each curve whose runs lack a condition that others state.
+
+    This includes the condition on the x axis, since a curve that ignores it is drawn at each of its values.
+    """
+    runs, labels = sweep.cells, [*curves.labels]
+    names = [name for name in (*curves.naming, curves.x) if name in BINDING or (name == curves.x and name in ABSENT)]
+    for curve, members in curves.cells.groupby("curve"):
+        flags, words = runs.loc[members.index], []
+        for name in names:
+            lacking = members["x"].isna().all() if name == curves.x else (flags[name] == "").all()
+            algorithm, values = flags["algorithm"].iloc[0], {*runs[name]} - {""}
+            if not lacking or all(is_immune(algorithm, name, value) for value in values):
+                continue
+            if name not in PRIVACY or not privacy_in_force(flags):
+                words.append(ABSENT[name])
+            elif name == curves.x:
+                words.append(describe_absence(runs, name))
+        if words:
+            parts = labels[curve].removesuffix(f", no {curves.x}").split(", ")
+            parts = [part for part in parts if not part.endswith("=default")]
+            labels[curve] = ", ".join(dict.fromkeys([*parts, *words]))
+    return curves._replace(labels=labels)
 
 
 def find_curves(sweep: Sweep, x: str = "") -> Curves:
@@ -92,9 +128,10 @@ def find_curves(sweep: Sweep, x: str = "") -> Curves:
         used = (~blank[x]).groupby([runs[name] for name in independent[x]] or np.zeros(len(runs))).transform("any")
         runs["x"] = runs["x"].mask(blank[x] & used, 0.0)
     naming: list[str] = []
-    first = [name for name in _PLAIN if name in varying]
-    for name in dict.fromkeys((*first, *categorical, *varying)):
-        if name != x and not is_determined_by(runs, name, ["x", *naming]):
+    first = [name for name in _PLAIN if name in varying and name != VERSION]
+    stated = [name for name in varying if must_be_stated(sweep.cells, name)]
+    for name in dict.fromkeys((*first, *stated, *categorical, *varying)):
+        if name != x and not is_determined_by(runs, name, ["x", *(() if name in stated else naming)]):
             naming.append(name)
     # Runs that do not use x are a curve of their own, such as those without differential privacy.
     runs["curve"] = runs.groupby([*naming, runs["x"].isna()], sort=False).ngroup()
@@ -120,7 +157,7 @@ def _choose_curve_looks(first_runs: pd.DataFrame, naming: list[str]) -> list[int
 def _label_curves(first_runs: pd.DataFrame, naming: list[str]) -> list[str]:
     """Label each plotted curve with its values of the flags `naming`, omitting flags that its runs do not use."""
     first_runs = first_runs.replace({"algorithm": {"dsgd": "D-SGD"}})
-    for name in naming:
+    for name in {*naming} - {VERSION}:
         basenames = {value: re.sub(r"[^:+]*/", "", value) for value in first_runs[name]}  # without folders
         if len(set(basenames.values())) == len(basenames):
             first_runs[name] = first_runs[name].map(basenames)

@@ -9,7 +9,9 @@ from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures.figure_style import AXES
 from ddjax.experiments.figures.line_figure import Line, Panel
 from ddjax.experiments.figures.network_figure import read_devices
+from ddjax.experiments.options.conditions import PRIVACY
 from ddjax.experiments.reports.curves import Curves, silent_curves, summarize_by_round
+from ddjax.experiments.reports.labels import describe_absence, describe_tick
 from ddjax.experiments.reports.measures import report_measures
 from ddjax.experiments.reports.read import Sweep
 from ddjax.experiments.sweeps.statistics import confidence_interval
@@ -95,6 +97,7 @@ def _panels_against_x(
     wide = len(ticks) > 0 and 0 < 10 * ticks[0] <= ticks[-1]
     log_x = "x" if x == "devices" or wide else ""
     off = bool(x and ((curves.cells["x"] == 0) & (curves.cells[x] == "")).any())
+    zero = describe_absence(curves.cells, x) if x in PRIVACY else "off"
     sending = table[~table["curve"].isin(silent_curves(curves.cells))]
     specifications = [
         (name, name, table, measure.label, measure.caption, "y" * bool(measure.logarithmic))
@@ -114,7 +117,7 @@ def _panels_against_x(
     return [
         Panel(
             f"{name}_vs_{x or 'curves'}" + (f"-target={measure[3:]}" if name != measure else ""),
-            (x.replace("_", " ") + " (0: off)" * off, label),
+            (x.replace("_", " ") + f" (0: {zero})" * off, label),
             _table_to_lines(rows, measure, log_x + log_y),
             text + note,
             log_x + log_y,
@@ -138,7 +141,7 @@ def _panels_over_rounds(sweep: Sweep, curves: Curves, ticks: np.ndarray, silent_
         drawn_runs = runs[(runs["x"] == tick) | runs["x"].isna()]
         tables = {name: summarize_by_round(sweep, drawn_runs, name) for name in (metric, "average_model", "extra")}
         rows = tables[metric]
-        suffix, at_tick = (f"-{x}={tick:g}", f", at {x} = {tick:,g}") if len(ticks) else ("", "")
+        suffix, at_tick = (f"-{x}={tick:g}", f", {describe_tick(runs, x, tick)}") if len(ticks) else ("", "")
         text = f"Mean {label}{at_tick}"
         for name, table in tables.items():
             lines, axis = (
@@ -149,6 +152,8 @@ def _panels_over_rounds(sweep: Sweep, curves: Curves, ticks: np.ndarray, silent_
             rounds.append(Panel(f"{name}_vs_rounds{suffix}", ("round", axis), lines, caption, log_y))
         for cost, axis in costs.items():
             name, about, drawn = cost, f"the simulated {axis}.", rows
+            if untimed := ", ".join(curves.labels[curve] for curve in rows.loc[rows[cost].isna(), "curve"].unique()):
+                about += f" Left out, because they ran without this clock: {untimed}."
             if cost == "megabytes":
                 name, drawn = "bytes", rows[~rows["curve"].isin(silent)]
                 about = f"the MB per device: bytes that devices and a server send, and the reference set.{silent_note}"
@@ -175,7 +180,7 @@ def _panels_over_devices(sweep: Sweep, curves: Curves, ticks: np.ndarray, note: 
             values = np.array([np.nanquantile(table[sweep.metric], quantiles) for table in tables])
             mean, half = confidence_interval(values)
             lines.append(Line(int(curve), share, mean, half, values.min(0), values.max(0)))
-        suffix, at_tick = (f"-{x}={tick:g}", f", at {x} = {tick:,g}") if len(ticks) else ("", "")
+        suffix, at_tick = (f"-{x}={tick:g}", f", {describe_tick(runs, x, tick)}") if len(ticks) else ("", "")
         text = f"{sweep.measured.capitalize()} of each device after the last round, from worst to best{at_tick}.{note}"
         axes = ("fraction of devices, from the worst", sweep.measured)
         figures.append(Panel(f"{sweep.metric}_of_devices{suffix}", axes, lines, text, log_y))

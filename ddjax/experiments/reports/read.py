@@ -13,12 +13,18 @@ import pandas as pd
 
 from ddjax.errors import InputError
 from ddjax.experiments.figures import figure_style
+from ddjax.experiments.options.conditions import PRIVACY, is_in_force
 from ddjax.experiments.reports.measures import report_measures
-from ddjax.experiments.reports.sources import as_sweep_files
+from ddjax.experiments.reports.sources import as_sweep_files, summarize_configs
 from ddjax.experiments.sweeps import legacy
 from ddjax.experiments.sweeps.statistics import total_traffic_bytes
+from ddjax.experiments.sweeps.tables import read_configs
 from ddjax.learning import TASKS
+from ddjax.phrases import format_count
 from ddjax.simulation.divergence import FACTOR
+
+# Name of a column like a flag's, which tells runs apart if files or Python objects of one name had different contents.
+VERSION = "input_version"
 
 
 class Sweep(NamedTuple):
@@ -38,6 +44,7 @@ class Sweep(NamedTuple):
       targets: target accuracies that were given with `--target_accuracy`.
       folders: run name → folder, for each run that has a `devices.csv`.
       picked: names of the flags that `--select` tuned.
+      warnings: reasons to distrust some of the results.
     """
 
     metric: str
@@ -48,6 +55,7 @@ class Sweep(NamedTuple):
     targets: list[float]
     folders: dict[str, Path]
     picked: frozenset[str] = frozenset()
+    warnings: tuple[str, ...] = ()
 
     @property
     def measured(self) -> str:
@@ -140,7 +148,24 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
     if "selection.csv" in texts if texts else (folder / "selection.csv").exists():
         with _explain_read_errors(folder / "selection.csv") as path:
             runs, picked = _keep_selected_runs(runs, _read_table(path, texts, "bytes_budget", "validation"))
-    return Sweep(metric, [about], names, runs, evaluations, list(targets), folders, picked)
+    with _explain_read_errors(folder / "cells"):
+        if "configs" in texts:
+            configs = json.loads(texts["configs"])
+        else:  # a table without a folder has the name of one that may belong to another sweep
+            configs = summarize_configs(str(folder), read_configs(folder) if folder.is_absolute() or not texts else {})
+    # A failed run has no `config.json`, but all runs of a sweep read the same version of an input.
+    common = {key: digest for inputs in configs["inputs"].values() for key, digest in inputs.items()}
+    runs = _blank_zero_epsilons(runs.copy()).assign(  # the copy has few blocks
+        inputs=[configs["inputs"].get(run, common) for run in runs.index],
+        revision=[configs["revisions"].get(run, 0) for run in runs.index],
+    )
+    return Sweep(metric, [about], names, runs, evaluations, list(targets), folders, picked, (*configs["warnings"],))
+
+
+def _blank_zero_epsilons(table: pd.DataFrame) -> pd.DataFrame:
+    """Replace `ε = 0`, which turns privacy off, with the blank of a setting that a run does not use."""
+    names = [name for name in PRIVACY if name in table]
+    return table.assign(**{n: [text if is_in_force(n, text) else "" for text in table[n].fillna("")] for n in names})
 
 
 def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.DataFrame, frozenset[str]]:
@@ -154,7 +179,7 @@ def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.D
 
     def keys(table: pd.DataFrame) -> pd.MultiIndex:
         # The two tables can write a number or an unused setting differently.
-        texts = table[names].replace("none", "")
+        texts = _blank_zero_epsilons(table[names]).replace("none", "")
         numbers = texts.apply(pd.to_numeric, errors="coerce")
         return pd.MultiIndex.from_frame(numbers.astype(object).where(numbers.notna(), texts))
 
@@ -180,8 +205,40 @@ def _common_metric(metrics: Iterable[str]) -> str:
     return metric
 
 
+def _tell_versions_apart(sweeps: list[Sweep]) -> list[Sweep]:
+    """If the runs read several versions of an input, give each run the flag `VERSION`, and a name that includes it."""
+    digests: dict[str, dict[str, int]] = {}
+    for sweep in sweeps:
+        for key, digest in (item for inputs in sweep.cells["inputs"] for item in inputs.items()):
+            numbers = digests.setdefault(key, {})
+            numbers.setdefault(digest, len(numbers) + 1)
+    changed = {key: numbers for key, numbers in digests.items() if len(numbers) > 1}
+    short = {key: Path(key).name if len({Path(k).name for k in changed}) == len(changed) else key for key in changed}
+    notes = tuple(
+        f"the runs used {len(numbers)} different versions of {key!r}, which are numbered in the order of the results"
+        for key, numbers in changed.items()
+    )
+
+    def rename(sweep: Sweep) -> Sweep:
+        versions = [
+            ", ".join(f"{short[key]} version {changed[key][inputs[key]]}" for key in changed if key in inputs)
+            for inputs in sweep.cells["inputs"]
+        ]
+        new = {run: f"{run} {version}" for run, version in zip(sweep.cells.index, versions, strict=True)}
+        return sweep._replace(
+            about=[about | {"cells": [new.get(run, run) for run in about["cells"]]} for about in sweep.about],
+            names=[*sweep.names, VERSION],
+            cells=sweep.cells.assign(**{VERSION: versions}).rename(index=new),
+            evaluations=sweep.evaluations.assign(cell=sweep.evaluations["cell"].map(new)),
+            folders={new.get(run, run): path for run, path in sweep.folders.items()},
+            warnings=(*sweep.warnings, *notes),
+        )
+
+    return [*map(rename, sweeps)] if changed else sweeps
+
+
 def read_sweeps(folders: Sequence[Any]) -> Sweep:
-    """Read several sweeps as one; a run that is in several sweeps counts once.
+    """Read several sweeps as one; a run that is in several sweeps counts once, with its latest revision.
 
     Each item of `folders` is the folder of a sweep or of a run, or the result of `ddjax.sweep` or `ddjax.train`.
 
@@ -189,21 +246,39 @@ def read_sweeps(folders: Sequence[Any]) -> Sweep:
       InputError: a file is missing or damaged, no run has finished, or runs have different metrics.
     """
     sources = [as_sweep_files(source) for source in folders]
-    sweeps = [_read_sweep(*source) for source in sources]
+    sweeps = _tell_versions_apart([_read_sweep(*source) for source in sources])
     about = [sweep.about[0] for sweep in sweeps]
     names = list(dict.fromkeys(name for sweep in sweeps for name in sweep.names))
-    runs = pd.concat([sweep.cells for sweep in sweeps]).fillna(dict.fromkeys(names, "")).copy()  # in few blocks
+    runs = pd.concat([sweep.cells.assign(source=number) for number, sweep in enumerate(sweeps)])
+    runs = runs.fillna(dict.fromkeys(names, "")).copy()  # in few blocks
     position = {name: number for number, name in enumerate(name for sweep in about for name in sweep["cells"])}
     runs = runs.assign(place=runs.index.map(position), lost=runs["status"] != "done")
-    runs = runs.sort_values(["place", "lost"])  # in the order of the plan, a finished run before a failed one
+    runs = runs.sort_values(["place", "lost"]).assign(order=range(len(runs)))  # in the order of the plan
     metric = _common_metric(sweep.metric for sweep in sweeps)
     if metric == "accuracy" and "0.05" in set(runs.get("learning_rate", ())):
         runs["learning_rate"] = runs["learning_rate"].replace("0.0", "0.05")  # the default, in two notations
-    runs = runs.drop_duplicates([name for name in names if name != "target_accuracy"])
+    runs = runs.sort_values(["lost", "revision", "order"], ascending=[True, False, True])
+    runs = runs.drop_duplicates([name for name in names if name != "target_accuracy"]).sort_values("order")
     if not (runs["status"] == "done").any():
         raise InputError(f"no run has finished successfully; {str(sources[0][0] / 'failures.csv')!r} has the reasons")
-    evaluations = pd.concat([sweep.evaluations for sweep in sweeps]).drop_duplicates(["cell", "round"])
+    by_source = [runs.index[runs["source"] == number] for number in range(len(sweeps))]
+    evaluations = pd.concat(
+        [
+            sweep.evaluations[sweep.evaluations["cell"].isin(index)]
+            for sweep, index in zip(sweeps, by_source, strict=True)
+        ]
+    )
+    warnings = [*dict.fromkeys(warning for sweep in sweeps for warning in sweep.warnings)]
+    scores = pd.concat([sweep.evaluations for sweep in sweeps]).groupby(["cell", "round"])[metric].nunique()
+    if conflicts := len({run for run, *_ in scores.index[scores > 1]}):
+        count = format_count(conflicts, "run")
+        warnings.append(f"for {count}, several results are given that differ; the report uses only one of them")
+    evaluations = evaluations.drop_duplicates(["cell", "round"])
     targets = sorted({target for sweep in sweeps for target in sweep.targets})
     run_folders = {name: path for sweep in reversed(sweeps) for name, path in sweep.folders.items()}
+    run_folders |= {
+        run: s.folders[run] for s, index in zip(sweeps, by_source, strict=True) for run in index if run in s.folders
+    }
     picked = frozenset[str]().union(*(sweep.picked for sweep in sweeps))
-    return Sweep(metric, about, names, runs, evaluations, targets, run_folders, picked)
+    runs = runs.drop(columns=["inputs", "revision", "source", "order"])
+    return Sweep(metric, about, names, runs, evaluations, targets, run_folders, picked, (*warnings,))

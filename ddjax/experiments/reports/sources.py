@@ -5,6 +5,8 @@ import hashlib
 import io
 import json
 import os
+import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,18 +16,38 @@ from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.sweeps.corrections import describe_corrections
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED
-from ddjax.experiments.sweeps.tables import csv_text
+from ddjax.experiments.sweeps.tables import csv_text, read_configs
 from ddjax.experiments.trained.run import TrainedRun
 
 _ENVIRONMENT = {"versions": {}, "backend": "unknown", "accelerators": []}
 _NO_ROWS = {"timings.csv": "cell,us_per_device_step\n", "failures.csv": "cell,status,reason\n"}
 
 
+def summarize_configs(folder: str, configs: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Extract what a report needs from run name → `config.json`, for the runs of the sweep or the run in `folder`.
+
+    Returns:
+      The `warnings` about corrected faults and, by the name of a run, its `revisions` and its `inputs`. The inputs map
+      each file, dataset in memory or piece of the user's code to a digest.
+    """
+    inputs = {}
+    for name, config in configs.items():
+        named = re.findall(r"([^,]+):([^,:]+)", f"{config.get('include', '')},{config.get('objects', '')}")
+        inputs[name] = dict(named) | config.get("data", {}).get("files", {})
+        for component, fingerprint in config.get("code", {}).items():  # such as `model Net`
+            key = component.rpartition(" ")[2]
+            inputs[name][key] = fingerprint + inputs[name].get(key, "")
+    revisions = {name: config.get("revision", 0) for name, config in configs.items()}
+    return {"warnings": describe_corrections(folder, configs.values()), "revisions": revisions, "inputs": inputs}
+
+
 def attach_sweep_files(results: pd.DataFrame, folder: Path, permanent: bool) -> pd.DataFrame:
     """Keep in `results.attrs` what a report needs besides the results, such as the selected hyperparameters."""
     texts = {path.name: path.read_text("utf-8") for name in (*_NO_ROWS, "selection.csv") for path in folder.glob(name)}
     plan = json.loads((folder / "sweep.json").read_text("utf-8")) | {"cells": {}}
+    texts["configs"] = json.dumps(summarize_configs(str(folder), read_configs(folder)))
     results.attrs["ddjax"] = {"folder": str(folder.resolve()) * permanent, "sweep.json": json.dumps(plan), **texts}
     return results
 
@@ -33,7 +55,8 @@ def attach_sweep_files(results: pd.DataFrame, folder: Path, permanent: bool) -> 
 def as_sweep_files(source: Any) -> tuple[Path, dict[str, str]]:
     """Return the folder of `source`, and its results in the format of a sweep's files, as file name → content.
 
-    The mapping is empty if `source` is the folder of a sweep, which already holds these files.
+    The mapping is empty if `source` is the folder of a sweep, which already holds these files. Otherwise, it may
+    also have the result of `summarize_configs`, under the name `configs`.
     """
     if isinstance(source, str | os.PathLike):
         folder = Path(source).expanduser()
@@ -73,8 +96,9 @@ def _run_as_sweep(run: TrainedRun) -> dict[str, str]:
         "include": config["include"] + config.get("objects", ""),
         "target_accuracy": config["flags"]["target_accuracy"],
     }
-    name = f"{flags['algorithm']}-{hashlib.sha256(repr(flags).encode()).hexdigest()[:10]}"
     flags["rounds"] = run.summary["rounds"]  # fewer if a callback stopped the run; an unfinished folder has no summary
+    name = f"{flags['algorithm']}-{hashlib.sha256(repr(flags).encode()).hexdigest()[:10]}"
     results = pd.DataFrame({"cell": name, "status": "done", **flags}, metrics.index).join(metrics)
     plan = {"command": "train", "cells": {}} | {key: config.get(key, value) for key, value in _ENVIRONMENT.items()}
-    return _NO_ROWS | {"sweep.json": json.dumps(plan), "results.csv": csv_text(results)}
+    configs = json.dumps(summarize_configs(str(run.path or "run"), {name: config}))
+    return _NO_ROWS | {"sweep.json": json.dumps(plan), "results.csv": csv_text(results), "configs": configs}

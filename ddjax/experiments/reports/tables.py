@@ -12,10 +12,12 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from ddjax.experiments.figures.line_figure import format_mean
-from ddjax.experiments.formatting.titles import label_title, value_title
+from ddjax.experiments.formatting.titles import label_title
+from ddjax.experiments.options.conditions import PRIVACY
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.reports.curves import Curves
+from ddjax.experiments.reports.labels import describe_absence, setting_title
 from ddjax.experiments.reports.measures import report_measures
 from ddjax.experiments.reports.read import Sweep
 from ddjax.models import MODELS
@@ -127,10 +129,13 @@ def _results_table(metric: str, curves: Curves, summary: pd.DataFrame, goals: li
     rows = []
     for row in summary.to_dict("records"):
         failures = ", ".join(f"{row[status]} {status}" for status in ("diverged", "failed") if row[status])
+        tick = f"{row['x']:,g}" if row["x"] == row["x"] else ""
+        if curves.x in PRIVACY and row["x"] == 0:
+            tick = describe_absence(curves.cells, curves.x)
         rows.append(
             [
                 curves.labels[row["curve"]],
-                *([(f"{row['x']:,g}" if row["x"] == row["x"] else "", row["x"])] if curves.x else []),
+                *([(tick, row["x"])] if curves.x else []),
                 (str(row["done"]), row["done"]),
                 *((format_mean(row[name], row[f"± {name}"]), row[name]) for name in columns),
                 (failures or "none", row["diverged"] + row["failed"]),
@@ -181,7 +186,9 @@ def _name_users(members: pd.DataFrame, titles: pd.Series, x: str) -> str:
     names = []
     for title, runs in members.groupby(titles, sort=False):
         partly = x and len(runs) < (titles == title).sum()
-        names += [f"{title} at {value_title(x, value)}" for value in runs[x].unique()] if partly else [str(title)]
+        names += (
+            [f"{title} at {setting_title(members, x, value)}" for value in runs[x].unique()] if partly else [str(title)]
+        )
     return f" ({', '.join(names)})"
 
 

@@ -1,6 +1,7 @@
 """Driver of a sweep: plans its runs, optionally tunes hyperparameters, and executes the unfinished runs."""
 
 import dataclasses
+import functools
 import hashlib
 import itertools
 import math
@@ -15,6 +16,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.autotuning import LONG_RUN
 from ddjax.experiments.options import resolution
+from ddjax.experiments.options.conditions import BINDING
 from ddjax.experiments.options.fields import GivenSettings
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
@@ -22,11 +24,12 @@ from ddjax.experiments.storage import files
 from ddjax.experiments.storage.scalars import check_tensorboard
 from ddjax.experiments.sweeps import estimates, legacy, plan
 from ddjax.experiments.sweeps.cluster import connect_cluster
+from ddjax.experiments.sweeps.corrections import describe_corrections
 from ddjax.experiments.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings
 from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
 from ddjax.experiments.sweeps.store import Store
-from ddjax.experiments.sweeps.tables import csv_text
+from ddjax.experiments.sweeps.tables import csv_text, read_configs
 from ddjax.phrases import format_count
 
 
@@ -40,6 +43,22 @@ def resolve_sweep_folder(sweep_dir: str, cells: Sequence[SweepRun], selection: s
         return Path(sweep_dir or f"runs/sweep-{hashlib.sha256(names.encode()).hexdigest()[:8]}").expanduser()
     except RuntimeError as error:
         raise InputError(f"sweep_dir {sweep_dir!r}: {error}") from None
+
+
+def _selection_folders(settings: SweepSettings, cells: Sequence[SweepRun]) -> tuple[Path, Path]:
+    """Return the folders of the runs on the test set and of the trials, for a sweep with `--select`."""
+    options = f"{settings.select} {settings.select_per} {settings.trials} {settings.trial_seeds}"
+    options += f" {settings.select_megabytes}" if settings.select_megabytes else ""
+    path = resolve_sweep_folder(settings.sweep_dir, cells, options).resolve()
+    return path, path.with_name(f"{path.name}-trials")
+
+
+def read_stored_runs(settings: SweepSettings, cells: Sequence[SweepRun]) -> list[dict[str, Any]]:
+    """Return the `SweepRun.values` of the runs or, with `--select`, of the trials that a sweep's folder already has."""
+    path = (
+        _selection_folders(settings, cells)[1] if settings.select else resolve_sweep_folder(settings.sweep_dir, cells)
+    )
+    return legacy.read_run_values(path)
 
 
 def check_runs(cells: Sequence[SweepRun]) -> None:
@@ -91,17 +110,18 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
 
 
 def plan_from_command_line(
-    command_line: GivenSettings, settings: SweepSettings, as_then: bool = False
+    command_line: GivenSettings, settings: SweepSettings, as_then: bool = False, **options: Any
 ) -> list[SweepRun]:
     """Expand a command line into the runs of a sweep.
 
     If `as_then` is true, the flags have the meanings and defaults of the earliest version of ddjax (see `legacy`).
+    `options` are the keyword-only arguments of `plan.plan_runs`.
     """
     common = {name: command_line.values[name] for name in WHOLE}
     lists = {name: command_line.values[name] for name in LISTED if name in command_line.present}
     if as_then:
         lists, settings = legacy.translate_legacy_lists(lists, settings)
-    return plan.plan_runs(lists, common, settings, command_line.inherited)
+    return plan.plan_runs(lists, common, settings, command_line.inherited, **options)
 
 
 def plan_or_continue(
@@ -115,20 +135,22 @@ def plan_or_continue(
     Returns:
       The settings and the runs. If an old sweep is continued, the settings' `sweep_dir` is its folder.
     """
+    stored = functools.partial(read_stored_runs, settings)
+    plan_runs = functools.partial(plan_from_command_line, command_line, settings, warn=reporter.warn, stored=stored)
     if settings.sweep_dir:
         path = resolve_sweep_folder(settings.sweep_dir, [])
         if not legacy.is_legacy_sweep(path):
-            return settings, plan_from_command_line(command_line, settings)
-        runs = plan_from_command_line(command_line, settings, as_then=True)
+            return settings, plan_runs()
+        runs = plan_runs(as_then=True)
     else:
-        today = plan_from_command_line(command_line, settings)
+        today = plan_runs()
         if (
             settings.select
             or resolve_sweep_folder("", today).exists()
             or not (legacy_sweeps := [*filter(legacy.is_legacy_sweep, Path("runs").glob("sweep-*"))])
         ):
             return settings, today
-        runs = plan_from_command_line(command_line, settings, as_then=True)
+        runs = plan_runs(as_then=True, warn=lambda text: None)
         matches = [path for path in legacy_sweeps if legacy.upgraded_run_names(path) == {run.name for run in runs}]
         if not matches:
             return settings, today
@@ -148,7 +170,7 @@ def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
         check_tensorboard(settings.sweep_dir)
     if any(run.settings.algorithm == "fedmd" for run in runs):
         reporter.say(f"note: {FEDMD}")
-    names = [name for name in LISTED if name in command_line.present]
+    names = [name for name in LISTED if name in command_line.present and name not in BINDING]
     unused = [name for name in names if all(run.values[name] is None for run in runs)]
     if "reference_dataset" in unused:
         unused.remove("reference_dataset")
@@ -191,10 +213,7 @@ def select(
     from ddjax.experiments.sweeps import selection  # this module and the next are slow to import
     from ddjax.experiments.sweeps.frontier import draw_frontier
 
-    options = f"{settings.select} {settings.select_per} {settings.trials} {settings.trial_seeds}"
-    options += f" {settings.select_megabytes}" if settings.select_megabytes else ""
-    path = resolve_sweep_folder(settings.sweep_dir, cells, options).resolve()
-    trials_path = path.with_name(f"{path.name}-trials")
+    path, trials_path = _selection_folders(settings, cells)
     trials = selection.plan_trials(cells, settings)
     if not (path / "sweep.json").exists():
         Store(path, [])  # raises an error if the folder cannot hold a sweep
@@ -268,6 +287,8 @@ def execute(
     check_runs(cells)
     store = Store(path, cells)
     store.check_finished_runs()
+    for warning in describe_corrections(str(path), read_configs(path).values()):
+        reporter.warn(warning)
     cells = store.cells
     shard_runs = cells[number::count]
     todo = [run for run in shard_runs if not store.holds(run)]

@@ -1,5 +1,6 @@
 """Plots of each algorithm's test score against its traffic, with hyperparameters tuned for each traffic budget."""
 
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -7,6 +8,7 @@ import pandas as pd
 
 from ddjax.experiments.figures.figure_style import AXES, metric_label
 from ddjax.experiments.figures.line_figure import Line, Panel, draw_panel
+from ddjax.experiments.options.conditions import ABSENT, BINDING, escapes_condition
 from ddjax.experiments.sweeps.statistics import total_traffic_bytes
 from ddjax.learning import TASKS
 
@@ -27,6 +29,7 @@ def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
     results = results.assign(megabytes=total_traffic_bytes(results) / 1e6)
     line_settings = [name for name in columns if name in _SYSTEM] or columns[:1]
     facets = [name for name in columns if name not in line_settings]
+    constant = [name for name in facets if name in BINDING and results[name].nunique() == 1]  # not in file names
     worst = f"{metric}_{TASKS[metric].worst}"
     figures: dict[str, bytes] = {}
     for facet in _facet_combinations(results, facets):
@@ -34,8 +37,8 @@ def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
         masks = [results[name].isna() | (results[name] == value) for name, value in facet.items()]
         rows = results[pd.concat(masks, axis=1).all(axis=1)] if masks else results
         algorithms = list(rows.groupby(line_settings, dropna=False, sort=False))
-        names = [", ".join(str(value) for value in key if pd.notna(value)) for key, _ in algorithms]
-        suffix = "".join(f"-{name}={_filename_part(value)}" for name, value in facet.items())
+        names = [_label_line(key, table, facet) for key, table in algorithms]
+        suffix = "".join(f"-{name}={_filename_part(value)}" for name, value in facet.items() if name not in constant)
         for column, text in ((f"{metric}_mean", f"mean {label}"), (worst, f"worst device's {label}")):
             lines = [_algorithm_line(number, table, column, rows) for number, (_, table) in enumerate(algorithms)]
             name = f"frontier{'_worst' if column == worst else ''}{suffix}"
@@ -45,6 +48,15 @@ def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
             panel = Panel(name, ("sent by all, with the reference sets (MB)", text), lines, "", logarithmic)
             figures |= {f"{name}.{kind}": content for kind, content in draw_panel(panel, names).files.items()}
     return figures
+
+
+def _label_line(key: Iterable[Any], rows: pd.DataFrame, facet: Mapping[str, Any]) -> str:
+    """Label a line with the values in `key`, and with each condition of its figure that the algorithm ignores."""
+    algorithm = rows["algorithm"].iloc[0]
+    ignored = [name for name in facet if rows[name].isna().all() and escapes_condition(algorithm, name, facet[name])]
+    return ", ".join(
+        [*(str(value) for value in key if pd.notna(value)), *dict.fromkeys(map(ABSENT.__getitem__, ignored))]
+    )
 
 
 def _facet_combinations(results: pd.DataFrame, facets: list[str]) -> list[dict[str, Any]]:

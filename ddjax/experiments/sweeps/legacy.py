@@ -59,13 +59,19 @@ def is_legacy_sweep(path: Path) -> bool:
         return False
 
 
+def read_run_values(path: Path) -> list[dict[str, Any]]:
+    """Return the `SweepRun.values` of the runs of the sweep stored in `path`; empty if there is no such sweep."""
+    try:
+        runs = json.loads((path / "sweep.json").read_text())["cells"]
+        values = [upgrade_run_values(saved, path / "cells" / name) for name, saved in runs.items()]
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `Store` reports damage
+        return []
+    return [{name: value for name, value in run.items() if name != "target_accuracy"} for run in values]
+
+
 def upgraded_run_names(path: Path) -> set[str]:
     """Return the names that this version of ddjax would give to the runs of the sweep stored in `path`."""
-    runs = json.loads((path / "sweep.json").read_text())["cells"]
-    values = (upgrade_run_values(saved, path / "cells" / name) for name, saved in runs.items())
-    return {
-        hashed_run_name({name: value for name, value in run.items() if name != "target_accuracy"}) for run in values
-    }
+    return {*map(hashed_run_name, read_run_values(path))}
 
 
 def translate_legacy_lists(lists: Mapping[str, Any], sweep: SweepSettings) -> tuple[dict[str, Any], SweepSettings]:

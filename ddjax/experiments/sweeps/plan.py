@@ -5,8 +5,9 @@ import hashlib
 import itertools
 import json
 import math
+import warnings
 from collections import ChainMap
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -24,6 +25,7 @@ from ddjax.experiments.options.resolution import (
     drop_unused_settings,
     pin_added_settings,
     resolve_settings,
+    unmet_conditions,
 )
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import TASKS
@@ -129,37 +131,52 @@ def plan_runs(
     common: Mapping[str, Any],
     sweep: SweepSettings,
     inherited: Collection[str] = (),
+    *,
+    warn: Callable[[str], None] = warnings.warn,
+    stored: Callable[[list[SweepRun]], Iterable[Mapping[str, Any]]] = lambda runs: (),
 ) -> list[SweepRun]:
     """Expand lists of setting values into the distinct runs of a sweep, ordered so that the seed changes fastest.
 
     Runs that differ only in settings that they do not use are merged: `--algorithm=local,dsgd --topology=ring,torus`
-    makes three runs, because `local` uses no topology.
+    makes three runs, because `local` uses no topology. An algorithm is left out under privacy or an attack that it
+    cannot apply. If the sweep's folder already has its runs without this condition, they stay in the sweep.
 
     Args:
       lists: setting → its values as texts, or one text that separates them by commas.
       common: settings of the sweep as a whole, such as `target_accuracy`, by name.
       sweep: options of the sweep, of which `seeds`, `zip` and `exclude` are used here.
       inherited: settings from a flag file, which are accepted even if no run uses them.
+      warn: function that is told which algorithms cannot apply a condition.
+      stored: function that returns the `SweepRun.values` of the runs in the sweep's folder. It receives all runs, as if
+        none were left out, because their names determine the default folder.
 
     Raises:
-      InputError: a value in `lists`, `--zip` or `--exclude` is invalid, all runs are excluded, or a setting in `lists`
-        is used by no run.
+      InputError: a value in `lists`, `--zip` or `--exclude` is invalid, all runs are excluded or left out, or a
+        setting in `lists` is used by no run.
     """
     texts = {name: text.split(",") if isinstance(text, str) else [*text] for name, text in lists.items()}
     seeds = _expand_seeds(texts.pop("seed", ["0"]), sweep.seeds)
     axes = [*_grid_axes(texts, sweep.zip), [{"seed": seed} for seed in seeds]]
     excluded = {text: _parse_exclusion(text) for text in sweep.exclude}
     matched: set[str] = set()
-    candidates = []
+    candidates, applicable = [], []
+    unmet: list[tuple[str, str, Any]] = []  # algorithm, setting and value
     for point in itertools.product(*axes):
         point_values = {name: LISTED[name].parse(text) for part in point for name, text in part.items()}
         settings = apply_recommended(bind_components(Settings(**common, **point_values)), point_values)
         settings = drop_unused_settings(settings, point_values)
+        if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
+            settings = dataclasses.replace(settings, **{name: LISTED[name].default for name in conditions})
+            settings = drop_unused_settings(settings, point_values)  # such as `delta`
         values = used_values(settings)
-        matches = {text for text, exclusion in excluded.items() if all(values[n] == v for n, v in exclusion.items())}
+        matches = {text for text, exclusion in excluded.items() if exclusion.items() <= (values | conditions).items()}
         matched |= matches
-        if not matches:
+        if not any(excluded[text].items() <= values.items() for text in matches):
             candidates.append(settings)
+            if not conditions:
+                applicable.append(settings)
+            elif not matches:
+                unmet += [(settings.algorithm, *condition) for condition in conditions.items()]
     # A flag file may exclude runs of algorithms that this sweep leaves out.
     algorithms = {None, *texts.get("algorithm", [LISTED["algorithm"].default])}
     unmatched = [
@@ -173,7 +190,45 @@ def plan_runs(
     for name in texts.keys() - set(inherited):
         if not LISTED[name].shared and all(run.values[name] is None for run in runs):
             raise InputError(f"no run uses --{name}; it belongs to {describe_setting_users(name)}")
-    return runs
+    if len(applicable) == len(candidates):
+        return runs
+    varying = [name for name in LISTED if name == "algorithm" or len(texts.get(name, ())) > 1]
+    continued = _find_begun_algorithms(runs, runs_from_settings(applicable), stored(runs), varying)
+    left_out = _describe_unmet([item for item in unmet if item[0] not in continued])
+    if not (applicable or continued):
+        raise InputError(f"this sweep has no runs: {'; '.join(left_out) or 'all are excluded'}")
+    for text in left_out:
+        warn(f"{text}, so these runs are left out")
+    for text in _describe_unmet([item for item in unmet if item[0] in continued]):
+        warn(f"{text}; the folder keeps these runs, which are without this setting")
+    chosen = {*map(id, applicable)}
+    return runs_from_settings(run for run in candidates if id(run) in chosen or run.algorithm in continued)
+
+
+def _find_begun_algorithms(
+    runs: list[SweepRun], applicable: list[SweepRun], stored: Iterable[Mapping[str, Any]], names: list[str]
+) -> set[str]:
+    """Return the algorithms of which a stored run is among `runs`, but not among the `applicable` ones.
+
+    Runs are compared only in the settings `names`, because hyperparameter trials change some of the others.
+    """
+
+    def key(values: Mapping[str, Any]) -> tuple:
+        return tuple(values.get(name) for name in names)
+
+    begun = {*map(key, stored)} - {key(run.values) for run in applicable}
+    return {run.settings.algorithm for run in runs if key(run.values) in begun}
+
+
+def _describe_unmet(unmet: list[tuple[str, str, Any]]) -> list[str]:
+    """Say which algorithms cannot apply which values of a setting, in one text for all with the same values."""
+    values: dict[tuple[str, str], dict[str, None]] = {}
+    for algorithm, name, value in unmet:
+        values.setdefault((algorithm, name), {})[str(value).removesuffix(".0")] = None
+    algorithms: dict[str, list[str]] = {}
+    for (algorithm, name), texts in values.items():
+        algorithms.setdefault(f"--{LISTED[name].flag} ({', '.join(texts)})", []).append(algorithm)
+    return [f"{', '.join(names)} cannot apply {condition}" for condition, names in algorithms.items()]
 
 
 def runs_from_settings(settings_list: Iterable[Settings]) -> list[SweepRun]:

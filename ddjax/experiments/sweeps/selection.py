@@ -12,6 +12,7 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
+from ddjax.experiments.options.conditions import BINDING, PRIVACY, escapes_condition
 from ddjax.experiments.options.fields import Role, stored_name
 from ddjax.experiments.sweeps.plan import (
     COSTS_TO_TARGET,
@@ -102,6 +103,10 @@ def choose_best_settings(
         raise InputError(f"the trials measured no {column}; name another column with --select")
     rows = _rows_by_run(results)
     varying = {name for name in LISTED if len({run.values[name] for run in cells} - {None}) > 1} | {"algorithm"}
+    for name in BINDING:  # a column shows which algorithms ran without the privacy or the attack of the others
+        without = {run.settings.algorithm for run in cells if not run.values[name]}
+        imposed = {run.values[name] for run in cells}
+        varying |= {name for algorithm in without for value in imposed if escapes_condition(algorithm, name, value)}
     # An algorithm may also run with and without a setting, such as epsilon.
     optional = {
         name
@@ -109,6 +114,7 @@ def choose_best_settings(
         for name in _compared_settings(sweep)
         if None in (values := {run.values[name] for run in group}) and values - {None, LISTED[name].default}
     }
+    optional |= {name for name in varying & {*PRIVACY} if any(run.values[name] == 0 for run in cells)}
     better = min if column.removeprefix("ensemble_").startswith(("mse", *COSTS_TO_TARGET)) else max
     choices = []
     for key, group in _group_runs(cells, _algorithm_key(sweep)).items():
@@ -117,7 +123,7 @@ def choose_best_settings(
             trial for trial in combinations if all(_is_successful(rows.get(run.name), run, column) for run in trial)
         ]
         algorithm = {
-            name: "none" if value is None and name in optional else value
+            name: "none" if name in optional and (value is None or (name in PRIVACY and not value)) else value
             for name, value in key
             if name in varying | optional
         }

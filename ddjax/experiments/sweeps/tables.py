@@ -70,6 +70,21 @@ def read_tables(
     return results, pd.DataFrame(timings, columns=_TIMES), _build_typed_table(failures, "reason")
 
 
+def read_configs(folder: Path) -> dict[str, dict[str, Any]]:
+    """Return run name → content of its `config.json`, for the finished runs in the folder of a sweep.
+
+    Raises:
+      InputError: a file is damaged.
+    """
+    configs = {}
+    for path in sorted(folder.glob("cells/[!.]*/config.json")):
+        try:
+            configs[path.parent.name] = dict(json.loads(path.read_text(encoding="utf-8")))
+        except (OSError, ValueError, TypeError):
+            raise InputError(f"{str(path)!r} is damaged; remove {str(path.parent)!r} to repeat that run") from None
+    return configs
+
+
 def csv_text(table: pd.DataFrame) -> str:
     """Format a table as CSV, escaping texts such as `=SUM(A1)` so that spreadsheets do not evaluate them.
 

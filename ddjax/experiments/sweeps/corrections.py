@@ -1,0 +1,47 @@
+"""Faults of earlier releases that make stored results wrong, with the warnings that reports and sweeps give."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from ddjax.experiments.options.fields import Role, builtin_fields
+from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.options.stored import upgrade_flags
+
+Runs = Sequence[Mapping[str, Any]]  # for each run, setting → value, with every built-in setting
+
+
+def _shared_noise(runs: Runs) -> bool:
+    """Return whether runs with `client_epsilon` and different `delta` shared a compiled program, and thus its noise."""
+    fields = builtin_fields(Settings)
+    names = [name for name in fields if fields[name].role in (Role.PROGRAM, Role.EXECUTION) and name != "delta"]
+    deltas: dict[str, set[float]] = {}
+    for run in runs:
+        if run["client_epsilon"] and not run["augment"]:  # runs that augment images share no program
+            deltas.setdefault(repr([run[name] for name in names]), set()).add(run["delta"])
+    return any(len(values) > 1 for values in deltas.values())
+
+
+# Whether a fault affects the runs of revision 0 in one sweep (or a single such run), and the warning about it.
+_CORRECTIONS: list[tuple[Callable[[Runs], bool], str]] = [
+    (
+        _shared_noise,
+        "runs with --client_epsilon shared their noise across values of --delta, so some do not have the guarantee "
+        "that they state",
+    ),
+]
+
+
+def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return a warning for each corrected fault that affects stored runs.
+
+    Args:
+      folder: name of the sweep or of the single run, for the warnings.
+      configs: content of each run's `config.json`.
+    """
+    defaults = Settings().values()
+    runs = [defaults | upgrade_flags(config.get("flags", {})) for config in configs if not config.get("revision")]
+    return [
+        f"{folder!r} has wrong results from an earlier version of ddjax: {text}; repeat these runs in a new folder"
+        for affects, text in _CORRECTIONS
+        if affects(runs)
+    ]
