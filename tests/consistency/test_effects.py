@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import random
 
 import jax
 import pytest
@@ -74,8 +75,8 @@ def test_every_setting_of_an_algorithm_has_an_effect(algorithm):
 @pytest.mark.parametrize("seed", range(6))
 def test_a_sample_of_settings_has_an_effect(seed):
     algorithm = [*CASES][11 * seed % len(CASES)]
-    names = [name for name in CASES[algorithm] if name in ALGORITHMS[algorithm].names]
-    assert not [name for name in names[seed % len(names) :][:2] if is_ignored(algorithm, name)]
+    names = [name for name in CASES[algorithm] if is_used(vary(algorithm, name)[1], name)]
+    assert not [name for name in random.Random(seed).sample(names, 2) if is_ignored(algorithm, name)]
 
 
 def _name_entries(registry):

@@ -23,6 +23,7 @@ from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.experiments import build
 from ddjax.experiments.construction import factory
 from ddjax.experiments.storage.records import metrics_row
+from ddjax.learning.optimizers import OPTIMIZERS, infer_learning_rate
 from ddjax.schedules import Schedule
 
 # Changes that must not change a run. A robust rule gives devices equal weights, so all devices hold equally much.
@@ -172,3 +173,9 @@ def test_an_algorithm_with_its_own_round_gets_only_the_settings_that_it_lists():
     assert build(**base_settings("mine", participation=0.5)).problem.network.participation == 0.5
     with pytest.raises(ddjax.InputError, match="--compressor is not used by mine"):
         build(**base_settings("mine", compressor="uint8"))
+
+
+@pytest.mark.parametrize("build_optimizer", [optax.sgd, optax.adamw, optax.rmsprop, OPTIMIZERS["nesterov"].build])
+def test_the_learning_rate_of_a_complete_optimizer_is_recovered(build_optimizer):
+    rate = infer_learning_rate(build_optimizer(optax.linear_schedule(0.5, 0.1, 4)))
+    assert [float(rate(count)) for count in (0, 2, 9)] == pytest.approx([0.5, 0.3, 0.1], rel=1e-4)

@@ -28,6 +28,30 @@ _CORRECTIONS: list[tuple[Callable[[Runs], bool], str]] = [
         "runs with --client_epsilon shared their noise across values of --delta, so some do not have the guarantee "
         "that they state",
     ),
+    (
+        lambda runs: any(run["server_optimizer"] in ("adagrad", "rmsprop") for run in runs),
+        "--server_optimizer=adagrad and rmsprop added --server_epsilon under the square root",
+    ),
+    (
+        lambda runs: any(run["update_clipping_norm"] and run["mixing"] != "average" for run in runs),
+        "updates were clipped after the robust aggregation rule instead of before it",
+    ),
+    (
+        lambda runs: any(run["algorithm"] == "ffa_lora" and (run["epsilon"] or run["sam_radius"]) for run in runs),
+        "ffa_lora counted the frozen matrices in the norm of its gradients",
+    ),
+    (
+        lambda runs: any(
+            run["algorithm"] in ("ditto", "fedrep") and (run["deadline"] or run["over_selection"]) for run in runs
+        ),
+        "a deadline or over-selection counted only part of the local steps of ditto and fedrep",
+    ),
+    (
+        lambda runs: any(
+            run["algorithm"].startswith("apfl") and run["learning_rate_schedule"] != "constant" for run in runs
+        ),
+        "the local models of apfl began the learning rate schedule anew in each round",
+    ),
 ]
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import pandas as pd
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.data import digest_path
 from ddjax.errors import InputError
 from ddjax.experiments.options.objects import code_fingerprints
@@ -21,10 +22,11 @@ from ddjax.experiments.storage import files
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.sweeps import legacy
 from ddjax.experiments.sweeps.cells import Outcome, failed_outcome
-from ddjax.experiments.sweeps.plan import SweepRun, hashed_run_name
+from ddjax.experiments.sweeps.plan import LISTED, SweepRun, hashed_run_name
 from ddjax.experiments.sweeps.tables import csv_text, read_tables
 from ddjax.phrases import format_count
 
+_FOUND_IDLE = ("activation", "server_epsilon")  # which runs of revision 0 listed as used even without an effect
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
 
 
@@ -54,13 +56,39 @@ class Store:
             raise InputError(f"sweep_dir {str(path)!r} holds something other than a sweep; name a new folder")
         names = {hashed_run_name(_identifying_flags(saved)): name for name, saved in self._plan().items()}
         self.cells = [run._replace(name=names.get(run.name, run.name)) for run in cells]
+        self._earlier = self._match_earlier_runs()
         self._check()
         read_tables(self._plan(), self._folder, self._failure)  # reports damaged files before any run starts
         self._digests = self._saved_digests()
 
+    def _match_earlier_runs(self) -> dict[str, dict[str, Any]]:
+        """Return the stored runs that an earlier version planned from the same command, with other settings in use.
+
+        A run of this version takes the name of a stored run that differs only in settings without effect.
+        """
+        saved, names = self._plan(), {run.name for run in self.cells}
+        earlier = {}
+        for name in (name for name in saved if name not in names and self._folder(name).is_dir()):
+            then = _identifying_flags(saved[name])
+            for number, run in enumerate(self.cells):
+                differing = {key for key in {*then, *run.values} if then.get(key) != run.values.get(key)}
+                differing -= {key for key in differing if key not in then and run.values[key] in (None, _default(key))}
+                ignored = {key for key in differing & {*_FOUND_IDLE} if run.values[key] is None}
+                supplied = ALGORITHMS.parse(run.settings.algorithm).entry.supplied
+                if differing - ignored <= {key for key in (*supplied, "delta") if supplied and then.get(key) is None}:
+                    earlier[name] = saved[name]
+                    if (
+                        ignored
+                        and run.name not in saved
+                        and all(run.values[key] == _default(key) for key in differing - ignored)
+                    ):
+                        self.cells[number] = run._replace(name=name)
+                        break
+        return earlier
+
     def _check(self) -> None:
         path = self.path
-        saved, names = self._plan(), {run.name for run in self.cells}
+        saved, names = self._plan(), {*self._earlier, *(run.name for run in self.cells)}
         foreign = [settings for name, settings in saved.items() if name not in names]
         if foreign and names < set(saved):
             raise InputError(
@@ -131,6 +159,7 @@ class Store:
         self._check()
         self.path.mkdir(parents=True, exist_ok=True)
         runs = {run.name: run.values | {"target_accuracy": run.settings.target_accuracy} for run in self.cells}
+        runs |= self._earlier
         began = {"began": legacy.FIRST} if legacy.is_legacy_sweep(self.path) else {}
         plan = {"command": command, "cells": runs, **began, **environment}
         files.write_atomically(self.path / "sweep.json", json.dumps(plan, indent=1) + "\n")
@@ -203,6 +232,10 @@ class Store:
 
     def _failure(self, name: str) -> Path:
         return self.path / "failed" / f"{name}.json"
+
+
+def _default(name: str) -> Any:
+    return LISTED[name].default if name in LISTED else None
 
 
 def _identifying_flags(saved: dict[str, Any]) -> dict[str, Any]:
