@@ -4,7 +4,7 @@ import dataclasses
 import inspect
 import warnings
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -324,7 +324,7 @@ class Hooks(NamedTuple):
     def _classify_untyped(self, result: Any, uploads: Uploads) -> Weights | Parameters:
         """Interpret the plain weights or parameters, alone or paired with a state, that hooks used to return."""
         value, server = result if isinstance(result, tuple) and len(result) == 2 else (result, None)
-        place = locate_function(self.variant.aggregate)
+        place = locate_function(cast(Callable, self.variant.aggregate))
         if getattr(value, "shape", None) == uploads.weights.shape:
             warnings.warn(f"{place}: return Weights(weights) from the hook aggregate", DeprecationWarning, stacklevel=1)
             return Weights(value, server)

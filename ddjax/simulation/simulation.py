@@ -181,7 +181,7 @@ class Simulation:
 
     def takes(self, hyperparameters: Any) -> bool:
         """Return whether the compiled code can run with these hyperparameters, without recompilation."""
-        if jax.tree.structure(hyperparameters) != jax.tree.structure(self.hyperparameters):
+        if len({*map(jax.tree.structure, (hyperparameters, self.hyperparameters))}) > 1:
             return False
         agree = np.array_equal if self._compiles_values else lambda a, b: np.shape(a) == np.shape(b)
         return jax.tree.all(jax.tree.map(agree, hyperparameters, self.hyperparameters))

@@ -440,7 +440,7 @@ def _schedule_rates_by_round(settings: Settings, initial: Any, steps: int) -> op
 def _build_server_optimizer(settings: Settings, values: Hyperparameters) -> optax.GradientTransformation | None:
     if not settings.server_optimizer:
         return None
-    numbers = (values[name] for name in ("server_learning_rate", "momentum", "server_epsilon"))
+    numbers = values["server_learning_rate"], values["momentum"], values["server_epsilon"]
     return build_server_optimizer(settings.server_optimizer, *numbers, legacy=not find_revision(settings))
 
 
