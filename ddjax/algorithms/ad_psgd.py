@@ -121,8 +121,8 @@ def _average_in_order(schedule: tuple, rows: jax.Array, replaces: bool) -> jax.A
     def average(event: jax.Array, rows: jax.Array) -> jax.Array:
         n = order[event]
         m = partners[n]
-        own, restarted = rows[2 * n + replaces], (times[m] == times[n]) & (m < n)
-        mean = (own + (jnp.where(m == n, own, rows[2 * m]) if replaces else rows[2 * m])) / 2
+        params, restarted = rows[2 * n + replaces], (times[m] == times[n]) & (m < n)
+        mean = (params + (jnp.where(m == n, params, rows[2 * m]) if replaces else rows[2 * m])) / 2
         updated, read = mean if replaces else mean + rows[2 * n + 1], jnp.where(restarted, mean, rows[2 * m + 1])
         rows = jax.lax.dynamic_update_slice_in_dim(rows, jnp.stack([mean, read]), 2 * m, 0)
         return jax.lax.dynamic_update_slice_in_dim(rows, jnp.stack([updated, updated]), 2 * n, 0)

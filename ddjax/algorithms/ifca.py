@@ -53,8 +53,8 @@ def ifca(population: Population, clusters: int = 2, *, fraction: float = 1.0) ->
 
     def init(key: jax.Array, params: PyTree, problem: Problem) -> tuple[PyTree, jax.Array]:
         keys = jax.random.split(jax.random.fold_in(key, population.size), clusters - 1)
-        others = jax.vmap(lambda key: _separate(key, learner.init(key).params, params))(keys)
-        return others, jnp.zeros(population.size, jnp.int32)
+        starts = jax.vmap(lambda key: _separate(key, learner.init(key).params, params))(keys)
+        return starts, jnp.zeros(population.size, jnp.int32)
 
     def local(clients: Clients) -> dict[str, Any]:
         models, count = join(pick(clients.received, 0), clients.shared), len(clients.ids)

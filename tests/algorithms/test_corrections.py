@@ -17,9 +17,9 @@ from ddjax.learning.optimizers import build_server_optimizer
 FROZEN = np.random.default_rng(0).normal(size=(16, 2)).astype("float32") / 4
 
 
-def train(rounds, **keywords):
+def train(until, **keywords):
     simulation, key = build(**keywords).simulation, jax.random.key(0)
-    return simulation.advance(key, simulation.init(key), simulation.zeros(), rounds)[0]
+    return simulation.advance(key, simulation.init(key), simulation.zeros(), until)[0]
 
 
 def test_fedadagrad_adds_tau_to_the_root():

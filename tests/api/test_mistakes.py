@@ -203,7 +203,7 @@ def test_an_entry_and_its_function_must_agree_on_the_settings():
     with pytest.raises(ddjax.InputError, match=r"test_mistakes.py, line \d+: missing .*'beta'.*which are: none"):
         build(**SMALL)
     with pytest.raises(ddjax.InputError, match="add it to `settings` in your entry"):
-        build(**SMALL, compressor="sign")
+        build(**SMALL, proximal_weight=0.5)
 
 
 def test_a_report_is_not_called_compressed(capsys):

@@ -72,6 +72,11 @@ def _build_dataset(options: ReadOptions, path: Any) -> Dataset:
     return assemble_dataset(_open_npz(options, path), options)
 
 
+def _is_single_input(options: ReadOptions, names: list[str]) -> bool:
+    """Return whether an archive of unlabelled examples has one array, such as `arr_0`, that is not named as targets."""
+    return options.unlabeled and len(names) == 1 and names[0].partition("_")[0] not in ("y", "label", "labels")
+
+
 def _open_npz(options: ReadOptions, path: Any) -> Splits:
     """Return the splits of an archive, of a folder of archives, or of arrays."""
     if not isinstance(path, str | Path):
@@ -83,7 +88,7 @@ def _open_npz(options: ReadOptions, path: Any) -> Splits:
         names = [name.removesuffix(".npy") for name in archive.namelist()]
     if options.new:
         suffixes = {"test": "_test" if "x_test" in names else ""}
-    elif "x_train" not in names and ("x" in names or names == ["data"] or (options.unlabeled and len(names) == 1)):
+    elif "x_train" not in names and ("x" in names or names == ["data"] or _is_single_input(options, names)):
         suffixes = {"train": ""}
     else:
         suffixes = {"train": "_train", **({} if options.unlabeled else {"test": "_test"})}
@@ -126,7 +131,7 @@ def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
         if [*members] == ["data"]:
             check_memory(path, 2 * members["data"].file_size)
             arrays = _read_pickled_dictionary(path, archive.open(members.pop("data")))
-        elif options.unlabeled and len(members) == 1:  # such as `arr_0`
+        elif _is_single_input(options, [*members]):
             members = {f"x{suffix}": next(iter(members.values()))}
         names = [*members, *arrays]
         _check_names(path, required, names)

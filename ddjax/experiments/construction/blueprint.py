@@ -45,11 +45,11 @@ class Blueprint:
         recorded = ResolvedSettings(self._resolved.entry, recorder, recorder)
         return factory.build_algorithm(recorded, *self._arguments, values, self._black)
 
-    def serves(self, other: "Blueprint") -> bool:
-        """Return whether `other` would build the algorithm that this blueprint has built, given the same shapes."""
-        (_, settings, used), (_, other_settings, other_used) = self._resolved, other._resolved
+    def serves(self, blueprint: "Blueprint") -> bool:
+        """Return whether `blueprint` would build the algorithm that this blueprint has built, given the same shapes."""
+        (_, settings, used), (_, other_settings, other_used) = self._resolved, blueprint._resolved
         return (
-            self._given == other._given
+            self._given == blueprint._given
             and all((name in used) == (name in other_used) for name in [*self._recorder._tested])
             and all(_identify(settings, name) == _identify(other_settings, name) for name in [*self._recorder._read])
         )

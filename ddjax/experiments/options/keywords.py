@@ -94,7 +94,7 @@ def _check_complete_objects(axes: Mapping[str, list[Any]], fields: Mapping[str, 
         return any(value != fields[name].default for value in axes.get(name, ()))
 
     for prefix in ("", "server_"):
-        rates = f"{prefix}learning_rate", f"{prefix}learning_rate_schedule"
+        rates = f"{prefix}learning_rate", "server_epsilon" if prefix else "learning_rate_schedule"
         if all(map(has_own_learning_rate, axes.get(f"{prefix}optimizer", [""]))) and any(map(is_set, rates)):
             optimizer = f"{prefix}optimizer" if prefix else "the optimizer"
             raise InputError(f"{optimizer} has its own learning rate; pass a function such as optax.adam instead")
