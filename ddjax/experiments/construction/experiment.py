@@ -161,8 +161,9 @@ def build(
     with execution.precision_scope(settings):
         if find_revision(settings):
             with contextlib.suppress(factory.NotAVariantError):
-                return _build_experiment(settings, *arguments)
-        return _build_experiment(_without_supplied_settings(settings), *arguments)
+                return _build_experiment(settings, resolution.check_settings(settings), *arguments)
+        settings = _without_supplied_settings(settings)
+        return _build_experiment(settings, resolution.check_settings(settings), *arguments)
 
 
 def _without_supplied_settings(settings: Settings) -> Settings:
@@ -177,12 +178,13 @@ def _without_supplied_settings(settings: Settings) -> Settings:
 
 def _build_experiment(
     settings: Settings,
+    resolved: ResolvedSettings,
     mesh: jax.sharding.Mesh | None,
     like: Simulation | None,
     entering: Callable[[str], None],
     tuning_options: TuningOptions,
 ) -> Experiment:
-    entry, effective, _ = resolved = resolution.check_settings(settings)
+    entry, effective, _ = resolved
     hyperparameters = factory.collect_hyperparameters(resolved)
     if settings.weights:
         hyperparameters["weights"] = inputs.read_weights(settings)
