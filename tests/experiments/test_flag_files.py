@@ -144,7 +144,7 @@ def test_another_system_runs_with_the_settings_of_a_published_experiment(capfd, 
     quick += ["--checkpoint_every=1", f"--output_dir={tmp_path / 'run'}"]
     assert train.main(["train.py", "--flagfile=defd", "--algorithm=dsgd", *quick]) == 0
     output = capfd.readouterr().out
-    assert "not used:  --choco_step_size\n" in output
+    assert "not used:  --activation, --choco_step_size\n" in output
     assert "average has no error feedback, so the compression error of top_k:0.2" in output
     assert train.main(["train.py", "--resume", "--flagfile=defd", *quick]) == 2
     assert "--algorithm=choco: the run had dsgd; a flag file sets --algorithm\n" in capfd.readouterr().err
