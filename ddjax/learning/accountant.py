@@ -230,11 +230,14 @@ def calibrate_client_noise(devices: int, drawn: int, rounds: int, epsilon: float
     except ImportError:
         raise InputError(f"client_epsilon needs dp-accounting; {install_hint('privacy')}") from None
 
-    def accountant() -> dp_accounting.rdp.RdpAccountant:
-        orders = [*np.arange(1.25, 5, 0.25), *range(5, 33), 40, 48, 64, 96, 128, 256, 512, 1024]
-        return dp_accounting.rdp.RdpAccountant(orders, dp_accounting.NeighboringRelation.REPLACE_ONE)
+    orders = [*np.arange(1.25, 5, 0.25), *range(5, 33), 40, 48, 64, 96, 128, 256, 512, 1024]
+    relations = dp_accounting.NeighboringRelation
 
     def calibrate(sampled: bool) -> float:
+        # The event has the doubled sensitivity. With `REPLACE_ONE` and no sampling, dp-accounting 0.7 doubles it again.
+        relation = relations.REPLACE_ONE if sampled else relations.ADD_OR_REMOVE_ONE
+        accountant = functools.partial(dp_accounting.rdp.RdpAccountant, orders, relation)
+
         def event(noise: float) -> dp_accounting.DpEvent:
             step: Any = dp_accounting.GaussianDpEvent(noise / 2)
             step = dp_accounting.SampledWithoutReplacementDpEvent(devices, drawn, step) if sampled else step
