@@ -8,6 +8,7 @@ import jax
 from jax.sharding import Mesh
 
 from ddjax.backend import sharding
+from ddjax.models.kernels.threefry import substitute_random_kernel
 
 _LARGE = 2**20  # bytes; smaller constants stay in the program
 # Copies of large constants on a mesh, shared by all programs that need them.
@@ -18,7 +19,7 @@ class Program:
     """Compiled function like that of `jax.jit`, except that large arrays in its closure are passed as arguments.
 
     As a constant, such an array would be copied into every compiled function, and XLA would constant-fold it during
-    compilation. As an argument, it is stored once per accelerator.
+    compilation. As an argument, it is stored once per accelerator. On a CPU, random numbers come from a kernel.
 
     Args:
       function: function of arrays.
@@ -36,32 +37,35 @@ class Program:
         donate_argnums: tuple[int, ...] = (),
         **options: Any,
     ):
-        self._jitted: Any = jax.jit(function, static_argnums=static_argnums, donate_argnums=donate_argnums, **options)
-        self._mesh, self._static = mesh, static_argnums
-        self._kept: dict[int, tuple[Any, list[jax.Array]]] = {}
+        self._jitted: Any = jax.jit(function, static_argnums=static_argnums)
+        self._mesh, self._static, self._options = mesh, static_argnums, options
+        self._donated = tuple(1 + number - sum(s < number for s in static_argnums) for number in donate_argnums)
+        self._variants: dict[Any, tuple[Any, list[jax.Array]]] = {}
 
-        def run(program: Any, structure: Any, constants: list[jax.Array], *arguments: Any) -> Any:
-            results = jax.core.eval_jaxpr(program, constants, *jax.tree.leaves(arguments))
+    def _prepare(self, arguments: tuple) -> tuple[Any, tuple]:
+        """Return the jitted function to call or lower, and its arguments, which include any large constants."""
+        arrays = [argument for number, argument in enumerate(arguments) if number not in self._static]
+        leaves, structure = jax.tree.flatten(arrays)
+        context = jax.enable_x64.value, jax.default_matmul_precision.value
+        key = structure, context, *(arguments[number] for number in self._static), *map(_describe_array, leaves)
+        if key not in self._variants:
+            self._variants[key] = self._rewrite(self._jitted.trace(*arguments))
+        function, constants = self._variants[key]
+        return function, (constants, *arrays)
+
+    def _rewrite(self, traced: Any) -> tuple[Any, list[jax.Array]]:
+        program, constants, structure = traced.jaxpr.jaxpr, traced.jaxpr.consts, jax.tree.structure(traced.out_info)
+        if sharding.mesh_platform(self._mesh) == "cpu" and not self._mesh.is_multi_process:
+            program = substitute_random_kernel(program, sharded=self._mesh.size > 1)
+
+        def run(copies: list[jax.Array], *arguments: Any) -> Any:
+            results = jax.core.eval_jaxpr(program, copies or constants, *jax.tree.leaves(arguments))
             return jax.tree.unflatten(structure, results)
 
-        donated = tuple(3 + number - sum(s < number for s in static_argnums) for number in donate_argnums)
-        self._with_constants: Any = jax.jit(run, static_argnums=(0, 1), donate_argnums=donated, **options)
-
-    def _prepared(self, arguments: tuple) -> tuple[Any, tuple]:
-        """Return the jitted function to call or lower, and its arguments, which include any large constants.
-
-        Repeated calls are cheap, because JAX traces only once for each set of argument shapes.
-        """
-        traced = self._jitted.trace(*arguments)
-        program = traced.jaxpr
-        if not any(constant.nbytes >= _LARGE for constant in program.consts):
-            return self._jitted, arguments
-        if id(program) not in self._kept:
-            self._kept[id(program)] = program, [self._copy(constant) for constant in program.consts]
-        constants = self._kept[id(program)][1]
-        structure = jax.tree.structure(traced.out_info)
-        arrays = [argument for number, argument in enumerate(arguments) if number not in self._static]
-        return self._with_constants, (program.jaxpr, structure, constants, *arrays)
+        run.__name__ = traced.fun_name
+        is_large = any(constant.nbytes >= _LARGE for constant in constants)
+        copies = [self._copy(constant) for constant in constants] if is_large else []
+        return jax.jit(run, donate_argnums=self._donated, **self._options), copies
 
     def _copy(self, constant: Any) -> jax.Array:
         """Put a constant on every accelerator, unless it is there already."""
@@ -73,10 +77,14 @@ class Program:
 
     def __call__(self, *arguments: Any) -> Any:
         """Call the compiled function."""
-        function, arguments = self._prepared(arguments)
+        function, arguments = self._prepare(arguments)
         return function(*arguments)
 
     def lower(self, *arguments: Any) -> jax.stages.Lowered:
         """Lower the function, as `jax.jit(f).lower` does; `arguments` may be arrays or only their shapes."""
-        function, arguments = self._prepared(arguments)
+        function, arguments = self._prepare(arguments)
         return function.lower(*arguments)
+
+
+def _describe_array(leaf: Any) -> Any:
+    return (leaf.shape, leaf.dtype, getattr(leaf, "weak_type", False)) if hasattr(leaf, "shape") else type(leaf)

@@ -277,6 +277,7 @@ def test_narrower_vectors_give_the_same(without, tmp_path):
 @pytest.fixture
 def builds(tmp_path, monkeypatch):
     """Return the list of compilations for an empty cache; a copy of the intact library stands in for the compiler."""
+    load_kernels("threefry")  # which the stand-in cannot build
     name = f"kernels-{compilation._digest_build()}.so"
     library, compiled = (host.cache_folder() / name).read_bytes(), []
 

@@ -10,6 +10,7 @@ import shlex
 import shutil
 import subprocess
 import tempfile
+import threading
 from pathlib import Path
 
 import jax
@@ -18,13 +19,15 @@ import jaxlib
 from ddjax.backend.host import cache_folder, is_private
 
 _SOURCES = Path(__file__).parent
-_OPTIONS = ("-std=c++17", "-O2", "-ffp-contract=fast", "-shared", "-fPIC", "-pthread")
+_OPTIONS = ("-std=c++17", "-O2", "-ffp-contract=fast", "-fopenmp-simd", "-shared", "-fPIC", "-pthread")
 _TIMEOUT = 120  # seconds; compiling takes about ten
+_LOADING = threading.Lock()
+_libraries: dict[str, ctypes.CDLL] = {}  # XLA refuses a second copy of a kernel, which another thread may have built
 
 
 @functools.cache
-def load_kernels() -> str:
-    """Register the kernels with XLA, compiling them first unless the cache folder holds an intact copy.
+def load_kernels(source: str = "kernels") -> str:
+    """Register the kernels in the file `<source>.cc` with XLA, compiling them unless the cache holds an intact copy.
 
     The compiler is `$CXX`, or else `c++`.
 
@@ -33,20 +36,20 @@ def load_kernels() -> str:
       in a message.
     """
     try:
-        with tempfile.TemporaryDirectory(dir=(cache := cache_folder())) as work:
-            path = (cache or Path(work)) / f"kernels-{_digest_build()}.so"
+        with _LOADING, tempfile.TemporaryDirectory(dir=(cache := cache_folder())) as work:
+            path = (cache or Path(work)) / f"{source}-{_digest_build()}.so"
             if not _is_intact(path):
                 compiler = shlex.split(os.environ.get("CXX") or "c++")
                 if not (compiler and shutil.which(compiler[0])):
                     return "there is no C++ compiler"
-                _compile_kernels(compiler, Path(work) / "new.so").replace(path)  # other processes see a whole file
-            library = ctypes.CDLL(str(path))
+                _compile_kernels(compiler, Path(work) / f"{source}.so").replace(path)  # others see only a whole file
+            library = _libraries.setdefault(source, ctypes.CDLL(str(path)))
     except subprocess.CalledProcessError as error:
         lines = [line for line in error.stderr.splitlines() if "error" in line]
         return f"the C++ compiler failed ({lines[0] if lines else f'exit code {error.returncode}'})"
     except (OSError, ValueError, subprocess.TimeoutExpired) as error:
         return f"the kernels could not be built or loaded ({error})"
-    for name in re.findall(r"^EXPORT\((\w+),", (_SOURCES / "kernels.cc").read_text("utf-8"), re.MULTILINE):
+    for name in re.findall(r"^EXPORT\((\w+),", (_SOURCES / f"{source}.cc").read_text("utf-8"), re.MULTILINE):
         jax.ffi.register_ffi_target(f"ddjax_{name}", jax.ffi.pycapsule(library[f"ddjax_{name}"]), platform="cpu")
     return ""
 
@@ -64,7 +67,7 @@ def _compile_kernels(compiler: list[str], path: Path) -> Path:
     native = "-mcpu=native" if platform.machine() in ("arm64", "aarch64") else "-march=native"
     command = [*compiler, native, *_OPTIONS, "-I", jax.ffi.include_dir(), "-o", str(path)]
     subprocess.run(
-        [*command, str(_SOURCES / "kernels.cc")],
+        [*command, str(_SOURCES / f"{path.stem}.cc")],
         check=True,
         capture_output=True,
         text=True,
