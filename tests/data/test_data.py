@@ -418,3 +418,19 @@ def test_a_reference_set_that_is_too_small_to_tell_the_scale_of_pixels():
 def test_what_is_no_network_is_named(network):
     with pytest.raises(InputError, match=r"such as build_topology\(…\).network"):
         ddjax.make_problem(load_dataset("digits"), network)
+
+
+@pytest.mark.parametrize(("alpha", "total"), [(0.5, 300), (0.1, 500), (1e-4, 500)])
+def test_dirichlet_equals_a_loop_that_draws_one_example_at_a_time(alpha, total):
+    labels, rng = np.random.default_rng(0).geometric(0.3, 500), np.random.default_rng(1)
+    classes, counts = np.unique(labels, return_counts=True)
+    queues = [list(rng.permutation(np.flatnonzero(labels == c))) for c in classes]
+    preferences, expected = rng.dirichlet(alpha * counts / counts.mean(), 7), [[] for _ in range(7)]
+    for turn in range(total):
+        supply = np.array([len(queue) for queue in queues])
+        weights = preferences[turn % 7] * (supply > 0)
+        ends = np.cumsum(weights if weights.any() else supply)
+        expected[turn % 7].append(queues[np.searchsorted(ends, rng.random() * ends[-1], "right")].pop())
+    second = np.random.default_rng(1)
+    assert [list(part) for part in PARTITIONS["dirichlet"].build(labels, total, 7, second, alpha)] == expected
+    assert second.random() == rng.random()

@@ -18,6 +18,7 @@ from ddjax.errors import InputError
 from ddjax.registry import Argument, integer_in_range
 
 Parts = list[np.ndarray]
+_BLOCK = 2**16  # class weights that `dirichlet` holds at a time
 
 
 def _equal_sizes(examples: int, devices: int) -> np.ndarray:
@@ -55,23 +56,28 @@ def dirichlet(labels: np.ndarray, total: int, devices: int, rng: np.random.Gener
     less skewed than `q_n`.
     """
     classes, counts = np.unique(labels, return_counts=True)
-    queues = [list(rng.permutation(np.flatnonzero(labels == c))) for c in classes]
+    queues = [rng.permutation(np.flatnonzero(labels == c)) for c in classes]
     preferences = rng.dirichlet(alpha * counts / counts.mean(), size=devices)
-    # Preferences may underflow to 0. If only classes with preference 0 are left, they are drawn in proportion to their
-    # remaining examples.
-    supply = counts.astype(float)
-    sizes = _equal_sizes(total, devices)
-    parts: list[list[int]] = [[] for _ in range(devices)]
-    for turn in range(sizes.max()):
-        for n in np.flatnonzero(sizes > turn):
-            weights = preferences[n] * (supply > 0)
-            if weights.sum() <= 0:
-                weights = supply
-            cumulative = np.cumsum(weights)
-            c = int(np.searchsorted(cumulative, rng.random() * cumulative[-1], side="right"))
-            parts[n].append(queues[c].pop())
-            supply[c] -= 1
-    return [np.array(part) for part in parts]
+    draws, supply, done = rng.random(total), counts.copy(), 0
+    rows, queue, starts = np.empty(total, int), np.concatenate(queues), np.cumsum(counts) - counts
+    block = largest_block = max(1, _BLOCK // len(classes))
+    while done < total:
+        turns = np.arange(done, min(done + block, total))
+        weights = preferences[turns % devices] * (supply > 0)
+        # Preferences may underflow to 0. If only classes with preference 0 are left, they are drawn in proportion to
+        # their remaining examples.
+        indifferent = weights.sum(1) <= 0
+        cumulative = np.cumsum(np.where(indifferent[:, None], supply, weights), axis=1)
+        drawn = (cumulative <= draws[turns, None] * cumulative[:, -1:]).sum(1)
+        order, earlier = np.argsort(drawn, kind="stable"), np.empty_like(drawn)
+        earlier[order] = np.arange(len(drawn)) - np.searchsorted(drawn[order], drawn[order])
+        remaining = supply[drawn] - earlier - 1
+        # The draws hold until one of them exhausts a class, or the next one depends on the supply.
+        count = 1 + int(np.argmax((remaining == 0) | np.append(indifferent[1:], True)))
+        rows[turns[:count]] = queue[(starts[drawn] + remaining)[:count]]
+        supply -= np.bincount(drawn[:count], minlength=len(classes))
+        done, block = done + count, min(4 * count, largest_block)
+    return [rows[n::devices] for n in range(devices)]
 
 
 def class_shares(labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, alpha: float) -> Parts:
