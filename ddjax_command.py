@@ -1,11 +1,15 @@
 """The command `ddjax`. It is not in the package `ddjax`, so that its help does not wait until JAX is loaded."""
 
+import contextlib
 import gc
 import importlib
+import json
+import re
 import runpy
 import sys
 from pathlib import Path
 
+_PACKAGE = Path(__file__).with_name("ddjax")
 _ABOUT = (
     "ddjax simulates federated and decentralized learning in JAX: distributed distillation, D-SGD, FedAvg and\n"
     "many other algorithms, on simulated devices (clients or nodes), with an exact count of the bytes they send."
@@ -24,22 +28,37 @@ _COMMANDS = {
 }
 
 
+def _run_command(name: str) -> int:
+    """Run a command with the arguments of the process; its short help is stored by `docs/generate_reference.py`."""
+    if sys.argv[1:] in (["--help"], ["-h"]):
+        invocation = runpy.run_path(str(_PACKAGE / "commands.py"))["command_invocation"]
+        text = "\n".join(json.loads((_PACKAGE / "cli/help.json").read_text("ascii"))[name])
+        with contextlib.suppress(UnicodeError, OSError):  # the command itself copes with such streams
+            print(
+                re.sub(r"(?m)(?<=^  )ddjax (\w+)", lambda command: invocation(command[1]), text) + "\n",
+                end="",
+                flush=True,
+            )
+            return 0
+    gc.disable()  # libraries that load make many objects, but no garbage
+    try:
+        module = importlib.import_module(f"ddjax.cli.{name}")
+    except KeyboardInterrupt:  # while libraries load
+        return 130
+    gc.freeze()
+    gc.enable()
+    return module.main()
+
+
 def main() -> int:
     """Run the command that the first argument names, and return its exit code."""
     start = "python -m ddjax" if Path(sys.argv[0]).name == "__main__.py" else "ddjax"
     name = sys.argv[1] if len(sys.argv) > 1 else ""
     if name in _COMMANDS:
         sys.argv[:2] = [f"{start} {name}"]  # its messages begin with these words
-        gc.disable()  # libraries that load make many objects, but no garbage
-        try:
-            module = importlib.import_module(f"ddjax.cli.{name}")
-        except KeyboardInterrupt:  # while libraries load
-            return 130
-        gc.freeze()
-        gc.enable()
-        return module.main()
+        return _run_command(name)
     if name == "--version":
-        source = Path(__file__).with_name("ddjax") / "version.py"  # after a `git pull`, metadata are those of before
+        source = _PACKAGE / "version.py"  # after a `git pull`, metadata are those of before
         print(f"ddjax {runpy.run_path(str(source))['__version__']}")
         return 0
     if name in ("", "-h", "--help"):

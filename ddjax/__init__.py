@@ -78,6 +78,7 @@ from ddjax.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from ddjax.api.functions import report, sweep, train
+    from ddjax.api.run_function import make_run_function
     from ddjax.experiments.runner import Callback, RunState
     from ddjax.experiments.trained.run import load_run
 else:
@@ -86,6 +87,7 @@ else:
         "Callback": "ddjax.experiments.runner",
         "RunState": "ddjax.experiments.runner",
         "load_run": "ddjax.experiments.trained.run",
+        "make_run_function": "ddjax.api.run_function",
         "report": "ddjax.api.functions",
         "sweep": "ddjax.api.functions",
         "train": "ddjax.api.functions",
@@ -173,6 +175,7 @@ __all__ = [
     "load_run",
     "local",
     "make_problem",
+    "make_run_function",
     "mixing",
     "models",
     "moon",

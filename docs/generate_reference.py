@@ -1,6 +1,10 @@
 """Write the pages of the reference that are generated from the code: `python docs/generate_reference.py`."""
 
+import contextlib
+import importlib
 import inspect
+import io
+import json
 import re
 import runpy
 from pathlib import Path
@@ -109,8 +113,19 @@ def support_page():
     )
 
 
+def help_file():
+    """Return the JSON from which each command answers `--help` without importing JAX."""
+    texts = {}
+    for name in sorted(script.stem for script in DOCS.parent.glob("scripts/*.py")):
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            importlib.import_module(f"ddjax.cli.{name}").main([name, "--help"])
+        texts[name] = output.getvalue().splitlines()
+    return json.dumps(texts, indent=1) + "\n"
+
+
 PAGES = {"settings": settings_page, "hooks": hooks_page, "support": support_page}
 
 if __name__ == "__main__":
+    (DOCS.parent / "ddjax/cli/help.json").write_text(help_file())
     for name, make_page in PAGES.items():
         (DOCS / f"reference/{name}.md").write_text(f"{make_page()}\n{NOTICE}\n", "utf-8")

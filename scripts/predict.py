@@ -2,10 +2,9 @@
 
 import sys
 
-try:
-    from ddjax.cli.predict import main
-except KeyboardInterrupt:  # while libraries load
-    sys.exit(130)
+from ddjax_command import _run_command
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(_run_command("predict"))
+else:
+    from ddjax.cli.predict import main as main

@@ -70,8 +70,9 @@ def test_help_on_a_section_or_a_setting(call):
     assert call("ddjax", "plots", "--help", "figure.png", "run") == call("ddjax", "plots", "--help")
 
 
-def test_help_does_not_load_the_package():
-    program = "import sys, ddjax_command; sys.argv[1:] = ['--help']; ddjax_command.main(); print('jax' in sys.modules)"
+@pytest.mark.parametrize("words", [["--help"], ["sweep", "--help"]])
+def test_help_does_not_load_the_package(words):
+    program = f"import sys, ddjax_command; sys.argv[1:] = {words}; ddjax_command.main(); print('jax' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[-1] == "False"
 

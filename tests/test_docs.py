@@ -81,6 +81,11 @@ def test_a_generated_page_is_up_to_date(name):
     assert (ROOT / f"docs/reference/{name}.md").read_text().startswith(page), "run docs/generate_reference.py"
 
 
+def test_the_stored_help_is_up_to_date():
+    text = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["help_file"]()
+    assert (ROOT / "ddjax/cli/help.json").read_text() == text, "run docs/generate_reference.py"
+
+
 def test_the_tutorial_is_short():
     assert len(blocks(ROOT / "docs/federated_tutorial.md", "python")[0].splitlines()) <= 25
 

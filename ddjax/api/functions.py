@@ -5,6 +5,7 @@ import inspect
 import signal
 import tempfile
 import textwrap
+import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -127,7 +128,7 @@ class _Reporter(Reporter):
     """Reporter of a sweep's progress and warnings, with Python keywords in place of command-line flags."""
 
     def __init__(self, verbose: bool):
-        self._verbose = verbose
+        self._verbose, self.began = verbose, time.monotonic()
 
     def say(self, text: str) -> None:
         if self._verbose:
@@ -191,7 +192,8 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
         if not folders and (request.values["tensorboard"] or request.values["shard"] != "0/1"):
             raise InputError("tensorboard and shard need a folder; set output_dir")
         try:
-            run_sweep(request, _Reporter(verbose))
+            with observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext():
+                run_sweep(request, _Reporter(verbose))
         except KeyboardInterrupt:
             if not (folder / "results.parquet").exists():
                 raise

@@ -174,3 +174,4 @@ class SweepKeywords(
     select_megabytes: str | float | Sequence[float]
     trials: int
     trial_seeds: int
+    runs_at_once: int

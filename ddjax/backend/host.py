@@ -12,6 +12,8 @@ from pathlib import Path
 
 import jax
 
+from ddjax.backend.memo import is_sharing
+
 _PROCESS, _GROUPS, _MEMORY = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup"), Path("/proc/meminfo")
 _CPUS = Path("/proc/cpuinfo")
 
@@ -96,6 +98,8 @@ def is_private(status: os.stat_result) -> bool:
 
 def release_freed_memory() -> None:
     """Return freed memory to the operating system; glibc keeps much of it after data loading and compilation."""
+    if is_sharing():  # the next run of the sweep needs the memory again
+        return
     with contextlib.suppress(AttributeError, OSError, TypeError):  # another C library
         ctypes.CDLL(None).malloc_trim(0)
 

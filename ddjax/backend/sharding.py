@@ -93,6 +93,8 @@ def place_on_mesh(tree: PyTree, layout: PyTree) -> PyTree:
     def put(leaf: Any, layout: jax.sharding.Sharding) -> Any:
         if by_shape:
             return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=layout)
+        if isinstance(leaf, jax.Array) and leaf.sharding == layout:
+            return leaf
         same_layout = isinstance(leaf, jax.Array) and leaf.sharding.is_equivalent_to(layout, leaf.ndim)
         if same_layout or layout.is_fully_addressable:
             return jax.device_put(leaf, layout)

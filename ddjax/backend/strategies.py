@@ -9,7 +9,9 @@ import contextlib
 import math
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import NamedTuple
+from typing import Any, Literal, NamedTuple
+
+import jaxlib
 
 from ddjax.backend.accelerators import plannable_memory
 
@@ -129,6 +131,24 @@ def chunk_size_that_fits(platform: str, count: int, bytes_each: float) -> int:
     return fitting // _TILE * _TILE or fitting
 
 
+_PURPOSE: ContextVar[str] = ContextVar("purpose", default="training")
+
+
+@contextlib.contextmanager
+def tracing_for(purpose: Literal["evaluation", "differentiation"]) -> Iterator[None]:
+    """Say what the code that is traced in this `with` block is for, so that it can choose a suitable strategy."""
+    token = _PURPOSE.set(purpose)
+    try:
+        yield
+    finally:
+        _PURPOSE.reset(token)
+
+
+def is_tracing_for(purpose: Literal["evaluation", "differentiation"]) -> bool:
+    """Return whether the innermost `tracing_for` has this purpose."""
+    return _PURPOSE.get() == purpose
+
+
 _LONG_PROGRAM = 3000  # a program with more primitive operations counts as long
 # Operations that go into CUDA graphs: those that XLA puts there by default, plus loops and conditionals.
 _GRAPHED = "FUSION,CUBLAS,CUBLASLT,CUDNN,CUSTOM_CALL,COLLECTIVES,DYNAMIC_SLICE_FUSION,CONDITIONAL,WHILE"
@@ -168,6 +188,18 @@ def one_shot_compiler_options(platform: str) -> dict[str, str]:
     bitwise identical.
     """
     return {"xla_backend_optimization_level": "1"} if platform == "cpu" else {}
+
+
+def quick_compiler_options(platform: str, operations: int) -> dict[str, Any]:
+    """Return options that halve the compilation time on a CPU, given the number of primitive operations in a round.
+
+    They select XLA's older code generation, which JAX 0.11 no longer has. It rounds differently, so the rounds of a
+    single run do not use it, and it slows down long programs, such as those of ResNets.
+    """
+    if platform != "cpu" or operations > _LONG_PROGRAM or not jaxlib.__version__.startswith("0.10."):
+        return {}
+    older = {"xla_cpu_use_fusion_emitters": False, "xla_cpu_parallel_codegen_split_count": 1}
+    return one_shot_compiler_options(platform) | older
 
 
 def matmul_precision(platform: str, precision: str) -> str:

@@ -13,8 +13,10 @@ import shlex
 import sys
 from collections.abc import Sequence
 
+from ddjax.backend.waits import observe_waits
 from ddjax.cli import sweep
 from ddjax.cli.flags import CommandLine, parse_command_line, run_with_flags
+from ddjax.cli.progress import WaitDisplay
 from ddjax.commands import command_invocation, message_prefix
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
@@ -118,7 +120,8 @@ def run_advise(command_line: CommandLine) -> int:
     settings = dataclasses.replace(settings, select=f"{metric}_mean@validation")
     column = plan.selection_column(settings, runs)
     print(describe_search(runs, settings, seconds), flush=True)
-    selected = sweep.select(runs, column, line, settings)
+    with observe_waits(WaitDisplay()):
+        selected = sweep.select(runs, column, line, settings)
     answers = collect_answers(selected.path, selected.choices, selected.tested, selection.seeds_of(runs), metric)
     if not (answers := [answer for answer in answers if answer.settings.algorithm in eligible]):
         raise InputError(f"no run of {', '.join(sorted(eligible))} finished; see failures.csv in {selected.path}")

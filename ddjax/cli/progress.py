@@ -18,7 +18,7 @@ from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.simulation import Evaluation, Progress
 
-_SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
+_SAY_EVERY = 7.0  # seconds between two lines if stderr is not a terminal
 _SHORT_WAIT = 2.0  # seconds of a wait that is not shown
 _WARM_UP = 0.5  # seconds of training that do not count for the rate
 
@@ -94,7 +94,7 @@ class WaitDisplay:
     """Display that names a slow operation, such as compilation, on stderr, with the time that it has taken so far.
 
     Pass an instance to `observe_waits`. A terminal shows one line that disappears after the wait. Without a terminal, a
-    line is printed after every ten seconds of silence.
+    line is printed after every seven seconds of silence.
 
     Attributes:
       said: time (`time.monotonic`) at which the latest line was printed on stderr.

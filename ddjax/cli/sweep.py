@@ -11,15 +11,19 @@ import contextlib
 import functools
 import shlex
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pandas as pd
 from tqdm import tqdm
 
+from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.progress import WaitDisplay
 from ddjax.cli.sweep_progress import Display
 from ddjax.commands import command_invocation, current_command_line, message_prefix
+from ddjax.experiments.stopwatch import process_age
 from ddjax.experiments.sweeps import course, plan
 from ddjax.experiments.sweeps.reporter import Reporter, SweepDisplay
 from ddjax.phrases import format_count
@@ -57,9 +61,12 @@ select = functools.partial(course.select, reporter=_Console())
 execute = functools.partial(course.execute, reporter=_Console())
 
 
-def sweep(command_line: CommandLine) -> int:
-    """Run the sweep that the command line describes, and return the exit code."""
-    return course.run_sweep(command_line, _Console())
+def sweep(command_line: CommandLine, began: float | None = None) -> int:
+    """Run the sweep that the command line describes, and return the exit code; see `Reporter` for `began`."""
+    console = _Console()
+    console.began = began or time.monotonic()
+    with observe_waits(WaitDisplay()):
+        return course.run_sweep(command_line, console)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -69,7 +76,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         f"  {command_invocation('sweep')} --algorithm=local,dsgd,distillation --devices=8,16 --seeds=3"
     )
     hint = "finished runs are kept, and the same command continues the sweep"
-    return run_with_flags(sweep, plan.sweep_fields, summary, argv, hint=hint)
+    began = time.monotonic() - (process_age() if argv is None else 0)
+    return run_with_flags(functools.partial(sweep, began=began), plan.sweep_fields, summary, argv, hint=hint)
 
 
 if __name__ == "__main__":

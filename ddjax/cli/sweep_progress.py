@@ -4,16 +4,18 @@ import dataclasses
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 
 from ddjax.cli.progress import open_progress_bar
 from ddjax.experiments.formatting.units import format_duration
+from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import SweepDisplay
 from ddjax.phrases import format_count
 
 _DRAW_EVERY = 1.0  # seconds between two refreshes of the progress bar in a terminal
-_SAY_EVERY = 30.0  # seconds between two lines if stderr is not a terminal and no run ends
+_SAY_EVERY = 7.0  # seconds between two lines if stderr is not a terminal and no run ends
 
 
 @dataclasses.dataclass
@@ -21,12 +23,13 @@ class _Run:
     """Progress of a run that has begun but not yet ended.
 
     `begun` is its start time, and `share` is the fraction of its rounds that are done. `first` is `(time, share)` at
-    its first progress report.
+    its first progress report. `compiling` is the part of its time that later runs will not need.
     """
 
     begun: float
     first: tuple[float, float] | None = None
     share: float = 0.0
+    compiling: float = 0.0
 
     def seconds_left(self, moment: float) -> float | None:
         """Compute the seconds until the run ends, at its speed so far; `None` while that speed is unknown."""
@@ -35,61 +38,102 @@ class _Run:
         return (moment - self.first[0]) * (1 - self.share) / (self.share - self.first[1])
 
 
+@dataclasses.dataclass(eq=False)
+class _Program:
+    """Progress of the runs that share a compiled program.
+
+    `waiting` and `work` are the estimated work of the runs that have not begun and of those that have ended, which took
+    `seconds`. `compiling` is the estimated time of the compilation, and `compilations` are the measured times.
+    """
+
+    waiting: float
+    compiling: float = 0.0
+    algorithm: str = ""
+    work: float = 0.0
+    seconds: float = 0.0
+    compilations: list[float] = dataclasses.field(default_factory=list)
+
+
 class Pace:
     """Estimate of the time until all runs of a sweep have ended, from the remaining work and the speed so far.
+
+    The speed of a program is taken from its own runs, or else from those of its algorithm, or else from all runs.
+    Compilation is extrapolated separately, because it does not grow with the work.
 
     Args:
       works: estimated amount of work of each run, in any unit, by the name of the run.
     """
 
     def __init__(self, works: Mapping[str, float]):
-        self._works, self._waiting = works, set(works)
+        self._works, self._programs = works, [_Program(sum(works.values()))]
+        self._program_of = dict.fromkeys(works, self._programs[0])
         self._running: dict[str, _Run] = {}
-        self._measured: list[tuple[float, float]] = []  # work and seconds of the runs that have ended
         self._lanes = 1  # runs that were active when the last one began
+
+    def group(self, names: Sequence[str], compiling: float, algorithm: str) -> None:
+        """Record that these runs share a program, with the estimated time `compiling` of its compilation."""
+        self._programs.append(program := _Program(sum(self._works[name] for name in names), compiling, algorithm))
+        self._programs[0].waiting -= program.waiting
+        self._program_of |= dict.fromkeys(names, program)
 
     def begin(self, name: str, moment: float) -> None:
         """Record that a run begins at `moment`, in seconds."""
-        self._waiting.discard(name)  # a run whose worker died begins again
+        if name not in self._running:  # a run whose worker died begins again
+            self._program_of[name].waiting -= self._works[name]
         self._running[name] = _Run(moment)
         self._lanes = len(self._running)
 
-    def follow(self, name: str, share: float, moment: float) -> None:
-        """Record that the fraction `share` of a run's rounds is done."""
-        run = self._running[name]
+    def follow(self, name: str, share: float, moment: float, compiling: float = 0.0) -> None:
+        """Record that the fraction `share` of a run's rounds is done, after `compiling` seconds of compilation."""
+        run, compilations = self._running[name], self._program_of[name].compilations
+        if compiling and not run.first and len(compilations) < self._lanes:
+            compilations.append(compiling)
+            run.compiling = compiling
         run.first, run.share = run.first or (moment, share), share
 
     def end(self, name: str, moment: float, ran: bool) -> None:
         """Record that a run has ended; its duration enters the speed estimate only if the run completed (`ran`)."""
-        run = self._running.pop(name)
+        run, program = self._running.pop(name), self._program_of[name]
         if ran:
-            self._measured.append((self._works[name], moment - run.begun))
+            program.work += self._works[name]
+            program.seconds += moment - run.begun - run.compiling
 
     def seconds_left(self, moment: float) -> float | None:
         """Estimate the seconds from `moment` until the last run ends; `None` while the speed is unknown."""
         ahead = {name: run.seconds_left(moment) for name, run in self._running.items()}
-        measured = self._measured + [
-            (self._works[name], moment - self._running[name].begun + remaining)
-            for name, remaining in ahead.items()
-            if remaining is not None
-        ]
-        work, seconds = (sum(column) for column in zip(*measured, strict=True)) if measured else (0.0, 0.0)
-        if not work:
+        samples = [(program, program.work, program.seconds) for program in self._programs]
+        for name, run in self._running.items():
+            if (remaining := ahead[name]) is not None and not self._program_of[name].work:
+                samples.append(
+                    (self._program_of[name], self._works[name], moment + remaining - run.begun - run.compiling)
+                )
+        work, seconds = defaultdict[object, float](float), defaultdict[object, float](float)
+        for program, amount, duration in samples:
+            for key in (program, program.algorithm, None):
+                work[key] += amount
+                seconds[key] += duration
+        if not work[None]:
             return None
+        compiled = [program for program in self._programs if program.compilations and program.compiling]
+        slowness = sum(p.compilations[0] for p in compiled) / sum(p.compiling for p in compiled) if compiled else 1.0
+
+        def predict(program: _Program, amount: float) -> float:
+            return next(amount * seconds[key] / work[key] for key in (program, program.algorithm, None) if work[key])
+
         ends = [
-            max(seconds / work * self._works[name] - (moment - self._running[name].begun), 0.0)
+            max(predict(self._program_of[name], self._works[name]) - (moment - self._running[name].begun), 0.0)
             if remaining is None
             else remaining
             for name, remaining in ahead.items()
         ]
-        waiting = seconds / work * sum(self._works[name] for name in self._waiting)
-        return max([(sum(ends) + waiting) / self._lanes, *ends])
+        waiting = sum(predict(p, p.waiting) + slowness * p.compiling * (not p.compilations) for p in self._programs)
+        return max([(sum(ends) + waiting) / self._lanes, *ends, 0.0])
 
 
 class Display(SweepDisplay):
     """Live progress of a sweep on stderr.
 
-    In a terminal, one line is redrawn. Otherwise, a line is printed whenever a run ends, and at least every 30 s. As a
+    In a terminal, one line is redrawn. Otherwise, a line is printed whenever a run ends, and at least every 10 s. As a
     context manager, the display calls `tick` every second, even while runs compile or report no rounds.
 
     Args:
@@ -131,25 +175,44 @@ class Display(SweepDisplay):
             self.tick()
 
     def tick(self) -> None:
-        """Redraw the progress line in a terminal; elsewhere, print it if nothing was printed in the last 30 seconds."""
+        """Redraw the progress line in a terminal; elsewhere, print it if nothing was printed for some seconds."""
         with self._lock:
             self._draw()
             if self._now() - self._said > _SAY_EVERY:
                 self._say(self._doing())
 
+    def expect_program(self, batches: Sequence[RunBatch], compiling: float) -> None:
+        """Note that these batches share a program, whose compilation takes about `compiling` seconds."""
+        with self._lock:
+            self._pace.group([batch.name for batch in batches], compiling, batches[0].runs[0].settings.algorithm)
+
+    def begin_batch(self, batch: RunBatch) -> None:
+        """Show that a batch begins."""
+        with self._lock:
+            self._pace.begin(batch.name, self._now())
+            self._running[batch.name] = f"{batch.label}: starting"
+            self._draw()
+
+    def follow_batch(self, batch: RunBatch, number: int, compiling: float) -> None:
+        """Show that a batch has finished round `number`, after `compiling` seconds of compilation."""
+        with self._lock:
+            rounds = batch.runs[0].settings.rounds
+            self._pace.follow(batch.name, number / max(rounds, 1), self._now(), compiling)
+            self._running[batch.name] = f"{batch.label}: round {number:,}/{rounds:,}"
+
+    def end_batch(self, batch: RunBatch, ran: bool) -> None:
+        """Note that a batch has ended; its duration enters the estimate if it reached its last round (`ran`)."""
+        with self._lock:
+            del self._running[batch.name]
+            self._pace.end(batch.name, self._now(), ran)
+
     def begin(self, cell: SweepRun) -> None:
         """Show that a run begins."""
-        with self._lock:
-            self._pace.begin(cell.name, self._now())
-            self._running[cell.name] = f"{cell.label}: starting"
-            self._draw()
+        self.begin_batch(RunBatch([cell]))
 
     def round(self, cell: SweepRun, number: int) -> None:
         """Show that a run has finished round `number`."""
-        with self._lock:
-            rounds = cell.settings.rounds
-            self._pace.follow(cell.name, number / max(rounds, 1), self._now())
-            self._running[cell.name] = f"{cell.label}: round {number:,}/{rounds:,}"
+        self.follow_batch(RunBatch([cell]), number, 0.0)
 
     def train(self, cell: SweepRun) -> None:
         """Show that a run begins to train; this is for runs that do not report their rounds."""
@@ -165,9 +228,9 @@ class Display(SweepDisplay):
           result: the result in a few words.
           ran: whether the run finished in this sweep, so that its duration enters the speed estimate.
         """
+        if cell.name in self._running:
+            self.end_batch(RunBatch([cell]), ran)
         with self._lock:
-            self._running.pop(cell.name, None)
-            self._pace.end(cell.name, self._now(), ran)
             self._done += 1
             self._draw()
             self._say(f"{cell.label}: {result}")

@@ -117,7 +117,12 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
     if isinstance(spec, Dataset):
         refuse_masks(*spec[:4])
         return spec
-    entry, options = find_dataset(spec), _with_column_names(ReadOptions(**attributes))  # type: ignore[arg-type]
+    return read_dataset(spec, ReadOptions(**attributes))  # type: ignore[arg-type]
+
+
+def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
+    """Load a dataset as `load_dataset` does, with all options in one object."""
+    entry, options = find_dataset(spec), _with_column_names(options)
     source = repr(str(spec)) if isinstance(spec, str | Path) else f"a {type(spec).__name__}"
     for name in ReadOptions._fields:
         takers = [entry.usage for entry in DATASETS.entries() if name in entry.names]

@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -108,6 +108,7 @@ def run_experiment(
     resume: tuple[Snapshot, Evaluation] | None = None,
     earlier_rows: Sequence[Mapping[str, Any]] = (),
     interrupted: Callable[[], bool] = lambda: False,
+    steps: Iterator[tuple[Snapshot, Evaluation]] | None = None,
 ) -> RunState:
     """Train until the last round or until a callback stops training, then take any final measurements.
 
@@ -120,6 +121,7 @@ def run_experiment(
       resume: snapshot and last evaluation from which to continue.
       earlier_rows: rows of `metrics.csv` before the evaluation in `resume`.
       interrupted: polled about every half second; if it returns true, the run ends unfinished.
+      steps: what `Experiment.iterate` would yield, for a run that was already trained in a batch.
 
     Raises:
       DivergedError: a device diverged (see `simulation.iterate`).
@@ -150,7 +152,7 @@ def run_experiment(
     try:
         notify("on_start")
         recorded = None
-        for run.snapshot, run.evaluation in experiment.iterate(resume, advance, interrupted, measure=False):
+        for run.snapshot, run.evaluation in steps or experiment.iterate(resume, advance, interrupted, measure=False):
             if run.evaluation is recorded:  # a snapshot between two evaluations
                 notify("on_interrupt")
                 return run

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend import sharding
+from ddjax.backend import sharding, strategies
 from ddjax.backend.eager import infer_shapes, is_eager
 from ddjax.types import PyTree
 
@@ -150,7 +150,7 @@ def take_steps(
     if isinstance(count, int):
         carry, outputs = jax.lax.scan(step, start, jnp.arange(count))
         return carry, jax.tree.map(lambda leaf: leaf.sum(0), outputs)
-    stops_early = sharding.mesh_platform() == "cpu"
+    stops_early = sharding.mesh_platform() == "cpu" and not strategies.is_tracing_for("differentiation")
 
     def add(number: jax.Array, state: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
         carry, outputs = step(state[0], number)

@@ -6,7 +6,7 @@ import inspect
 import math
 import operator
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -15,6 +15,7 @@ import jax.numpy as jnp
 from ddjax.backend.eager import call_on_values_first
 from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
+from ddjax.backend.strategies import is_tracing_for
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning.dp_sgd import make_poisson_sampler
@@ -147,6 +148,8 @@ class Population:
     _server: Any = dataclasses.field(default=None, kw_only=True, repr=False)  # see `fedavg.ServerOptions`
     # Whether a run of revision 0 is resumed, which keeps the computations that were corrected since.
     _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
+    # Shapes that tracing has found. Populations that differ only in hyperparameters may share them.
+    _traced: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         check_number("batch_size", self.batch_size)
@@ -389,22 +392,31 @@ class Population:
         def apply(learner: Learner, x: jax.Array, carry: tuple, device: Device):
             return carry, function(learner, device, x)
 
+        def widen(group: Group, stacked: Device) -> Group:
+            # An evaluation takes few examples at a time, so all linear models fit into one matrix multiplication.
+            is_linear = len(jax.tree.leaves(stacked.params)) <= 2 and not group.learner.frozen and group.chunk != 1
+            return group._replace(chunk=None) if is_linear and is_tracing_for("evaluation") else group
+
         return jnp.concatenate(
             [
-                group.map(partial(apply, group.learner), x, (), stacked)[1]
+                widen(group, stacked).map(partial(apply, group.learner), x, (), stacked)[1]
                 for group, stacked in zip(self.groups, devices, strict=True)
             ]
         )
 
-    @cached_property
+    @property
     def shapes(self) -> tuple[Device, ...]:
         """Shapes and dtypes of the arrays that `init` returns: one stacked `Device` for each group of devices."""
-        return jax.eval_shape(self.init, jax.eval_shape(jax.random.key, 0))
+        if "devices" not in self._traced:
+            self._traced["devices"] = jax.eval_shape(self.init, jax.eval_shape(jax.random.key, 0))
+        return self._traced["devices"]
 
     def outputs_count(self, problem: Problem) -> int:
         """Find `K`, the number of outputs that each model gives for one input of the problem."""
         example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
-        return jax.eval_shape(self.predict, self.shapes, example).shape[-1]
+        if example not in self._traced:
+            self._traced[example] = jax.eval_shape(self.predict, self.shapes, example).shape[-1]
+        return self._traced[example]
 
     @property
     def parameters(self) -> PyTree:

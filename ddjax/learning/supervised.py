@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 from flax import nnx
 
+from ddjax.backend.memo import Identity, compute_once
 from ddjax.errors import InputError, check_number
 from ddjax.learning import losses, tasks
 from ddjax.learning.dp_sgd import make_clipped_gradient_sum, noisy_gradient
@@ -96,7 +97,9 @@ def supervised_learner(
     check_number("temperature", temperature, MIN_TEMPERATURE)
     check_number("prior_adjustment", prior_adjustment)
     check_number("micro_batch", micro_batch)
-    pure = PureModel(model, classifies=task is tasks.CLASSIFICATION)
+    pure = compute_once(
+        (PureModel, Identity(model), task.metric), lambda: PureModel(model, task is tasks.CLASSIFICATION)
+    )
     if pure.is_causal and (protected or prior_adjustment):
         name = "epsilon" if protected else "prior_adjustment"
         raise InputError(f"{name} does not work with models that predict next tokens; leave it out")

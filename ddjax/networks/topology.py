@@ -7,12 +7,14 @@ such as gossip.
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import scipy.sparse
 
+from ddjax.backend.memo import Identity, compute_once
 from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.networks import spectrum
@@ -62,7 +64,8 @@ class Topology(NamedTuple):
         """Spectral gap (see `spectrum.spectral_gap`); `None` if messages can be lost or the solver fails."""
         if self.network.loses_messages:
             return None
-        return spectrum.spectral_gap(self.matrices, drawn=self.network.draws)
+        compute = functools.partial(spectrum.spectral_gap, self.matrices, drawn=self.network.draws)
+        return compute_once((spectrum.spectral_gap, Identity(self.matrices)), compute)
 
     def largest_consensus_step_size(self) -> float:
         """Compute the largest stable consensus step size; see `spectrum.largest_consensus_step_size`."""

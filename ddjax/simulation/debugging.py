@@ -44,11 +44,11 @@ class EagerSimulation(Simulation):
 
         def init(key: jax.Array, problem: Problem, hyperparameters: Any) -> Any:
             with _eagerly():
-                return algorithm.init(key, problem)
+                return algorithm.init(jax.random.fold_in(key, 0), problem)
 
         def advance(key: jax.Array, state: Any, totals: Totals, problem: Problem, _: Any, until: Any, timing: Any):
             while state.round < until and not totals.failed.any():
-                arguments = jax.random.fold_in(key, state.round), state, problem
+                arguments = jax.random.fold_in(jax.random.fold_in(key, 1), state.round), state, problem
                 with _eagerly():
                     state, info = algorithm.round(*arguments)
                     if any(jnp.isnan(leaf).any() for leaf in jax.tree.leaves((state, info)) if leaf.dtype.kind == "f"):

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.strategies import tracing_for
 from ddjax.learning import CLASSIFICATION, infer_task
 from ddjax.types import Algorithm, Info, Problem, working_dtype
 
@@ -50,9 +51,10 @@ def init_divergence_monitor(algorithm: Algorithm, state: Any, problem: Problem) 
     total = counts.sum()
     sample_size = jnp.minimum(_EXAMPLES, total)
     number = jnp.arange(_EXAMPLES) % sample_size * (total // sample_size)  # evenly spaced among all private examples
-    device = jnp.searchsorted(counts.cumsum(), number, side="right")
-    rows = indices[device, number - (counts.cumsum() - counts)[device]]
-    s = algorithm.predict(state, problem.x[rows])
+    before = counts.cumsum() <= number[:, None]
+    rows = indices[before.sum(1), number - (before * counts).sum(1)]
+    with tracing_for("evaluation"):
+        s = algorithm.predict(state, problem.x[rows])
     outputs = jnp.log(jnp.maximum(s, jnp.finfo(s.dtype).tiny)) if task is CLASSIFICATION else s
     model_loss = jax.vmap(task.loss, (0, None))(outputs, problem.y[rows]).mean(-1)
 

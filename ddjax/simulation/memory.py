@@ -4,6 +4,7 @@ import jax
 
 from ddjax.backend import host, sharding
 from ddjax.backend.footprint import byte_counter_for, peak_bytes
+from ddjax.backend.memo import compute_once
 from ddjax.simulation.simulation import Simulation
 
 
@@ -24,7 +25,8 @@ def estimate_run_memory(simulation: Simulation) -> tuple[int, int]:
     for tree, layouts in trees:
         for leaf, layout in zip(jax.tree.leaves(tree), jax.tree.leaves(layouts), strict=True):
             total += size(leaf) / (1 if layout.is_fully_replicated else shards)
-    temporaries = peak_bytes(simulation.traced.jaxpr.jaxpr, shards, size) / shards
+    program = simulation.traced.jaxpr.jaxpr
+    temporaries = compute_once((peak_bytes, program), lambda: peak_bytes(program, shards, size)) / shards
     return int(local_shards * total), int(local_shards * (total + temporaries))
 
 

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -13,7 +14,7 @@ from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import KERNEL_PRIMITIVE, byte_counter_for, peak_bytes
 from ddjax.learning import CLASSIFICATION, infer_task
 from ddjax.stacked import expand_like
-from ddjax.types import Problem, working_dtype
+from ddjax.types import Algorithm, Problem, working_dtype
 
 # Number of soft decisions (examples times devices) that a CPU evaluates at a time; this many fit in cache.
 _BLOCK = 16_384
@@ -60,6 +61,13 @@ class Measures(NamedTuple):
     balanced_score: jax.Array | None = None
     extra_score: jax.Array | None = None
     attack_success: jax.Array | None = None
+
+
+def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weights: jax.Array | None) -> Measures:
+    """Apply `evaluate_devices` to the state of an algorithm."""
+    average, scored = algorithm.extras.get("average"), algorithm.extras.get("scored")
+    with strategies.tracing_for("evaluation"):
+        return evaluate_devices(partial(algorithm.predict, state), problem, average and average(state), scored, weights)
 
 
 def evaluate_devices(

@@ -11,7 +11,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from ddjax.algorithms.events import Activity
-from ddjax.backend import host
+from ddjax.backend import host, sharding
 from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
@@ -139,10 +139,12 @@ def iterate(
     """
     if rounds < 0 or eval_every < 1:
         raise InputError(f"rounds must be at least 0 and eval_every at least 1, got {rounds} and {eval_every}")
-    seconds_evaluate = seconds_compile = 0.0
+    key, seconds_evaluate, seconds_compile = simulation._place_key(key), 0.0, 0.0
+    # XLA's autotuner for GPUs is reported to time out if programs are compiled in parallel.
+    has_idle_core = simulation.mesh.size > 1 and sharding.mesh_platform(simulation.mesh) == "cpu"
     if resume is None:
         start = time.perf_counter()
-        with _compiling_rounds(simulation) if rounds and simulation.mesh.size > 1 else contextlib.nullcontext():
+        with _compiling_rounds(simulation) if rounds and has_idle_core else contextlib.nullcontext():
             with waiting_for("initializing the devices"):
                 state = simulation.init(key)
                 totals = simulation.begin(state)
@@ -180,13 +182,27 @@ def iterate(
                 state, totals = simulation.advance(key, state, totals, until)
             elapsed = time.perf_counter() - start
             seconds += elapsed
-            pace = 2 * (until - rounds_done) if elapsed < _PACE else max(1, (until - rounds_done) // 2)
+            pace = adapt_pace(until - rounds_done, elapsed)
             rounds_done = until
             progress(Progress(rounds_done, seconds, seconds_compile, seconds_evaluate))
-        messages = jax.tree.map(np.add, messages, accounting.as_counts(totals.info.messages))
-        last = _evaluate_state(simulation, state, messages, totals, rounds_done, last, seconds)
-        totals = simulation.renew(totals)
-        yield Snapshot(state, messages, totals, seconds), last
+        snapshot, last = close_interval(simulation, Snapshot(state, messages, totals, seconds), rounds_done, last)
+        _, messages, totals, _ = snapshot
+        yield snapshot, last
+
+
+def adapt_pace(rounds: int, seconds: float) -> int:
+    """Return how many rounds to run before the next pause, given the time that the last `rounds` took."""
+    return max(1, min(8 * rounds, int(rounds * _PACE / max(seconds, 1e-9))))
+
+
+def close_interval(
+    simulation: Simulation, snapshot: Snapshot, round: int, last: Evaluation
+) -> tuple[Snapshot, Evaluation]:
+    """Evaluate a run after `round` rounds, and return a snapshot whose totals start again, with that evaluation."""
+    state, messages, totals, seconds = snapshot
+    messages = jax.tree.map(np.add, messages, accounting.as_counts(totals.info.messages))
+    evaluation = _evaluate_state(simulation, state, messages, totals, round, last, seconds)
+    return Snapshot(state, messages, simulation.renew(totals), seconds), evaluation
 
 
 @contextlib.contextmanager
@@ -212,11 +228,8 @@ def evaluate_snapshot(simulation: Simulation, snapshot: Snapshot, last: Evaluati
 
     `last` is the evaluation that `iterate` yielded together with this snapshot; it may be from an earlier round.
     """
-    state, messages, totals, seconds = snapshot
-    if int(state.round) == last.round:
-        return last
-    messages = jax.tree.map(np.add, messages, accounting.as_counts(totals.info.messages))
-    return _evaluate_state(simulation, state, messages, totals, int(state.round), last, seconds)
+    round = int(snapshot.state.round)
+    return last if round == last.round else close_interval(simulation, snapshot, round, last)[1]
 
 
 def _synchronize_stop(until: int, ended: bool) -> tuple[int, bool]:

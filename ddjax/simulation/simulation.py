@@ -13,6 +13,7 @@ from jax.extend.core import jaxpr_as_fun
 from ddjax.backend import sharding, strategies
 from ddjax.backend.eager import infer_shapes, is_eager, mute_debugging
 from ddjax.backend.footprint import operation_count
+from ddjax.backend.memo import is_sharing
 from ddjax.backend.mistakes import check_repeatable, explain_mistakes
 from ddjax.backend.placement import group_sizes, place_problem
 from ddjax.backend.waits import waiting_for
@@ -22,7 +23,7 @@ from ddjax.networks import Faulty
 from ddjax.simulation.accounting import check_message_kinds
 from ddjax.simulation.divergence import DivergenceMonitor, init_divergence_monitor
 from ddjax.simulation.faults import with_faults
-from ddjax.simulation.metrics import Measures, class_weights, evaluate_devices
+from ddjax.simulation.metrics import Measures, class_weights, evaluate_algorithm
 from ddjax.simulation.programs import Program
 from ddjax.simulation.timing import Timing
 from ddjax.stacked import tree_shapes
@@ -57,6 +58,13 @@ class Totals(NamedTuple):
             return totals
         times, trained = timing.after(self.times, info, message_bytes), self.trained + (info.steps > 0)
         return totals._replace(times=times, trained=trained)
+
+    def check(self, round: Any) -> None:
+        """Raise `DivergedError` if a device had diverged after the last round, whose number is `round`."""
+        if (failed := np.asarray(self.failed)).any():
+            device = int(failed.argmax())
+            level, start = (float(np.asarray(losses)[device]) for losses in self.watch)
+            raise DivergedError(int(round), device, *((level, start) if np.isfinite(level) else ()))
 
 
 class Snapshot(NamedTuple):
@@ -124,7 +132,7 @@ class Simulation:
         # A function that is mapped over several shards must not close over a traced value.
         self._compiles_values = compiles_values or self.mesh.size > 1
         with explain_mistakes():
-            algorithm = self._make(hyperparameters)
+            algorithm = self._current = self._make(hyperparameters)
             algorithm.check(problem)
             self.message_bytes = algorithm.message_bytes(problem)
             key = jax.random.key(0) if is_eager() else jax.eval_shape(jax.random.key, 0)
@@ -132,7 +140,9 @@ class Simulation:
                 state = infer_shapes(algorithm.init, key, problem)
             self._groups = group_sizes(state, problem)
             self.problem = place_problem(problem, self.mesh, self._groups)
+            self._unplaced = problem if is_sharing() and self.mesh.size == 1 else ()
             self.traced = self._trace_with_fallback(state, inspects)
+        self._weights = self._place(class_weights(self.problem.y_test))
         info = self.traced.out_info[1]
         check_message_kinds(info.messages, self.message_bytes)
         failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
@@ -147,7 +157,7 @@ class Simulation:
     @property
     def algorithm(self) -> Algorithm:
         """Algorithm with the current hyperparameters."""
-        return self._make(self.hyperparameters)
+        return self._current
 
     def _make(self, traced: Any) -> Algorithm:
         """Build the algorithm from the hyperparameters `traced`, unless their values are compiled in."""
@@ -202,31 +212,30 @@ class Simulation:
             return jax.tree.unflatten(structure, program(*jax.tree.leaves(arguments)))
 
         def init(key, problem, hyperparameters):
-            return make(hyperparameters).init(key, problem)
+            return make(hyperparameters).init(jax.random.fold_in(key, 0), problem)
 
         def measure(state, problem, hyperparameters, weights):
-            algorithm = make(hyperparameters)
-            predict = partial(algorithm.predict, state)
-            average = algorithm.extras.get("average")
-            return evaluate_devices(
-                predict, problem, average and average(state), algorithm.extras.get("scored"), weights
-            )
+            return evaluate_algorithm(make(hyperparameters), state, problem, weights)
 
         def apply(function, state, problem, hyperparameters, *arguments):
             return function(make(hyperparameters), state, problem, *arguments)
 
-        def advance(key, state, totals, problem, hyperparameters, until, timing):
-            def next_round(carry):
-                state, totals = carry
-                round_key = jax.random.fold_in(key, state.round)
-                state, info = round(round_key, state, problem, hyperparameters)
-                return state, totals.after(info, timing and timing.with_jitter(round_key), message_bytes)
+        def step(key, state, totals, problem, hyperparameters, timing):
+            key = jax.random.fold_in(key, state.round)
+            state, info = round(key, state, problem, hyperparameters)
+            return state, totals.after(info, timing and timing.with_jitter(key), message_bytes)
 
+        def advance(key, state, totals, problem, hyperparameters, until, timing):
+            key = jax.random.fold_in(key, 1)
             return jax.lax.while_loop(
-                lambda carry: (carry[0].round < until) & ~carry[1].failed.any(), next_round, (state, totals)
+                lambda carry: (carry[0].round < until) & ~carry[1].failed.any(),
+                lambda carry: step(key, *carry, problem, hyperparameters, timing),
+                (state, totals),
             )
 
         def record(key, state, problem, hyperparameters, rounds, measure):
+            key = jax.random.fold_in(key, 1)
+
             def next_round(carry):
                 state, watch, _ = carry
                 state, info = round(jax.random.fold_in(key, state.round), state, problem, hyperparameters)
@@ -247,12 +256,17 @@ class Simulation:
             (state, _, _), measures = jax.lax.scan(until, carry, rounds)
             return state, measures
 
-        platform = sharding.mesh_platform(self.mesh)
+        platform, operations = sharding.mesh_platform(self.mesh), operation_count(traced.jaxpr.jaxpr)
         once = strategies.one_shot_compiler_options(platform)
+        quick = strategies.quick_compiler_options(platform, operations)
+        self._step, self._loop_options = step, strategies.loop_compiler_options(platform, operations)
+        self._batched: dict[Any, Any] = {}  # the programs of `batch.Batch`
         compiled = partial(Program, mesh=self.mesh)
         self._init = compiled(init, out_shardings=layout, compiler_options=once)
-        self._watch = compiled(partial(apply, init_divergence_monitor), out_shardings=replicated, compiler_options=once)
-        self._measure = compiled(measure, out_shardings=replicated)
+        self._watch = compiled(
+            partial(apply, init_divergence_monitor), out_shardings=replicated, compiler_options=quick or once
+        )
+        self._measure = compiled(measure, out_shardings=replicated, compiler_options=quick)
         self._apply = compiled(apply, static_argnums=(0,), out_shardings=replicated)
         # The number of rounds is an input, so a run of another length needs no new compilation. The state is donated,
         # so it is updated in place.
@@ -260,7 +274,7 @@ class Simulation:
             advance,
             donate_argnums=(1, 2),
             out_shardings=(layout, replicated),
-            compiler_options=strategies.loop_compiler_options(platform, operation_count(traced.jaxpr.jaxpr)),
+            compiler_options=self._loop_options,
         )
         self._record = compiled(record, static_argnums=(5,))
 
@@ -283,14 +297,18 @@ class Simulation:
             they are compiled in as constants, as on a mesh of several accelerators.
           InputError: if the algorithm rejects the problem.
         """
-        placed = place_problem(problem, self.mesh, self._groups)
+        fields = zip(Problem._fields, problem, self._unplaced, self.problem, strict=False)
+        unchanged: dict[str, Any] = {name: placed for name, new, old, placed in fields if new is old}
+        placed = place_problem(problem._replace(**unchanged), self.mesh, self._groups)
         if tree_shapes(placed) != tree_shapes(self.problem) or not self.takes(hyperparameters):
             raise ValueError(
                 "a compiled simulation takes only problems with the shapes for which it was compiled, and it takes "
                 "other hyperparameters only on a single shard"
             )
-        self._make(hyperparameters).check(problem)
         clone = copy.copy(self)
+        clone._current, clone._weights = self._make(hyperparameters), self._place(class_weights(placed.y_test))
+        clone._current.check(problem)
+        clone._unplaced = self._unplaced and problem
         clone.problem, clone.hyperparameters, clone.timing = placed, hyperparameters, timing and self._place(timing)
         return clone
 
@@ -301,7 +319,7 @@ class Simulation:
         messages as the current one.
         """
         clone = copy.copy(self)
-        clone._source, clone._algorithm, clone._faulty = algorithm, algorithm, False
+        clone._source, clone._algorithm, clone._current, clone._faulty = algorithm, algorithm, algorithm, False
         clone.shapes, clone.layout = self.shapes._replace(state=state), sharding.stacked_shardings(self.mesh, state)
         clone._compile(clone._trace(state))
         return clone
@@ -310,9 +328,11 @@ class Simulation:
         """Place arrays on the mesh; every process must pass the same values."""
         return sharding.place_on_mesh(tree, layout or sharding.replicated_sharding(self.mesh))
 
-    def _stream(self, key: jax.Array, number: int) -> jax.Array:
-        """Derive the PRNG key `fold_in(key, number)`, and place it on the mesh."""
-        bits = self._place(np.asarray(jax.random.key_data(jax.random.fold_in(key, number))))
+    def _place_key(self, key: jax.Array) -> jax.Array:
+        """Place a PRNG key on the mesh."""
+        if getattr(key, "sharding", None) == sharding.replicated_sharding(self.mesh) and not key.shape:
+            return key
+        bits = self._place(np.asarray(jax.random.key_data(key)))
         return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(key))
 
     @renamed_parameters(what="program")
@@ -327,8 +347,7 @@ class Simulation:
         state = self._place(self.shapes.state, self.layout)
         with jax.set_mesh(self.mesh):
             if program == "measure":
-                weights = self._place(class_weights(self.problem.y_test))
-                return self._measure.lower(state, self.problem, self.hyperparameters, weights)
+                return self._measure.lower(state, self.problem, self.hyperparameters, self._weights)
             key, totals = self._place((jax.eval_shape(jax.random.key, 0), self.shapes.totals))
             until = self._place(jax.ShapeDtypeStruct((), np.int32))
             return self._advance.lower(key, state, totals, self.problem, self.hyperparameters, until, self.timing)
@@ -336,7 +355,7 @@ class Simulation:
     def init(self, key: jax.Array) -> Any:
         """Compute the state before the first round."""
         with jax.set_mesh(self.mesh):
-            state = self._init(self._stream(key, 0), self.problem, self.hyperparameters)
+            state = self._init(self._place_key(key), self.problem, self.hyperparameters)
         if start := self.algorithm.extras.get("start"):
             state = start(state, self.problem)
         return self._place(state, self.layout)
@@ -348,8 +367,7 @@ class Simulation:
           DivergedError: if soft decisions are NaN or infinite although the last loss was finite.
         """
         with jax.set_mesh(self.mesh):
-            weights = self._place(class_weights(self.problem.y_test))
-            measures = self._measure(self._place(state, self.layout), self.problem, self.hyperparameters, weights)
+            measures = self._measure(self._place(state, self.layout), self.problem, self.hyperparameters, self._weights)
         if not (finite := np.asarray(measures.finite)).all():
             raise DivergedError(int(state.round), int(finite.argmin()))
         return measures
@@ -361,11 +379,11 @@ class Simulation:
 
     def renew(self, totals: Totals) -> Totals:
         """Reset the sums in `totals` after an evaluation, but keep the divergence monitor and the simulated times."""
-        renewed = self.zeros()._replace(watch=totals.watch)
-        if not self.timing:
-            return renewed
-        times = np.asarray(totals.times)
-        return renewed._replace(times=self._place(times - times.max(0)))  # small values keep their precision in float32
+        renewed = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), totals)._replace(watch=totals.watch)
+        if self.timing:
+            times = np.asarray(totals.times)
+            renewed = renewed._replace(times=times - times.max(0))  # small values keep their precision in float32
+        return renewed if isinstance(totals.failed, np.ndarray) else self._place(renewed)
 
     def begin(self, state: Any) -> Totals:
         """Return the initial `Totals` of a run; the losses of `state` become the baseline for detecting divergence."""
@@ -393,13 +411,10 @@ class Simulation:
         """
         state = self._place(state, self.layout)
         with jax.set_mesh(self.mesh):
-            key = self._stream(key, 1)
+            key = self._place_key(key)
             inputs = self.problem, self.hyperparameters, self._place(np.int32(until)), self.timing
             state, totals = self._advance(key, state, totals, *inputs)
-        if (failed := np.asarray(totals.failed)).any():
-            device = int(failed.argmax())
-            level, start = float(totals.watch.level[device]), float(totals.watch.start[device])
-            raise DivergedError(int(state.round), device, *((level, start) if np.isfinite(level) else ()))
+        totals.check(state.round)
         return state, totals
 
     def record(
@@ -431,4 +446,4 @@ class Simulation:
         """Return the arguments for the compiled loop behind `record`, placed on the mesh."""
         placed = self._place(state, self.layout)
         rounds = self._place(np.asarray(rounds, np.int32))
-        return self._stream(key, 1), placed, self.problem, self.hyperparameters, rounds
+        return self._place_key(key), placed, self.problem, self.hyperparameters, rounds

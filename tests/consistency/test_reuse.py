@@ -1,4 +1,4 @@
-"""Check 1: a run in a sweep is the same run alone, although it may reuse the programs of the run before it."""
+"""Check 1: a run in a sweep is the same run alone, although it may reuse the data and programs of the run before it."""
 
 import pandas as pd
 import pytest
@@ -6,6 +6,7 @@ from variations import CHECKED, base_settings, find_difference, is_used, sample,
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.memo import Memo, share_results
 from ddjax.experiments import build
 from ddjax.experiments.construction.blueprint import Blueprint
 
@@ -17,12 +18,11 @@ def find_faults(name):
     differences = {}
     for algorithm in (*_FIRST, *(name for name in reversed(ALGORITHMS.own) if name not in _FIRST)):
         first, second = vary(algorithm, name)
-        if len(differences) < 2 and is_used(second, name) and (before := try_build(first)):
-            reusing = try_build(second, like=before)
-            if reusing and reusing.simulation.traced is before.simulation.traced:
-                differences[algorithm] = find_difference(reusing, try_build(second))
-            elif reusing:
-                differences[algorithm] = ""
+        with share_results(Memo(1e9)):
+            before = len(differences) < 2 and is_used(second, name) and try_build(first)
+            reusing = before and try_build(second, like=before)
+        if reusing:
+            differences[algorithm] = find_difference(reusing, try_build(second))
     assert differences, f"no algorithm accepts the values of {name} in VARIATIONS"
     return {algorithm: part for algorithm, part in differences.items() if part}
 

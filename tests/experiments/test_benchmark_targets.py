@@ -370,3 +370,14 @@ def test_tpus_are_compiled_for(optimized, tmp_path, capfd):
     assert not row["fits"]
     assert "RESOURCE_EXHAUSTED" in row["refusal"]
     assert row["temporary_bytes"] is None
+
+
+@pytest.mark.tpu
+@pytest.mark.slow
+@pytest.mark.skipif(not importlib.util.find_spec("libtpu"), reason="the extra tpu is not installed")
+def test_a_batch_on_a_tpu_holds_the_models_of_each_run_but_the_data_once(optimized, tmp_path):
+    flags = ["--target=v5e:1", "--work=dsgd", "--models=linear", "--devices=64", "--runs_at_once=8"]
+    assert call(*flags, f"--output={tmp_path / 'rows.json'}") == 0
+    (row,) = json.loads((tmp_path / "rows.json").read_text())
+    needed = 4 * 784 * 64 * (100 + 8 * 10)
+    assert needed < row["held_bytes"] < 2 * needed

@@ -450,18 +450,18 @@ def test_a_sweep_says_how_long_it_takes_before_a_cell_has_ended(capsys):
     display = Display(3, 1, {first.name: 1.0, second.name: 1.0}, " for the trials", time)
     display.begin(first)
     display.round(first, 0)
-    time.pass_by(20.0)
+    time.pass_by(5.0)
     display.tick()
     display.round(first, 5)
     assert capsys.readouterr().err == ""
-    time.pass_by(20.0)
+    time.pass_by(35.0)
     display.round(first, 10)
     display.tick()
     display.tick()
     assert capsys.readouterr().err == "1/3 runs, about 40 s left for the trials; rounds=10: round 10/10\n"
     display.end(first, "accuracy 0.9", True)
     assert capsys.readouterr().err == "2/3 runs, about 40 s left for the trials; rounds=10: accuracy 0.9\n"
-    time.pass_by(31.0)
+    time.pass_by(9.0)
     display.tick()
     assert capsys.readouterr().err == "2/3 runs, about 40 s left for the trials; no run is active\n"
     display.begin(second)

@@ -21,6 +21,7 @@ from ddjax.experiments.benchmarks.workloads import Case
 from ddjax.experiments.construction import execution
 from ddjax.experiments.options.settings import Settings
 from ddjax.simulation import Simulation
+from ddjax.simulation.batch import stack_totals
 from ddjax.types import Algorithm, Problem
 
 _PAUSE = 0.3  # seconds before each run, because idle threads of PyTorch spin for a while
@@ -60,6 +61,23 @@ class TimedSimulation:
         state, totals = jax.block_until_ready((self._state, self.simulation.zeros()))
         start = time.perf_counter()
         self._state, _ = jax.block_until_ready(self.simulation.advance(self._key, state, totals, self._done))
+        return time.perf_counter() - start
+
+
+class _TimedBatch:
+    """Batch of runs on one accelerator, with the attributes of `TimedSimulation`."""
+
+    def __init__(self, case: Case, problem: Problem):
+        self.simulation, self._batch = workloads.build_batch(case, problem, make_device_mesh(jax.local_devices()[:1]))
+        size, self._done = case.runs_at_once or 1, 0
+        self._states = self._batch.stack([self.simulation.init(jax.random.key(0))] * size)
+        self._totals = stack_totals([self.simulation.zeros()] * size)
+        self.seconds_compile = self.run(0)
+
+    def run(self, rounds: int) -> float:
+        start, self._done = time.perf_counter(), self._done + rounds
+        self._states, totals, ends = self._batch.advance(self._states, self._totals, self._done - rounds, self._done)
+        jax.tree.map(lambda leaf: leaf[0], totals).check(ends[0])  # the run with the largest learning rate
         return time.perf_counter() - start
 
 
@@ -177,7 +195,11 @@ def measure_row(settings: BenchmarkSettings, execution_settings: Settings, case:
     """
     execution.configure_jax(execution_settings)
     data = workloads.random_problem(case)
-    simulated = TimedSimulation(workloads.build_algorithm(case.work, case), data, case.work == "evaluation")
+    simulated = (
+        _TimedBatch(case, data)
+        if case.runs_at_once
+        else TimedSimulation(workloads.build_algorithm(case.work, case), data, case.work == "evaluation")
+    )
     runs: dict[str, tuple[Callable, int]] = {
         "ddjax": (simulated.run, calibrate_rounds(simulated.run, settings.seconds))
     }
@@ -192,7 +214,8 @@ def measure_row(settings: BenchmarkSettings, execution_settings: Settings, case:
     for _ in range(settings.repeats):
         for name, (run, rounds) in runs.items():
             time.sleep(_PAUSE)
-            before, scale = time.process_time(), 1e6 / rounds / case.devices
+            steps = rounds * case.devices * ((case.runs_at_once or 1) if name == "ddjax" else 1)
+            before, scale = time.process_time(), 1e6 / steps
             times[name].append(scale * run(rounds))
             cpu_times[name].append(scale * (time.process_time() - before))
     us_per_step, to_parts = median(times["ddjax"]), []

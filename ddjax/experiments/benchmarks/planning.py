@@ -85,7 +85,10 @@ def plan_row(target: Target, case: Case) -> dict:
         planned = build_simulation(case, sharding.make_device_mesh(compile_only_devices(target)))
         start, compiled, refusal = time.perf_counter(), None, None
         try:
-            compiled = planned.lower("measure" if case.work == "evaluation" else "advance").compile()
+            if case.runs_at_once:
+                compiled = workloads.build_batch(case, planned.problem, planned.mesh)[1].lower().compile()
+            else:
+                compiled = planned.lower("measure" if case.work == "evaluation" else "advance").compile()
         except jax.errors.JaxRuntimeError as error:
             if "RESOURCE_EXHAUSTED" not in str(error):
                 raise
@@ -100,7 +103,7 @@ def plan_row(target: Target, case: Case) -> dict:
         "fits": refusal is None and held + temporary <= target.available_bytes,
         "refusal": refusal,
         "available_bytes": target.available_bytes,
-        "ddjax_estimate_bytes": memory.estimate_run_memory(planned)[1],
+        "ddjax_estimate_bytes": memory.estimate_run_memory(planned)[1] * (case.runs_at_once or 1),
         **row,
         **workloads.describe_strategies(planned, case),
         "seconds_compile": seconds,

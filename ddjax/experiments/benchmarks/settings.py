@@ -73,6 +73,9 @@ class BenchmarkSettings:
     include: tuple[str, ...] = _measurement(
         (), "Python file with your own models, which get images of 32×32×3; may be repeated."
     )
+    runs_at_once: str = _lists(
+        "1", "Numbers of runs with different learning rates that one accelerator trains as a batch, as in a sweep."
+    )
 
 
 def benchmark_fields() -> dict[str, Field]:
@@ -108,7 +111,7 @@ def expand_cases(settings: BenchmarkSettings) -> list[Case]:
         getattr(settings, name).split(",") for name in ("work", "models", "topology", *_LISTS)
     )
     rows: dict[Case, None] = {}
-    for work, spec, devices, batch_size, graph, convolution, precision in itertools.product(
+    for work, spec, devices, batch_size, graph, convolution, precision, runs in itertools.product(
         works,
         specs,
         _parse_counts(settings, "devices"),
@@ -116,9 +119,12 @@ def expand_cases(settings: BenchmarkSettings) -> list[Case]:
         graphs,
         convolutions,
         precisions,
+        _parse_counts(settings, "runs_at_once"),
     ):
         if work not in WORK:
             raise unknown_name_error("work", work, WORK)
+        if work == "evaluation" and runs > 1:
+            raise InputError("the runs of a batch are evaluated one at a time; leave out --runs_at_once or evaluation")
         if work == "evaluation" and settings.baseline:
             raise InputError(
                 f"--baseline={settings.baseline} cannot run the workload 'evaluation'; leave out one of them"
@@ -145,6 +151,7 @@ def expand_cases(settings: BenchmarkSettings) -> list[Case]:
             precision=precision,
             examples_per_device=settings.examples_per_device,
             test_examples=settings.test_examples if work == "evaluation" else None,
+            runs_at_once=runs if runs > 1 else None,
         )
         if baselines and (missing := [name for name, _ in case.groups if not _has_torch_form(name)]):
             raise InputError(
@@ -187,6 +194,8 @@ def parse_targets(settings: BenchmarkSettings, flag_names: Collection[str]) -> l
     tpus = [accelerator.name for accelerator in accelerators if accelerator.platform == "tpu"]
     if tpus and "tf32" in settings.precision.split(","):
         raise InputError(f"precision tf32 is planned only for GPUs, but {tpus[0]} is a TPU; use float32 or bfloat16")
+    if max(_parse_counts(settings, "runs_at_once")) > 1 and any(target.chips > 1 for target in accelerators):
+        raise InputError(f"a batch of --runs_at_once uses one chip, but --target={settings.target} has several")
     return accelerators
 
 

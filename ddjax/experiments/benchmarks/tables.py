@@ -18,7 +18,8 @@ def format_row(row: dict, columns: Columns) -> str:
 
 def _format_variant(row: dict) -> str:
     precision = row["precision"] if row["precision"] != "float32" else ""
-    return " ".join(filter(None, (row["topology"], row["convolution"], precision)))
+    runs = row.get("runs_at_once") and f"{row['runs_at_once']} runs"
+    return " ".join(filter(None, (row["topology"], row["convolution"], precision, runs)))
 
 
 def _format_spread(middle: float, repeats: list[float]) -> str:

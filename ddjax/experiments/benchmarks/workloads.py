@@ -1,5 +1,6 @@
 """Workloads of `ddjax benchmark`: algorithms on random data, and the FLOPs and memory traffic that a round needs."""
 
+import copy
 import math
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from ddjax.mixing.average import weighted_average
 from ddjax.models import MODELS, build_model, micro_batch_for, parse_models
 from ddjax.networks import Topology, as_network, build_topology
 from ddjax.simulation import Simulation
+from ddjax.simulation.batch import Batch
 from ddjax.types import Algorithm, Device, DevicesState, Info, Learner, Problem, StepInfo, Traffic
 
 WORK = ("local_sgd", "distillation", "dsgd", "fedavg", "evaluation")
@@ -52,6 +54,7 @@ class Case(NamedTuple):
     precision: str = "float32"
     examples_per_device: int = PRIVATE_EXAMPLES
     test_examples: int | None = None
+    runs_at_once: int | None = None
 
     @property
     def groups(self) -> list[tuple[str, int]]:
@@ -103,11 +106,17 @@ def random_problem(case: Case) -> Problem:
     )
 
 
-def build_learner(name: str, input_shape: tuple[int, ...], convolution: str = "", micro_batch: int = 0) -> Learner:
+def build_learner(
+    name: str,
+    input_shape: tuple[int, ...],
+    convolution: str = "",
+    micro_batch: int = 0,
+    learning_rate: Any = LEARNING_RATE,
+) -> Learner:
     """Build the learner of a device: the model `name`, trained with plain SGD."""
     return supervised_learner(
         build_model(name, input_shape, CLASSES, convolution=convolution),
-        optax.sgd(LEARNING_RATE),
+        optax.sgd(learning_rate),
         distillation_weight=DISTILLATION_WEIGHT,
         micro_batch=micro_batch,
     )
@@ -155,7 +164,7 @@ def reference_passes(population: Population, reference_batch_size: int) -> Algor
     return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), lambda problem: Traffic())
 
 
-def build_algorithm(work: str, case: Case) -> Algorithm:
+def build_algorithm(work: str, case: Case, learning_rate: Any = LEARNING_RATE) -> Algorithm:
     """Build the algorithm that a benchmark times.
 
     `work` is a name in `WORK`, or `reference_pass` to time only the forward and backward pass over the reference
@@ -165,7 +174,7 @@ def build_algorithm(work: str, case: Case) -> Algorithm:
     groups = []
     for name, size in case.groups:
         micro_batch = case.micro_batch or micro_batch_for(name, case.convolution)
-        inner = build_learner(name, case.input_shape, case.convolution, micro_batch)
+        inner = build_learner(name, case.input_shape, case.convolution, micro_batch, learning_rate)
         measured = reference_pass(inner, micro_batch) if work == "reference_pass" else inner
         groups.append(
             Group(measured, size, case.device_chunk or choose_chunk_size(name, inner, bool(case.reference_batch_size)))
@@ -183,6 +192,19 @@ def build_algorithm(work: str, case: Case) -> Algorithm:
     if work == "fedavg":
         return fedavg(population)
     return dsgd(population, weighted_average()) if work == "dsgd" else local(population)
+
+
+def build_batch(case: Case, problem: Problem, mesh: jax.sharding.Mesh) -> tuple[Simulation, Batch]:
+    """Build `case.runs_at_once` runs that differ in their learning rates; return the first run and the batch."""
+
+    def make(rate: Any) -> Algorithm:
+        return build_algorithm(case.work, case, rate)._replace(check=lambda problem: None)  # it may be only shapes
+
+    first = Simulation(make, problem, mesh, LEARNING_RATE)
+    runs = [copy.copy(first) for _ in range(case.runs_at_once or 1)]
+    for number, run in enumerate(runs, 1):
+        run.hyperparameters = LEARNING_RATE / number
+    return first, Batch(runs, [jax.random.key(0)] * len(runs))
 
 
 def describe_strategies(simulation: Simulation, case: Case) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
+from ddjax.learning import Population
 from ddjax.registry import bound_objects
 from ddjax.types import Algorithm, Problem
 
@@ -38,12 +39,16 @@ class Blueprint:
         self._resolved, self._recorder = resolved, _Recorder(resolved)
         self._arguments = shapes, outputs, groups
         self._black, self._given = black, (resolved.entry, outputs, groups, black, context)
+        recorder: Any = self._recorder
+        self._recorded = ResolvedSettings(resolved.entry, recorder, recorder)
 
     def __call__(self, values: factory.Hyperparameters) -> Algorithm:
         """Build the algorithm with these hyperparameters, which may be traced."""
-        recorder: Any = self._recorder
-        recorded = ResolvedSettings(self._resolved.entry, recorder, recorder)
-        return factory.build_algorithm(recorded, *self._arguments, values, self._black)
+        return factory.build_algorithm(self._recorded, *self._arguments, values, self._black)
+
+    def build_population(self, values: factory.Hyperparameters) -> Population:
+        """Build the devices with these hyperparameters, without attacks."""
+        return factory.build_population(self._recorded, *self._arguments, values, black=self._black)
 
     def serves(self, blueprint: "Blueprint") -> bool:
         """Return whether `blueprint` would build the algorithm that this blueprint has built, given the same shapes."""

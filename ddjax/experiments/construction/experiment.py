@@ -10,6 +10,7 @@ import jax
 from ddjax import data
 from ddjax.algorithms import AlgorithmEntry
 from ddjax.backend import host, sharding, strategies
+from ddjax.backend.memo import is_sharing
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import capacity, execution, factory, inputs, pretrained, weights
 from ddjax.experiments.construction.autotuning import Strategies, Tuning, TuningOptions, autotune
@@ -17,6 +18,7 @@ from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.byzantine import draw_byzantine_devices
 from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.experiments.construction.inputs import device_groups
+from ddjax.experiments.construction.padding import pad_indices
 from ddjax.experiments.construction.profiles import load_profiles
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.options import resolution
@@ -263,8 +265,14 @@ def _build_experiment(
         debug, precision = settings.builtin("debug"), settings.precision
         context = mesh, tree_shapes(speeds), resolved.settings.cuda_graph, debug, precision, pretrained.is_legacy()
         make = Blueprint(resolved, data_shapes, outputs, groups, black, context)
-        if like and not settings.autotune and _is_reusable(like, make, problem, hyperparameters):
-            simulation = like.with_problem(problem, hyperparameters, speeds)
+        source = like and like._source
+        reused = source if isinstance(source, Blueprint) and source.serves(make) and not settings.autotune else None
+        if is_sharing() and not (
+            settings.autotune or any(enabled_measurements(settings)) or _runs_users_code(effective)
+        ):
+            problem = pad_indices(problem, reused or make, hyperparameters)
+        if like and reused and like.fits(problem) and like.takes(hyperparameters):
+            make, simulation = reused, like.with_problem(problem, hyperparameters, speeds)
         else:  # raises errors for a wrong combination of settings before any file is written
             with strategies.loop_in_cuda_graph(resolved.settings.cuda_graph):
                 simulation = (EagerSimulation if debug else Simulation)(
@@ -275,7 +283,7 @@ def _build_experiment(
                     speeds,
                     inspects=_runs_users_code(effective),
                 )
-        algorithm, devices = make(hyperparameters), population(hyperparameters, resolved)
+        algorithm, devices = make(hyperparameters), make.build_population(hyperparameters)
         placed_problem = simulation.problem  # on the accelerators, so that the copy on the host can be freed
         return Experiment(
             settings, algorithm, placed_problem, simulation, devices, topology, step_size, rate, facts, resolved
@@ -305,12 +313,6 @@ def _build_experiment(
 
     fastest, tuning = autotune(experiment, rebuild, tuning_options)
     return fastest._replace(tuning=tuning)
-
-
-def _is_reusable(like: Simulation, make: Blueprint, problem: Problem, hyperparameters: Hyperparameters) -> bool:
-    """Return whether `like` has the programs that a new simulation of `make` would compile."""
-    built = isinstance(like._source, Blueprint) and like._source.serves(make)
-    return built and like.fits(problem) and like.takes(hyperparameters)
 
 
 def current_input_digest(settings: Settings) -> str:

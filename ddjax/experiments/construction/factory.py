@@ -15,6 +15,7 @@ from ddjax import schedules
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import ServerOptions, find_server_options
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
+from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.mistakes import locate_function
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError
@@ -152,9 +153,10 @@ def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topol
     if mixer and "by_link" in mixer.traits and not TOPOLOGIES.parse(spec).entry.whole:
         product = product or "gather"
     if "topology" in used or weights:
-        built = build_topology(spec, settings.devices, weights, settings.seed, stochastic, product)
+        build = functools.partial(build_topology, spec, settings.devices, weights, settings.seed, stochastic, product)
     else:
-        built = build_idle_ring(settings.devices, stochastic, product)
+        build = functools.partial(build_idle_ring, settings.devices, stochastic, product)
+    built = compute_once((build.func, build.args), build)
     if not any(getattr(settings, name) != setting_fields(Settings)[name].default for name in (*FAULTS, "link_rates")):
         return built
 
@@ -237,6 +239,7 @@ def build_population(
     values: Hyperparameters,
     senders: ThreatModel = ALL_HONEST,
     black: float = 0.0,
+    server: ServerOptions | None = None,
 ) -> Population:
     """Build all devices, with models that fit the shapes of the problem's inputs.
 
@@ -259,6 +262,8 @@ def build_population(
     )
     tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
     distills = "reference_batch_size" in resolved.used
+    # All runs that share a program build with the same object as their settings (see `Blueprint`).
+    architectures = Identity(settings), tuple(groups)
 
     @functools.cache
     def learner(name: str, view: tuple[int, int]) -> Learner:
@@ -266,19 +271,10 @@ def build_population(
 
         The result is cached, because algorithms detect equal architectures by checking for the same learner object.
         """
-        shape = problem.x.shape[1:]
+        arguments = name, problem.x.shape[1:], outputs, settings.activation, settings.convolution, tokens, view
+        options = adapter_spec(settings.adapters), settings.task == NEXT_TOKEN
         built = supervised_learner(
-            build_model(
-                name,
-                shape,
-                outputs,
-                settings.activation,
-                settings.convolution,
-                tokens,
-                view,
-                adapters=adapter_spec(settings.adapters),
-                next_token=settings.task == NEXT_TOKEN,
-            ),
+            compute_once((build_model, arguments, options), lambda: build_model(*arguments, *options)),
             optimizer,
             task=task,
             distillation_weight=values["distillation_weight"],
@@ -305,7 +301,8 @@ def build_population(
         shared = learner(name, view)
         if settings.proxy:
             shared = with_proxy(shared, learner(settings.proxy, view))
-        return Group(shared, size, settings.device_chunk or choose_chunk_size(name, shared, distills))
+        choose = functools.partial(choose_chunk_size, name, shared, distills)
+        return Group(shared, size, settings.device_chunk or compute_once((architectures, name, view), choose))
 
     mixing = MIXERS.parse(settings.mixing)
     rule = mixing.entry.rule(*mixing.arguments) if mixing.entry.rule and "mixing" in resolved.used else None
@@ -316,7 +313,10 @@ def build_population(
             f"--mixing={settings.mixing} needs at least {fewest} devices in a round, but got {num_clients}"
         )
     heard = senders.heard(entry.sends == "soft_decisions", rule)
-    return Population(tuple(group(*spec) for spec in groups), *phase, heard, _legacy=not find_revision(settings))
+    members = tuple(group(*spec) for spec in groups)
+    population = Population(members, *phase, heard, _server=server, _legacy=not find_revision(settings))
+    object.__setattr__(population, "_traced", compute_once(architectures, dict))
+    return population
 
 
 def drop_last_layer(
@@ -356,11 +356,10 @@ def build_algorithm(
     """Build the devices and their mixers, and then the algorithm."""
     entry, settings, _ = resolved
     senders = draw_byzantine_devices(settings, values.get("seed"))
-    devices = build_population(resolved, problem, outputs, groups, values, senders, black)
+    options = _supply_server_options(resolved, values)
+    devices = build_population(resolved, problem, outputs, groups, values, senders, black, options)
     steps = devices.steps_per_round(problem.private_indices.shape[1])
     arguments = _factory_arguments(resolved, problem, values, steps)
-    options = _supply_server_options(resolved, values)
-    devices = dataclasses.replace(devices, _server=options)
     if _exchanges_parameters(resolved):
         specs = settings.parameter_mixing or settings.mixing, settings.parameter_compressor or settings.compressor
         second = _build_mixer("parameters", *specs, settings, {**values, **values[entry.parameter_mixer]})

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax import data
+from ddjax.backend.memo import Identity, compute_once
 from ddjax.commands import command_invocation
 from ddjax.data.metadata import describe_inputs
 from ddjax.data.new_examples import read_reference
@@ -19,6 +20,7 @@ from ddjax.data.preprocessing.pretrained import raw_examples
 from ddjax.data.preprocessing.tokens import apply_tokenizers
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
+from ddjax.data.sharing import digest_shared_path, load_shared_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.options.fields import setting_fields
@@ -30,7 +32,7 @@ from ddjax.models import MODELS, parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.modules import check_embeddings, inspect_model
 from ddjax.models.parameters import load_weights
-from ddjax.networks import TOPOLOGIES, Topology
+from ddjax.networks import TOPOLOGIES, Topology, as_network
 from ddjax.registry import bound_objects
 from ddjax.types import Problem
 
@@ -202,7 +204,18 @@ def load_device_dataset(settings: Settings) -> data.Dataset:
     attributes |= {"owner_key": data.owner_key(settings.partition), "streamed": True}
     if has_legacy_inputs(settings) or not settings.partition:
         attributes["partition"] = "iid"  # which asks nothing of a drawn test set
-    dataset = _adapt_to_embeddings(settings, data.load_dataset(settings.dataset, **attributes))
+    dataset = load_shared_dataset(settings.dataset, data.ReadOptions(**attributes))
+    key = _adapt_dataset, Identity(dataset), _identify_models(settings)
+    return compute_once(key, lambda: _adapt_dataset(settings, dataset))
+
+
+def _identify_models(settings: Settings) -> tuple:
+    """Return the settings by which a dataset is adapted to the models, or is refused for them."""
+    return *_model_names(settings), settings.standardize, settings.reference_dataset, settings.proxy, settings.weights
+
+
+def _adapt_dataset(settings: Settings, dataset: data.Dataset) -> data.Dataset:
+    dataset = _adapt_to_embeddings(settings, dataset)
     if PADDED_NOTE in dataset.notes and not dataset.tokens:
         raise InputError(
             "the examples of the clients or splits differ in length, but all examples must have the same shape; only "
@@ -224,6 +237,11 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     attributes |= {"devices": settings.devices, "seed": settings.seed, "train": settings.reference_size or 2000}
     attributes |= {"owner_key": data.owner_key(settings.partition)}
     dataset = dataset or load_device_dataset(settings)
+    key = _read_reference, Identity(dataset), _identify_models(settings), *attributes.items()
+    return compute_once(key, lambda: _read_reference(settings, dataset, attributes))
+
+
+def _read_reference(settings: Settings, dataset: data.Dataset, attributes: dict[str, Any]) -> data.Dataset:
     reference = _adapt_to_embeddings(settings, read_reference(settings.reference_dataset, dataset, **attributes))
     # Otherwise, `draw_external_reference` appends the id 0.
     if reference.tokens and (padding := describe_inputs(dataset).get("padding")) and find_revision(settings):
@@ -265,11 +283,11 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
         "reading": read_options(settings.values()),
     }
     try:
-        problem, metadata = data.prepare_problem(dataset, topology.network, **choices)
+        problem, metadata = _divide_dataset(dataset, topology, choices)
     except NoReferenceError:
         if needs_reference(resolve_settings(settings).entry, settings):
             raise
-        problem, metadata = data.prepare_problem(dataset, topology.network, **choices | {"reference_source": "none"})
+        problem, metadata = _divide_dataset(dataset, topology, choices | {"reference_source": "none"})
     metadata["notes"], metadata["legacy_inputs"] = metadata["notes"] + notes, not choices["keep_clients"]
     metadata["digest"], metadata["files"] = digest_inputs(dataset, reference, topology), file_digests(settings)
     if reference is not None and reference.columns and not reference.tokens:
@@ -278,6 +296,14 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
     if dataset.tokens:
         _check_largest_id(settings, dataset, reference)
     return data.Prepared(problem, metadata)
+
+
+def _divide_dataset(dataset: data.Dataset, topology: Topology, choices: dict[str, Any]) -> data.Prepared:
+    """Call `prepare_problem` once for all graphs with the same number of devices."""
+    options = choices | {"reference_dataset": Identity(choices["reference_dataset"])}
+    key = data.prepare_problem, Identity(dataset), topology.network.devices, *options.items()
+    problem, metadata = compute_once(key, lambda: data.prepare_problem(dataset, topology.network, **choices))
+    return data.Prepared(problem._replace(network=as_network(topology.network)), metadata.copy())
 
 
 def _check_largest_id(settings: Settings, dataset: data.Dataset, reference: data.Dataset | None) -> None:
@@ -295,7 +321,9 @@ def _check_largest_id(settings: Settings, dataset: data.Dataset, reference: data
 def digest_inputs(dataset: data.Dataset, reference: data.Dataset | None, topology: Topology) -> str:
     """Return a digest of the data and of the graph."""
     arrays = [part for matrix in topology.matrices for part in (matrix.indptr, matrix.indices, matrix.data)]
-    return f"data {data.digest_dataset(dataset, reference)}, graph {data.digest_arrays(arrays)}"
+    key = data.digest_dataset, Identity(dataset), Identity(reference)
+    digest = compute_once(key, lambda: data.digest_dataset(dataset, reference))
+    return f"data {digest}, graph {data.digest_arrays(arrays)}"
 
 
 def file_digests(settings: Settings) -> dict[str, str]:
@@ -304,7 +332,7 @@ def file_digests(settings: Settings) -> dict[str, str]:
     for spec in required_datasets(settings):
         if (entry := data.find_dataset(spec)).form:
             paths += [spec, *filter(None, [entry.beside(Path(spec).expanduser())])]
-    return {str(path): data.digest_path(path) for path in paths}
+    return {str(path): digest_shared_path(path) for path in paths}
 
 
 def auxiliary_files(flags: Mapping[str, Any]) -> list[str]:

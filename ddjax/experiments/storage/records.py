@@ -1,5 +1,6 @@
 """Builds what a run writes to its files: its settings, the table rows for each evaluation, and a summary."""
 
+import functools
 import json
 import math
 import platform
@@ -32,6 +33,7 @@ from ddjax.simulation import Evaluation
 from ddjax.version import __version__
 
 _NAMED = 100  # devices whose owners `config.json` names; `devices.csv` names all
+_find_version = functools.cache(version)
 
 
 def build_config(experiment: Experiment) -> dict:
@@ -106,7 +108,9 @@ def describe_environment() -> dict:
 def package_versions() -> dict[str, str]:
     """Return the versions of Python and of each package that affects results."""
     packages = ("jax", "jaxlib", "flax", "optax", "numpy", "networkx")
-    return {"python": platform.python_version(), "ddjax": __version__} | {name: version(name) for name in packages}
+    return {"python": platform.python_version(), "ddjax": __version__} | {
+        name: _find_version(name) for name in packages
+    }
 
 
 def _device_model_labels(settings: Settings) -> np.ndarray:

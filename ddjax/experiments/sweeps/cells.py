@@ -1,8 +1,9 @@
-"""Execution of a single run of a sweep, on any machine."""
+"""Execution of a run or a batch of runs of a sweep, on any machine."""
 
 import json
+import time
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -12,11 +13,13 @@ from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.formatting.scores import summarize_evaluation
+from ddjax.experiments.options.resolution import destabilizing_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState, run_experiment
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text
-from ddjax.simulation import Simulation
+from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot
+from ddjax.simulation.batch import History, run_batch
 
 
 class Stopped(Exception):
@@ -29,12 +32,16 @@ class Report(NamedTuple):
     Attributes:
       round: number of completed rounds.
       row: latest row of the run's `metrics.csv` if TensorBoard is to record it; otherwise empty.
-      note: progress message while `autotune` times execution strategies; otherwise empty.
+      note: progress message while `autotune` times execution strategies, or a warning; otherwise empty.
+      compiling: seconds that the run or its batch has spent on compiling.
+      position: position in its batch of the run to which `row` belongs.
     """
 
     round: int
     row: Mapping[str, Any] = {}
     note: str = ""
+    compiling: float = 0.0
+    position: int = 0
 
 
 class Outcome(NamedTuple):
@@ -67,12 +74,12 @@ def failed_outcome(error: Exception) -> Outcome:
 class _Reporter(Callback):
     """Callback that forwards a run's progress to the sweep, and keeps its metrics in case the run diverges."""
 
-    def __init__(self, report: Callable[[Report], None]):
-        self._report = report
+    def __init__(self, report: Callable[[Report], None], position: int):
+        self._report, self._position = report, position
         self.run: RunState | None = None
 
     def on_progress(self, run: RunState) -> None:
-        self._report(Report(run.progress.round))
+        self._report(Report(run.progress.round, compiling=run.progress.seconds_compile))
 
     def on_evaluation(self, run: RunState) -> None:
         self.run = run
@@ -81,7 +88,7 @@ class _Reporter(Callback):
 
     def on_end(self, run: RunState) -> None:
         if run.experiment.settings.tensorboard:
-            self._report(Report(run.evaluation.round, run.rows[-1]))
+            self._report(Report(run.evaluation.round, run.rows[-1], position=self._position))
 
 
 def execute_run(
@@ -99,14 +106,91 @@ def execute_run(
       report: function that receives the run's progress about every half second; it may raise `Stopped` to end the run.
 
     Returns:
-      The outcome, even if the run fails, and the compiled simulation (`None` if the run failed).
+      The outcome, even if the run fails, and the compiled simulation for the next run.
     """
-    reporter, trained, private = _Reporter(report), None, ""
+    (outcome,), simulation = execute_batch([settings], 1, mesh, like, report)
+    return outcome, simulation
+
+
+def execute_batch(
+    runs: Sequence[Settings],
+    width: int,
+    mesh: jax.sharding.Mesh,
+    like: Simulation | None,
+    report: Callable[[Report], None],
+) -> tuple[list[Outcome], Simulation | None]:
+    """Execute runs as `execute_run` does, but train those that share a program together, `width` at once."""
+    outcomes: dict[int, Outcome] = {}
+    groups: dict[Any, list[_Member]] = {}
+    for position, settings in enumerate(runs):
+        start = time.perf_counter()
+        try:
+            experiment = build(settings, mesh, like)
+            if not (like and like.traced is experiment.simulation.traced):
+                capacity.check_and_describe_memory(experiment.simulation)
+        except Exception as error:  # the rest of the sweep goes on
+            outcomes[position] = failed_outcome(error)
+            continue
+        like = experiment.simulation
+        groups.setdefault(like.traced, []).append(_Member(position, experiment, time.perf_counter() - start))
+    for members in groups.values():
+        if (size := width if len(groups) == 1 else len(members)) > 1:
+            members = _train_together(members, size, report)
+        outcomes |= {member.position: _finish_run(member, report) for member in members}
+    return [outcomes[position] for position in range(len(runs))], like
+
+
+class _Member(NamedTuple):
+    """A built run. After training in a batch, it has its `history` and its shares of the batch's seconds."""
+
+    position: int
+    experiment: Experiment
+    seconds_prepare: float
+    history: History | None = None
+    seconds_compile: float = 0.0
+    seconds_in_batch: float = 0.0
+    runs_at_once: int = 1
+
+
+def _train_together(members: list[_Member], width: int, report: Callable[[Report], None]) -> list[_Member]:
+    """Train runs as a batch; if that fails, warn and return them untrained."""
+    settings, start, compiling = members[0].experiment.settings, time.perf_counter(), 0.0
+
+    def follow(progress: Progress) -> None:
+        nonlocal compiling
+        compiling = progress.seconds_compile
+        report(Report(progress.round, compiling=compiling))
+
+    simulations = [member.experiment.simulation for member in members]
+    keys = [jax.random.key(member.experiment.settings.seed) for member in members]
+    try:
+        histories = run_batch(
+            simulations, keys, rounds=settings.rounds, eval_every=settings.eval_every, width=width, progress=follow
+        )
+    except Stopped:
+        raise
+    except Exception as error:  # for example, a user's code does not work under `vmap`
+        report(Report(0, note=f"a batch failed, so its runs are executed one at a time: {_failure_reason(error)}"))
+        return members
+    shares = compiling / len(members), (time.perf_counter() - start) / len(members), len(members)
+    return [_Member(*member[:3], history, *shares) for member, history in zip(members, histories, strict=True)]
+
+
+def _replay(history: History, settings: Settings) -> Iterator[tuple[Snapshot, Evaluation]]:
+    yield from ((history.snapshot, evaluation) for evaluation in history.evaluations)
+    if history.error:
+        history.error.advise(destabilizing_settings(settings))
+        raise history.error
+
+
+def _finish_run(member: _Member, report: Callable[[Report], None]) -> Outcome:
+    """Train a run unless its batch has done so, take its final measurements, and make its files."""
+    experiment, start = member.experiment, time.perf_counter() - member.seconds_in_batch
+    reporter, trained, private = _Reporter(report, member.position), None, ""
     tables: dict[str, str] = {}
     try:
-        experiment = build(settings, mesh, like)
-        capacity.check_and_describe_memory(experiment.simulation)
-        state = run_experiment(experiment, [reporter])
+        steps = _replay(member.history, experiment.settings) if member.history else None
+        state = run_experiment(experiment, [reporter], steps=steps)
         private = _format_local_test_scores(experiment, state.snapshot.state, state.evaluation.metric)
         tables = records.measurement_tables(experiment, state.evaluation)
         summary = {"status": "done", **state.summary}
@@ -115,16 +199,26 @@ def execute_run(
         raise
     except Exception as error:  # the rest of the sweep goes on
         if not (reporter.run and isinstance(error, DivergedError)):
-            return failed_outcome(error), None
+            return failed_outcome(error)
         state, summary = reporter.run, {"status": "diverged", "reason": _failure_reason(error)}
         result = f"diverged: {_failure_reason(error)}"
     rows, latest = state.rows, state.evaluation
-    texts = {"config.json": records.build_config(experiment), "summary.json": summary}
-    stored = {name: json.dumps(text, indent=2) + "\n" for name, text in texts.items()} | {"metrics.csv": csv_text(rows)}
+    stored = {
+        "config.json": json.dumps(records.build_config(experiment), indent=2) + "\n",
+        "metrics.csv": csv_text(rows),
+    }
     stored["devices.csv"] = csv_text(records.device_rows(experiment, latest))  # of the last evaluation
     if private:
         stored["private_test.csv"] = private
-    return Outcome(result, stored | tables, experiment.facts["files"], trained=trained), experiment.simulation
+    compiling = member.seconds_compile or state.progress.seconds_compile
+    summary |= {
+        "runs_at_once": member.runs_at_once,
+        "seconds_prepare": round(member.seconds_prepare, 4),
+        "seconds_compile": round(compiling, 4),
+        "seconds_evaluate": round(time.perf_counter() - start - compiling - latest.seconds_train, 4),
+    }
+    stored["summary.json"] = json.dumps(summary, indent=2) + "\n"
+    return Outcome(result, stored | tables, experiment.facts["files"], trained=trained)
 
 
 def _format_local_test_scores(experiment: Experiment, state: Any, metric: str) -> str:

@@ -1,28 +1,32 @@
 """Driver of a sweep: plans its runs, optionally tunes hyperparameters, and executes the unfinished runs."""
 
+import collections
 import dataclasses
 import functools
 import hashlib
 import itertools
 import math
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pandas as pd
 
+from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import FEDMD
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.autotuning import LONG_RUN
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.conditions import BINDING
-from ddjax.experiments.options.fields import GivenSettings
+from ddjax.experiments.options.fields import GivenSettings, builtin_fields
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files
 from ddjax.experiments.storage.scalars import check_tensorboard
 from ddjax.experiments.sweeps import estimates, legacy, plan
+from ddjax.experiments.sweeps.batches import divide_into_batches
 from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.corrections import describe_corrections
 from ddjax.experiments.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings
@@ -71,8 +75,14 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
             raise InputError(f"run {run.label}: {error}") from None
 
 
-def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter: Reporter = SILENT) -> list[Program]:
-    """Group the runs that can share one compiled JAX program, and estimate the time and memory of each group's runs.
+def group_programs(
+    cells: Sequence[SweepRun],
+    store: Store,
+    pool: Pool,
+    reporter: Reporter = SILENT,
+    runs_at_once: int = 0,
+) -> list[Program]:
+    """Divide the runs of `store` that share a program with any of `cells` into batches, and estimate their costs.
 
     A description of the runs' data is sent to `reporter`.
 
@@ -81,12 +91,14 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
     not change the names of the runs.
     """
     by_program: dict[tuple, list[SweepRun]] = {}
-    for run in cells:
+    for run in store.cells:
         by_program.setdefault(run.program, []).append(run)
+    names = {run.name for run in cells}
+    firsts = [group[0] for group in by_program.values() if any(run.name in names for run in group)]
     programs: list[Program] = []
     headings: set[tuple] = set()
     warned: set[str] = set()
-    for run, (estimate, speed) in pool.measure([group[0] for group in by_program.values()], reporter.say):
+    for run, (estimate, speed) in pool.measure(firsts, reporter.say):
         store.check_data(estimate.files)
         group, settings, lines = by_program[run.program], run.settings, estimate.lines
         for warning in estimate.warnings:
@@ -97,10 +109,10 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
             reporter.say(f"{run.label}: autotune picked {estimate.tuning.note}")
             tuned = {**estimate.tuning.strategies, "autotune": False}
             group = [member._replace(settings=dataclasses.replace(member.settings, **tuned)) for member in group]
-        seconds = sum(
-            estimates.estimate_time_components(estimate.operations, settings.rounds, speed)
-        ) + estimate.compiling / len(group)
-        programs.append(Program(group, estimate.memory, seconds))
+        batches = divide_into_batches(group, estimate, runs_at_once, len(store.cells))
+        width = max(batch.width for batch in batches)
+        seconds = estimates.estimate_time_components(estimate.operations, 0, speed)[0] + estimate.overhead
+        programs.append(Program(batches, width * estimate.memory, width * seconds, estimate.compiling))
         heading_key = settings.dataset, settings.epsilon > 0, *lines[:2]
         if heading_key not in headings:  # printed once, not for each number of devices
             headings.add(heading_key)
@@ -164,7 +176,8 @@ def plan_or_continue(
 
 def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
     """Run the sweep that `command_line` describes; return the exit code: 3 if a run failed or diverged, otherwise 0."""
-    settings, runs = plan_or_continue(command_line, command_line.take(SweepSettings), reporter)
+    with waiting_for("planning the runs"):
+        settings, runs = plan_or_continue(command_line, command_line.take(SweepSettings), reporter)
     plan.check_scheduler(settings, command_line.values["host_devices"])
     if command_line.values["tensorboard"]:
         check_tensorboard(settings.sweep_dir)
@@ -178,7 +191,9 @@ def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
     if unused:
         reporter.say(f"not used: {', '.join(f'--{LISTED[name].flag}' for name in unused)}")
     zeros = (resolution.describe_replaced_zeros(run.settings, command_line.present) for run in runs)
-    for warning in dict.fromkeys(itertools.chain(*zeros)):
+    with waiting_for("checking the settings"):
+        warnings = dict.fromkeys(itertools.chain(*zeros))
+    for warning in warnings:
         reporter.warn(warning)
     column = plan.selection_column(settings, runs)
     if column:
@@ -282,18 +297,19 @@ def execute(
         runs are the whole sweep.
       reporter: receiver of notes and progress.
     """
-    precision = plan.process_precision(cells)
+    precision, began = plan.process_precision(cells), reporter.began or time.monotonic()
     number, count = plan.parse_shard(settings.shard)
-    check_runs(cells)
-    store = Store(path, cells)
-    store.check_finished_runs()
-    for warning in describe_corrections(str(path), read_configs(path).values()):
+    builtin_fields(SweepSettings)["runs_at_once"].check(settings.runs_at_once)
+    with waiting_for("checking the settings and the stored runs"):
+        check_runs(cells)
+        store = Store(path, cells)
+        store.check_finished_runs()
+        corrections = describe_corrections(str(path), read_configs(path).values())
+    for warning in corrections:
         reporter.warn(warning)
-    cells = store.cells
-    shard_runs = cells[number::count]
-    todo = [run for run in shard_runs if not store.holds(run)]
-    shard = f", {len(shard_runs)} of them in shard {settings.shard}" if count > 1 else ""
-    reporter.say(f"{format_count(len(cells), 'run')}{shard}; {len(shard_runs) - len(todo)} done already")
+    shard_runs = cells = store.cells
+    todo = [run for run in cells if not store.holds(run)]
+    reporter.say(f"{format_count(len(cells), 'run')}; {len(cells) - len(todo)} done already")
     threads = command_line.values["host_devices"]
     if settings.scheduler and todo:
         opened = connect_cluster(
@@ -302,23 +318,54 @@ def execute(
     else:
         opened = open_local_workers(Settings(host_devices=threads, precision=precision), reporter)
     with opened as pool:
-        compiled = group_programs(todo, store, pool, reporter)
+        with waiting_for("loading the data and checking each program"):
+            # All shards must count the same batches, whenever they start.
+            programs = group_programs(cells if count > 1 else todo, store, pool, reporter, settings.runs_at_once)
+            environment = next(iter(pool.processes.values())).greeting.environment
+        if count > 1:
+            positions = {run.name: position for position, run in enumerate(cells)}
+            batches = sorted((b for program in programs for b in program.cells), key=lambda b: positions[b.name])
+            shard_runs = [run for batch in batches[number::count] for run in batch.runs]
+            todo = [run for run in shard_runs if not store.holds(run)]
+            reporter.say(f"{len(shard_runs)} of them in shard {settings.shard}")
+        programs = _select_batches(programs, {run.name for run in todo})
         if todo:
-            at_once = min(pool.count(), len(todo))
-            programs = format_count(len(compiled), "compiled program")
-            reporter.say(f"{format_count(len(todo), 'run')} to execute in {programs}, {at_once} at a time")
-            longest = max(program.seconds * len(program.cells) for program in compiled)
-            if longest > LONG_RUN and not todo[0].settings.autotune:
-                reporter.say("note: these runs will take long; --autotune may find faster execution strategies")
-        store.create(reporter.command, next(iter(pool.processes.values())).greeting.environment)
+            reporter.say(_describe_execution(programs, todo, pool.count(), settings.runs_at_once))
+        with waiting_for("writing the list of runs"):
+            store.create(reporter.command, environment)
         try:
             if todo:
-                works = {run.name: program.seconds for program in compiled for run in program.cells}
+                works = {batch.name: program.seconds for program in programs for batch in program.cells}
                 with reporter.display(len(shard_runs), len(shard_runs) - len(todo), works, stage) as display:
-                    pool.run(compiled, store, display)
+                    for program in programs:
+                        display.expect_program([*program.cells], program.compiling)
+                    pool.run(programs, store, display)
         finally:
-            failures = store.collect()
+            with waiting_for("writing the tables"):
+                failures = store.collect(lambda: time.monotonic() - began - pool.seconds_busy)
+    reporter.began = None
     failed = failures[failures["cell"].isin([run.name for run in shard_runs])]
     total = sum(store.holds(run) for run in cells)
     reporter.conclude(store.path, total, len(cells), failed)
     return 3 if len(failed) else 0, cells
+
+
+def _select_batches(programs: list[Program], names: set[str]) -> list[Program]:
+    """Keep only the batches that contain one of the runs with these names."""
+    for program in programs:
+        program.cells = collections.deque(b for b in program.cells if any(run.name in names for run in b.runs))
+    return [program for program in programs if program.cells]
+
+
+def _describe_execution(programs: list[Program], todo: list[SweepRun], accelerators: int, requested: int) -> str:
+    sizes = [len(batch.runs) for program in programs for batch in program.cells]
+    text = f"{format_count(len(todo), 'run')} to execute in {format_count(len(programs), 'compiled program')}, "
+    lanes = min(accelerators, len(sizes))
+    if max(sizes) > 1:
+        text += f"in batches of up to {max(sizes)} runs at once, {lanes} batch{'es' * (lanes > 1)} at a time"
+        text += "; batching changes results by rounding, and --runs_at_once=1 turns it off"
+    else:
+        text += f"{lanes} at a time" + "\nnot used: --runs_at_once, because no runs can share a batch" * (requested > 1)
+    if max(program.seconds * len(program.cells) for program in programs) > LONG_RUN and not todo[0].settings.autotune:
+        text += "\nnote: these runs will take long; --autotune may find faster execution strategies"
+    return text

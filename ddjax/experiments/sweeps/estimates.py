@@ -3,14 +3,13 @@
 import functools
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import jaxprs_in_params
 
 from ddjax.backend import sharding
-from ddjax.backend.footprint import matmul_flops
+from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity
 from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
@@ -18,9 +17,13 @@ from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.overview import data_lines
 from ddjax.experiments.sweeps.plan import SweepRun
-from ddjax.simulation import memory
+from ddjax.simulation import Simulation, memory
 
-_COMPILE = 0.015  # seconds of compilation per equation of the traced program
+# These rough constants matter only in their ratios, because a sweep scales them by the times that it measures.
+_COMPILE, _EQUATION = 0.005, 5e-7  # seconds to compile and to run an equation of the traced round
+_FURTHER_EQUATIONS = 600  # of the initialization and the evaluation
+_BANDWIDTH = 1e9  # bytes of state that a round on a CPU updates per second
+_EVALUATION, _PREPARATION = 0.002, 10  # seconds of an evaluation on the host; a run's preparation in such evaluations
 _ROUND, _SHARE = 3e-4, 0.25  # overhead of a round in seconds; fraction of peak FLOP/s that a round reaches
 
 
@@ -35,6 +38,12 @@ class Estimate(NamedTuple):
       lines: description of the data, for the console.
       tuning: execution strategies that `autotune` picked; `None` if `autotune` is off.
       warnings: warnings about settings that handicap the algorithm.
+      round_memory: bytes of the state and of the arrays that a round creates.
+      parameters: number of parameters of the largest model.
+      free_memory: bytes that are free for runs.
+      accelerator_memory: bytes of memory of the GPU or TPU; 0 on a CPU.
+      takes_hyperparameters: whether the program serves other values of the hyperparameters.
+      overhead: seconds that the run takes besides its arithmetic and its compilation.
     """
 
     operations: float
@@ -44,6 +53,12 @@ class Estimate(NamedTuple):
     lines: list[str]
     tuning: Tuning | None = None
     warnings: tuple[str, ...] = ()
+    round_memory: int = 1
+    parameters: int = 0
+    free_memory: int = 0
+    accelerator_memory: int = 0
+    takes_hyperparameters: bool = True
+    overhead: float = 0.0
 
 
 def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None] = lambda text: None) -> Estimate:
@@ -54,20 +69,44 @@ def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], N
     Raises:
       InputError: the run cannot be built, or it needs more memory than there is.
     """
+    return estimate_experiment(build_first_run(cell, accelerator, say))
+
+
+def build_first_run(
+    cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None], like: Simulation | None = None
+) -> Experiment:
+    """Build and check the experiment for `estimate_run`."""
     try:
-        experiment = build(cell.settings, sharding.make_device_mesh([accelerator]), tuning_options=TuningOptions(say))
+        experiment = build(
+            cell.settings, sharding.make_device_mesh([accelerator]), like, tuning_options=TuningOptions(say)
+        )
         capacity.check_and_describe_memory(experiment.simulation)
     except InputError as error:
         raise InputError(f"run {cell.label}: {error}") from None
-    peak = memory.estimate_run_memory(experiment.simulation)[1]
+    return experiment
+
+
+def estimate_experiment(experiment: Experiment) -> Estimate:
+    """Estimate the costs of a built experiment on one accelerator."""
+    simulation, rounds = experiment.simulation, experiment.settings.rounds
+    (least, peak), program = memory.estimate_run_memory(simulation), simulation.traced.jaxpr.jaxpr
+    state = sum(map(unpadded_bytes, jax.tree.leaves(simulation.shapes.state)))
+    capacity = (simulation.mesh.devices.flat[0].memory_stats() or {}).get("bytes_limit", 0)
+    per_round = _EQUATION * operation_count(program) + (0 if capacity else state / _BANDWIDTH)
     return Estimate(
-        estimate_flops(experiment),
+        max(estimate_flops(experiment), rounds * sum(matmul_flops(program))),
         estimate_compile_seconds(experiment),
         peak,
         experiment.facts["files"],
         data_lines(experiment),
         experiment.tuning,
         tuple(describe_weaknesses(experiment)),
+        round_memory=peak - least + state,
+        parameters=max(experiment.population.parameter_counts()),
+        free_memory=memory.available_run_memory(),
+        accelerator_memory=capacity,
+        takes_hyperparameters=not simulation._compiles_values,
+        overhead=rounds * per_round + _EVALUATION * (rounds // experiment.settings.eval_every + _PREPARATION),
     )
 
 
@@ -102,13 +141,7 @@ def estimate_flops(experiment: Experiment) -> float:
 
 def estimate_compile_seconds(experiment: Experiment) -> float:
     """Estimate an experiment's compilation time in seconds, from the number of equations in its jaxpr."""
-    return _COMPILE * _count_equations(experiment.simulation.traced.jaxpr.jaxpr)
-
-
-def _count_equations(jaxpr: Any) -> int:
-    """Count the equations (primitive operations) of a jaxpr, including those of nested jaxprs."""
-    inner = [program for equation in jaxpr.eqns for program in jaxprs_in_params(equation.params)]
-    return len(jaxpr.eqns) + sum(map(_count_equations, inner))
+    return _COMPILE * (_FURTHER_EQUATIONS + operation_count(experiment.simulation.traced.jaxpr.jaxpr))
 
 
 @functools.cache

@@ -50,7 +50,7 @@ class SweepSettings:
     shard: str = _sweep(
         "0/1",
         "Share of the sweep for this process, as i/n: n processes use the same folder, and process i, counted from 0, "
-        "executes every n-th run.",
+        "executes every n-th batch of runs.",
     )
     scheduler: str = _sweep(
         "",
@@ -76,6 +76,12 @@ class SweepSettings:
     trials: int = _sweep(0, "Number of hyperparameter trials for each algorithm, drawn at random; 0 for all.")
     trial_seeds: int = _sweep(
         0, "Number of seeds with which each hyperparameter trial runs; 0 for all seeds of the sweep."
+    )
+    runs_at_once: int = _sweep(
+        0,
+        "Largest number of runs that a core or accelerator trains together as one batch, which changes results by "
+        "rounding; 0 chooses the number, and 1 gives the same bits as ddjax train --host_devices=1.",
+        minimum=0,
     )
 
 

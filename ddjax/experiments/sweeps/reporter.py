@@ -2,10 +2,11 @@
 
 import contextlib
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.phrases import format_count
 
@@ -16,11 +17,17 @@ if TYPE_CHECKING:
 class SweepDisplay:
     """Display of the runs of a sweep as they progress; this base class shows nothing."""
 
-    def begin(self, cell: SweepRun) -> None:
-        """Show that a run begins."""
+    def expect_program(self, batches: Sequence[RunBatch], compiling: float) -> None:
+        """Note that these batches share a program, whose compilation takes about `compiling` seconds."""
 
-    def round(self, cell: SweepRun, number: int) -> None:
-        """Show that a run has finished round `number`."""
+    def begin_batch(self, batch: RunBatch) -> None:
+        """Show that a batch begins."""
+
+    def follow_batch(self, batch: RunBatch, number: int, compiling: float) -> None:
+        """Show that a batch has finished round `number`, after `compiling` seconds of compilation."""
+
+    def end_batch(self, batch: RunBatch, ran: bool) -> None:
+        """Note that a batch has ended; `ran` says whether it reached its last round."""
 
     def end(self, cell: SweepRun, result: str, ran: bool) -> None:
         """Show the result of a run in a few words; `ran` says whether it reached its last round."""
@@ -32,10 +39,12 @@ class Reporter:
     Attributes:
       command: how the sweep was started, for `sweep.json`.
       own_process: whether the process belongs to a ddjax command, so that the sweep may set its precision.
+      began: time (`time.monotonic`) since which the sweep's seconds are not yet in a `timings.csv`, if it is known.
     """
 
     command = "ddjax.sweep"
     own_process = False
+    began: float | None = None
 
     def say(self, text: str) -> None:
         """Show a note on what the sweep will run or what it has found."""
@@ -49,7 +58,7 @@ class Reporter:
     ) -> contextlib.AbstractContextManager[SweepDisplay]:
         """Open a progress display for `total` runs, of which `done` are already finished.
 
-        `works` maps the name of each remaining run to its estimated duration in seconds.
+        `works` maps the name of each remaining batch to its estimated duration in seconds.
         """
         return contextlib.nullcontext(SweepDisplay())
 

@@ -8,7 +8,7 @@ import json
 import os
 import shutil
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +60,7 @@ class Store:
         self._check()
         read_tables(self._plan(), self._folder, self._failure)  # reports damaged files before any run starts
         self._digests = self._saved_digests()
+        self._executed: list[str] = []
 
     def _match_earlier_runs(self) -> dict[str, dict[str, Any]]:
         """Return the stored runs that an earlier version planned from the same command, with other settings in use.
@@ -182,6 +183,7 @@ class Store:
             outcome = failed_outcome(error)
         if outcome.texts:
             self.put(cell, outcome.texts)
+            self._executed.append(cell.name)
         else:
             self.fail(cell, outcome.reason, outcome.trace)
         return outcome.result
@@ -209,20 +211,31 @@ class Store:
             self._failure(cell.name), json.dumps({"reason": reason, "trace": trace}, indent=1) + "\n"
         )
 
-    def collect(self) -> pd.DataFrame:
+    def collect(self, overhead: Callable[[], float] = lambda: 0.0) -> pd.DataFrame:
         """Write the sweep's tables of results, timings and failures from all stored runs, and return the failures.
 
         If another process has stored a run in the meantime, write the tables again, so that the last process leaves
-        them complete.
+        them complete. `overhead` returns the seconds that this process has spent outside of runs, which `timings.csv`
+        divides among the runs that the process has executed.
         """
         while True:
             before = self._present()
             results, timings, failures = read_tables(self._plan(), self._folder, self._failure)
-            for name, frame in (("results", results), ("timings", timings), ("failures", failures)):
+            for name, frame in (("results", results), ("failures", failures)):
                 files.write_atomically(self.path / f"{name}.csv", csv_text(frame))
             files.write_atomically(self.path / "results.parquet", results.to_parquet(index=False))
+            shares = self._read_overheads() | dict.fromkeys(self._executed, overhead() / max(len(self._executed), 1))
+            timings["seconds_overhead"] = timings["cell"].map(shares).astype(float).round(5)
+            files.write_atomically(self.path / "timings.csv", csv_text(timings))
             if before == self._present():
                 return failures
+
+    def _read_overheads(self) -> dict[str, float]:
+        try:
+            table = pd.read_csv(self.path / "timings.csv", index_col="cell", skipinitialspace=True)
+            return table["seconds_overhead"].astype(float).to_dict()
+        except (OSError, ValueError, KeyError):  # there is no such table, or an earlier version wrote it
+            return {}
 
     def _present(self) -> set[Path]:
         return {path for kind in ("cells", "failed") for path in self.path.glob(f"{kind}/[!.]*")}

@@ -16,6 +16,7 @@ from ddjax.experiments.options.settings import Settings
 
 _CLOCK = ["seconds_train", "rounds_per_second"]  # columns that differ when a run is repeated
 _TIMES = ["cell", "seconds_compile", "seconds_train", "us_per_device_step"]
+_TIMES += ["seconds_prepare", "seconds_evaluate", "seconds_overhead", "runs_at_once"]
 _TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean"}
 
 
@@ -34,7 +35,9 @@ def read_tables(
     Raises:
       InputError: a file is damaged.
     """
-    rows: list[pd.DataFrame] = []
+    runs: list[dict[str, Any]] = []
+    rows: list[dict[str, float]] = []
+    lengths: list[int] = []
     timings: list[dict[str, Any]] = []
     failures: list[dict[str, Any]] = []
     for name, settings in plan.items():
@@ -43,20 +46,18 @@ def read_tables(
             if folder.is_dir():
                 with (source := folder / "metrics.csv").open(newline="") as file:
                     table = [{n: _parse_number(text) for n, text in row.items()} for row in csv.DictReader(file)]
-                metrics = pd.DataFrame(table)
-                seconds = float(metrics["seconds_train"].iloc[-1])
+                seconds = float(table[-1]["seconds_train"])
                 summary = json.loads((source := folder / "summary.json").read_text())
                 if summary["status"] == "done" and table[-1]["round"] != summary["rounds"]:
                     raise ValueError("lines are missing")
                 status = {"cell": name, "status": summary["status"]}
-                flags = _build_typed_table([status | settings] * len(metrics))
-                rows.append(pd.concat([flags, metrics.drop(columns=_CLOCK)], axis=1))
-                if summary["status"] == "done":
-                    rate, compiling = summary["device_steps_per_second"], summary["seconds_compile"]
-                    timings.append(
-                        dict(zip(_TIMES, (name, compiling, seconds, 1e6 / rate if rate else None), strict=True))
-                    )
-                else:
+                runs.append(status | settings)
+                rows += table
+                lengths.append(len(table))
+                rate = summary["status"] == "done" and summary["device_steps_per_second"]
+                speed = {"cell": name, "seconds_train": seconds, "us_per_device_step": 1e6 / rate if rate else None}
+                timings.append({column: summary.get(column) for column in _TIMES} | speed)
+                if summary["status"] != "done":
                     failures.append(status | settings | {"reason": summary["reason"]})
             elif (source := failure_of(name)).exists():
                 reason = json.loads(source.read_text())["reason"]
@@ -66,8 +67,11 @@ def read_tables(
                 continue
             place = source if source.parent.name == "failed" else folder
             raise InputError(f"{str(source)!r} is damaged; remove {str(place)!r} to repeat that run") from None
-    results = pd.concat(rows, ignore_index=True) if rows else _build_typed_table([])
-    return results, pd.DataFrame(timings, columns=_TIMES), _build_typed_table(failures, "reason")
+    flags, metrics = _build_typed_table(runs), pd.DataFrame(rows).drop(columns=_CLOCK, errors="ignore")
+    results = pd.concat([flags.take(flags.index.repeat(lengths)).reset_index(drop=True), metrics], axis=1)
+    varied = [name for name in flags.columns[2:] if len({run.get(name) for run in plan.values()} - {None}) > 1]
+    times = pd.concat([pd.DataFrame(timings, columns=_TIMES), flags[varied]], axis=1)
+    return results, times, _build_typed_table(failures, "reason")
 
 
 def read_configs(folder: Path) -> dict[str, dict[str, Any]]:
@@ -94,7 +98,8 @@ def csv_text(table: pd.DataFrame) -> str:
     marked = table.copy(deep=False)
     for name in table.select_dtypes(["object", "string"]):
         formulas = [text for text in table[name].unique() if isinstance(text, str) and _looks_like_formula(text)]
-        marked[name] = table[name].replace({text: f"\x02{text}\x02" for text in formulas})
+        if formulas:
+            marked[name] = table[name].replace({text: f"\x02{text}\x02" for text in formulas})
     return re.sub('"?\x02(.*?)\x02"?', r' "\1"', marked.to_csv(index=False, lineterminator="\n"), flags=re.DOTALL)
 
 
@@ -112,8 +117,10 @@ def _build_typed_table(rows: list[dict[str, Any]], *names: str) -> pd.DataFrame:
     If there are no rows, the table has the columns `cell` (run name), `status`, one per setting, and `names`.
     """
     types = {name: _TYPES[field.kind] for name, field in setting_fields(Settings).items() if field.kind in _TYPES}
-    frame = pd.DataFrame(rows) if rows else pd.DataFrame(columns=["cell", "status", *types, *names])
-    return frame.astype({name: types.get(name, "string") for name in frame.columns})
+    columns = dict.fromkeys(name for row in rows for name in row) or ["cell", "status", *types, *names]
+    return pd.DataFrame(
+        {name: pd.array([row.get(name) for row in rows], types.get(name, "string")) for name in columns}
+    )
 
 
 def _parse_number(text: str) -> float:

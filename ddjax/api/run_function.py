@@ -1,0 +1,96 @@
+"""The function `ddjax.make_run_function`."""
+
+from collections.abc import Callable
+from typing import Any, Unpack
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ddjax.api.keywords import TrainKeywords
+from ddjax.api.translation import errors_in_keywords, read_keywords
+from ddjax.backend import sharding
+from ddjax.errors import InputError
+from ddjax.experiments.construction import execution
+from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.options.fields import GivenSettings, Role, Sweep, setting_fields
+from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.recommended import apply_recommended
+from ddjax.experiments.options.resolution import drop_unused_settings, unused_settings
+from ddjax.experiments.options.settings import Settings
+from ddjax.simulation.pure import compute_run_metrics
+from ddjax.types import Problem
+
+
+def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[str, jax.Array]]:
+    """Make a whole run into a pure function, which works under your own `jax.jit`, `jax.vmap` and `jax.grad`.
+
+    The function is `run(key, **hyperparameters) → metrics`. The key determines the initialization, the minibatches and
+    all other draws of training, whereas the setting `seed` fixes the data and the graph. With `jax.random.key(seed)`,
+    the results equal those of `ddjax.train` up to rounding. The hyperparameters are scalars, such as `learning_rate`,
+    which replace the values in `settings`. They are taken literally, so 0 does not select a default. To vary
+    `weight_decay` or `sam_radius`, give it a positive value in `settings`.
+
+    The metrics are arrays `[T]` over all evaluations, including round 0. They are named as in `metrics.csv`: `round`,
+    `accuracy_mean` (or `mse_mean`) and its relatives, `loss`, `distillation_loss`, `disagreement`, `device_steps` and
+    `bytes_sent_total`. The last two are floating-point numbers. A run does not stop when it diverges; the Boolean array
+    `diverged` marks the evaluations that have no meaning.
+
+    An accuracy has no useful gradient, so differentiate `loss` or `mse_mean`. JAX cannot differentiate loops of unknown
+    length, which DP-SGD, `gossip` and a few other algorithms contain. The function is a pytree whose leaves are the
+    data; pass it as an argument of a jitted function to keep a large dataset out of the compiled program.
+
+    Args:
+      **settings: the keywords of `ddjax.train`, except those for files, processes and measurements after training.
+
+    Raises:
+      InputError: a setting is unsuitable or has no effect, or the algorithm needs a step outside of JAX. The returned
+        function raises it for a hyperparameter that the run does not have.
+
+    Examples:
+      >>> run = ddjax.make_run_function(algorithm="dsgd", models="linear", devices=4, rounds=20, eval_every=10)
+      >>> metrics = jax.vmap(lambda rate: run(jax.random.key(0), learning_rate=rate))(jax.numpy.array([0.01, 0.1]))
+      >>> metrics["accuracy_mean"].shape, metrics["bytes_sent_total"][0].tolist()
+      ((2, 3), [0.0, 208000.0, 416000.0])
+    """
+    with errors_in_keywords():
+        request = read_keywords(settings, sweeping=False)
+        chosen = drop_unused_settings(apply_recommended(request.take(Settings), request.present), request.inherited)
+        experiment = build(chosen, sharding.make_device_mesh(jax.local_devices()[:1]))
+        _check_purity(experiment, request)
+    simulation, fields = experiment.simulation, setting_fields(Settings)
+    used = experiment.resolved.used.intersection(() if simulation._compiles_values else simulation.hyperparameters)
+    names = sorted(name for name in used if fields[name].role is Role.HYPERPARAMETER)
+    zeros = jax.tree.map(np.asarray, simulation.zeros())
+
+    def run(problem: Problem, key: jax.Array, **hyperparameters: Any) -> dict[str, jax.Array]:
+        for name, value in hyperparameters.items():
+            if name not in names:
+                raise InputError(f"{name} is not a hyperparameter of this run, which has {', '.join(names) or 'none'}")
+            if isinstance(value, list | tuple) or jnp.ndim(value):
+                raise InputError(f"{name} takes one number; for several values, use jax.vmap")
+        # A second mixer has its own copies of some hyperparameters.
+        values = jax.tree.map_with_path(
+            lambda path, value: hyperparameters.get(path[-1].key, value), simulation.hyperparameters
+        )
+        typed = key if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.wrap_key_data(key)
+        with execution.precision_scope(chosen):
+            algorithm, sizes = simulation._make(values), simulation.message_bytes
+            return compute_run_metrics(algorithm, problem, typed, zeros, sizes, chosen.rounds, chosen.eval_every)
+
+    # Arrays that are not bound to a mesh follow the caller's other arguments to any accelerator.
+    return jax.tree_util.Partial(jax.jit(run), jax.device_put(jax.device_get(experiment.problem)))
+
+
+def _check_purity(experiment: Experiment, request: GivenSettings) -> None:
+    """Raise `InputError` if a run needs something that a pure function cannot do."""
+    settings, fields = experiment.settings, setting_fields(Settings)
+    if "start" in experiment.algorithm.extras:
+        raise InputError(f"{settings.algorithm} solves equations outside of JAX, so it cannot be a pure function")
+    if (settings.precision == "float64") != jax.enable_x64.value:
+        raise InputError("give --precision=float64 and set JAX's option jax_enable_x64, or do neither")
+    present = request.present - request.inherited - {"recommended", "include"}
+    names = [name for name in present if fields[name].role is Role.OUTPUT or fields[name].sweep is not Sweep.LIST]
+    names += [*unused_settings(settings, present), *["clock"] * bool(experiment.simulation.timing)]
+    if names := [*names, *(choice.spec for choice in enabled_measurements(settings))]:
+        raise InputError(f"{', '.join(sorted(names))} would have no effect on the function of this run; leave it out")

@@ -1,0 +1,83 @@
+"""Results that the runs of a sweep share, such as a loaded dataset; outside a sweep, nothing is kept."""
+
+import contextlib
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterator
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+import jax
+
+T = TypeVar("T")
+_ENTRIES = 256  # results that are kept at most, because they also hold objects whose size is unknown
+
+
+class Identity:
+    """Part of a key that matches only the same object, which it keeps alive."""
+
+    def __init__(self, value: Any):
+        self.value = value
+
+    def __hash__(self) -> int:
+        return id(self.value)
+
+    def __eq__(self, identity: object) -> bool:
+        return isinstance(identity, Identity) and identity.value is self.value
+
+
+class Memo:
+    """Thread-safe cache that forgets the least recently used results once their arrays exceed `limit` bytes."""
+
+    def __init__(self, limit: float):
+        self._limit, self._bytes, self._lock = limit, 0, threading.Lock()
+        self._entries: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
+
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._entries
+
+    def recall(self, key: Hashable, compute: Callable[[], T]) -> T:
+        """Return the result that is stored under `key`, or else compute and store it."""
+        with self._lock:
+            if key in self._entries:
+                self._entries.move_to_end(key)
+                return self._entries[key][0]
+        value = compute()
+        size = sum(getattr(leaf, "nbytes", 0) for leaf in jax.tree.leaves(value))
+        with self._lock:
+            if key in self._entries:  # another thread was faster
+                return self._entries[key][0]
+            if size <= self._limit:
+                self._entries[key], self._bytes = (value, size), self._bytes + size
+            while self._bytes > self._limit or len(self._entries) > _ENTRIES:
+                self._bytes -= self._entries.popitem(last=False)[1][1]
+        return value
+
+
+_MEMO: ContextVar[Memo | None] = ContextVar("memo", default=None)
+
+
+@contextlib.contextmanager
+def share_results(memo: Memo) -> Iterator[None]:
+    """Let `compute_once` use `memo` in this thread, inside the `with` block."""
+    token = _MEMO.set(memo)
+    try:
+        yield
+    finally:
+        _MEMO.reset(token)
+
+
+def is_sharing() -> bool:
+    """Return whether `compute_once` keeps results."""
+    return _MEMO.get() is not None
+
+
+def is_computed(key: Hashable) -> bool:
+    """Return whether `compute_once` has a result for `key`."""
+    return (key, jax.enable_x64.value) in (_MEMO.get() or ())
+
+
+def compute_once(key: Hashable, compute: Callable[[], T]) -> T:
+    """Return `compute()`, which the caller must not modify; `key` must hold everything on which it depends."""
+    memo = _MEMO.get()
+    return memo.recall((key, jax.enable_x64.value), compute) if memo else compute()

@@ -1,0 +1,93 @@
+"""Division of a sweep into batches, whose runs are computed in one program.
+
+Batching changes results by rounding. The division therefore depends only on the whole list of runs and on the kind of
+accelerator, and never on timings, free memory, the number of workers or the runs that have finished.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ddjax.errors import InputError
+from ddjax.experiments.formatting.units import format_bytes
+from ddjax.experiments.options.fields import Role
+from ddjax.experiments.sweeps.estimates import Estimate
+from ddjax.experiments.sweeps.plan import LISTED, SweepRun
+
+_WIDEST = 64
+# On a CPU, a batch pays for models with up to this many parameters, while the arrays of its round fit into the cache.
+_FEW_PARAMETERS, _CACHED_BYTES = 2000, 2**23
+_FEWEST_ROUNDS = 1000  # of all runs of a program, below which a batch saves less time than it takes to compile
+# A batch has more rounds than this only if the sweep keeps enough batches for several workers.
+_MOST_ROUNDS, _FEWEST_BATCHES = 100_000, 8
+
+
+class RunBatch(NamedTuple):
+    """Runs that a worker executes together.
+
+    Attributes:
+      runs: the runs, which share a program.
+      width: number of runs for which that program is compiled; at least the number of `runs`.
+    """
+
+    runs: Sequence[SweepRun]
+    width: int = 1
+
+    @property
+    def name(self) -> str:
+        """Name of the first run."""
+        return self.runs[0].name
+
+    @property
+    def label(self) -> str:
+        """Label of the first run, with the number of further runs."""
+        return self.runs[0].label + f" and {len(self.runs) - 1} more" * (len(self.runs) > 1)
+
+
+def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested: int, total: int) -> list[RunBatch]:
+    """Divide the runs of one program into batches, in an order in which runs on the same data follow each other.
+
+    Args:
+      runs: all runs of the program, including the finished ones.
+      estimate: costs of the first of these runs.
+      requested: value of `--runs_at_once`; 0 to choose the number.
+      total: number of runs of the whole sweep.
+
+    Raises:
+      InputError: the requested number of runs does not fit into memory.
+    """
+    groups = _group_by_roles(runs, {*Role} - {Role.HYPERPARAMETER})
+    bytes_each = estimate.memory if len(groups) > 1 else estimate.round_memory
+    if requested or estimate.accelerator_memory:  # on a CPU, runs on different data gain nothing from a batch
+        groups = _group_by_roles([run for group in groups for run in group], {Role.EVALUATION})
+    largest = min(requested or _choose_width(runs, estimate, total), max(map(len, groups)))
+    if requested and largest > 1 and largest * bytes_each > estimate.free_memory:
+        raise InputError(
+            f"--runs_at_once={requested} needs about {format_bytes(largest * bytes_each)} for runs such as "
+            f"{runs[0].label}, but only {format_bytes(estimate.free_memory)} is free; choose a smaller number"
+        )
+    batches = []
+    for group in groups:
+        width = math.ceil(len(group) / math.ceil(len(group) / largest))
+        batches += [RunBatch(group[start : start + width], width) for start in range(0, len(group), width)]
+    return batches
+
+
+def _choose_width(runs: Sequence[SweepRun], estimate: Estimate, total: int) -> int:
+    rounds = runs[0].settings.rounds
+    if rounds * len(runs) < _FEWEST_ROUNDS or not estimate.takes_hyperparameters:
+        return 1
+    if estimate.accelerator_memory:  # the estimate of a run is rough, and evaluations need memory too
+        fitting = estimate.accelerator_memory // (8 * estimate.memory)
+    else:
+        fitting = _CACHED_BYTES // estimate.round_memory if estimate.parameters <= _FEW_PARAMETERS else 1
+    return max(1, min(_WIDEST, fitting, max(_MOST_ROUNDS // rounds, total // _FEWEST_BATCHES)))
+
+
+def _group_by_roles(runs: Sequence[SweepRun], roles: set[Role]) -> list[list[SweepRun]]:
+    """Group the runs that agree in all settings with these roles."""
+    names = [name for name, field in LISTED.items() if field.role in roles]
+    groups: dict[tuple, list[SweepRun]] = {}
+    for run in runs:
+        groups.setdefault(tuple(map(run.values.get, names)), []).append(run)
+    return [*groups.values()]

@@ -1,0 +1,191 @@
+"""Several runs of one compiled simulation, whose rounds are computed together under `vmap`."""
+
+import operator
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ddjax.backend import sharding, strategies
+from ddjax.backend.footprint import operation_count
+from ddjax.errors import DivergedError
+from ddjax.simulation.programs import Program
+from ddjax.simulation.runner import Evaluation, Progress, adapt_pace, close_interval, iterate
+from ddjax.simulation.simulation import Simulation, Snapshot, Totals
+
+
+class _Programs(NamedTuple):
+    advance: Program
+    stack: Program
+    take: Program
+
+
+class Batch:
+    """Runs on one accelerator that may differ in their keys, problems and hyperparameters.
+
+    States and totals have a leading axis of `R` runs. Inputs that are equal in all runs are not stacked, so runs with
+    one seed draw and gather their minibatches only once.
+
+    Args:
+      simulations: one simulation per run, all made from the same one by `Simulation.with_problem`.
+      keys: the key of each run.
+    """
+
+    def __init__(self, simulations: Sequence[Simulation], keys: Sequence[jax.Array]):
+        self._first, self._size = simulations[0], len(simulations)
+        inputs = [
+            (np.asarray(jax.random.key_data(key)), run.problem, run.hyperparameters, run.timing)
+            for run, key in zip(simulations, keys, strict=True)
+        ]
+        structure = jax.tree.structure(inputs[0])
+        leaves, axes = zip(*map(_stack_unless_equal, *map(jax.tree.leaves, inputs)), strict=True)
+        self._inputs = self._first._place(leaves)
+        if axes not in self._first._batched:
+            self._first._batched[axes] = _compile_batch(self._first, structure, axes)
+        self._programs: _Programs = self._first._batched[axes]
+
+    def stack(self, states: Sequence[Any]) -> Any:
+        """Stack the states of all runs."""
+        with jax.set_mesh(self._first.mesh):
+            return self._programs.stack(states)
+
+    def take(self, states: Any, run: int) -> Any:
+        """Copy the state of one run."""
+        with jax.set_mesh(self._first.mesh):
+            return self._programs.take(states, np.int32(run))
+
+    def advance(self, states: Any, totals: Totals, start: int, until: int) -> tuple[Any, Totals, np.ndarray]:
+        """Run the rounds from `start` to `until`, or until all runs have diverged; `states` is donated.
+
+        Returns:
+          The states, the totals on the host, and the round `[R]` that each run has reached. The totals of a run that
+          diverged stay as they were after that round, and its state has no meaning.
+        """
+        with jax.set_mesh(self._first.mesh):
+            states, *results = self._programs.advance(states, totals, np.int32(start), np.int32(until), self._inputs)
+        return states, *jax.tree.map(np.array, results)
+
+    def lower(self) -> jax.stages.Lowered:
+        """Lower the loop over rounds from shapes alone, as `Simulation.lower` does."""
+        first, number = self._first, jax.ShapeDtypeStruct((), np.int32)
+        stacked = jax.tree.map(
+            lambda leaf: jax.ShapeDtypeStruct((self._size, *leaf.shape), leaf.dtype),
+            (first.shapes.state, first.shapes.totals),
+        )
+        with jax.set_mesh(first.mesh):
+            return self._programs.advance.lower(*first._place((*stacked, number, number)), self._inputs)
+
+
+def _stack_unless_equal(*leaves: Any) -> tuple[Any, int | None]:
+    """Return an input and its axis of runs. Python's numbers are always stacked, so that batches share a program."""
+    if hasattr(first := leaves[0], "shape") and all(leaf is first or np.array_equal(leaf, first) for leaf in leaves):
+        return first, None
+    stacked = np.stack(leaves)
+    return stacked.astype(jax.dtypes.canonicalize_dtype(stacked.dtype)), 0
+
+
+def _compile_batch(simulation: Simulation, structure: Any, axes: tuple[int | None, ...]) -> _Programs:
+    step, layout = simulation._step, jax.tree.structure(simulation.shapes.state)
+    counter = jax.tree.unflatten(layout, range(layout.num_leaves)).round
+
+    def step_run(round: jax.Array, state: Any, totals: Totals, end: jax.Array, inputs: tuple) -> tuple:
+        bits, *arguments = jax.tree.unflatten(structure, inputs)
+        leaves = jax.tree.leaves(state)
+        # With a batched round, `lax.cond` would compute both of its branches.
+        leaves[counter] = round.astype(leaves[counter].dtype)
+        key = jax.random.fold_in(jax.random.wrap_key_data(bits), 1)
+        state, added = step(key, jax.tree.unflatten(layout, leaves), totals, *arguments)
+        return state, *jax.tree.map(partial(jnp.where, totals.failed.any()), (totals, end), (added, round + 1))
+
+    def advance(states: Any, totals: Totals, start: jax.Array, until: jax.Array, inputs: tuple) -> tuple:
+        return jax.lax.while_loop(
+            lambda carry: (carry[0] < until) & ~carry[2].failed.any(1).all(),
+            lambda carry: (carry[0] + 1, *jax.vmap(step_run, (None, 0, 0, 0, axes))(*carry, inputs)),
+            (start, states, totals, jnp.full(len(totals.failed), start)),
+        )[1:]
+
+    mesh = simulation.mesh
+    platform, operations = sharding.mesh_platform(mesh), operation_count(simulation.traced.jaxpr.jaxpr)
+    quick = strategies.quick_compiler_options(platform, operations)
+    compiled = partial(Program, mesh=mesh, out_shardings=sharding.replicated_sharding(mesh), compiler_options=quick)
+    return _Programs(
+        compiled(advance, donate_argnums=(0,), compiler_options=quick or simulation._loop_options),
+        compiled(lambda states: jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)),
+        compiled(lambda states, run: jax.tree.map(operator.itemgetter(run), states), out_shardings=simulation.layout),
+    )
+
+
+def stack_totals(totals: Sequence[Totals]) -> Totals:
+    """Stack the totals of all runs on the host."""
+    return jax.tree.map(lambda *leaves: np.stack(leaves), *totals)
+
+
+class History(NamedTuple):
+    """Results of one run of a batch.
+
+    Attributes:
+      snapshot: the run at its last evaluation.
+      evaluations: all evaluations.
+      error: how the run diverged; `None` if it did not.
+    """
+
+    snapshot: Snapshot
+    evaluations: list[Evaluation]
+    error: DivergedError | None = None
+
+
+def run_batch(
+    simulations: Sequence[Simulation],
+    keys: Sequence[jax.Array],
+    *,
+    rounds: int,
+    eval_every: int,
+    width: int = 0,
+    progress: Callable[[Progress], None] = lambda progress: None,
+) -> list[History]:
+    """Train the runs of a `Batch` together, and evaluate each as `iterate` does.
+
+    A batch with fewer runs than `width` is filled with copies, so that it needs no program of its own. Each run is
+    charged an equal share of the training time, whereas `progress` gets the times of the whole batch.
+    """
+
+    def fill(values: Sequence[Any]) -> list[Any]:
+        return [*values, *[values[0]] * (width - len(values))]
+
+    start = time.perf_counter()
+    starts = (
+        next(iterate(run, key=key, rounds=0, eval_every=eval_every)) for run, key in zip(simulations, keys, strict=True)
+    )
+    histories = [History(snapshot, [evaluation]) for snapshot, evaluation in starts]
+    batch = Batch(fill(simulations), fill(keys))
+    states = batch.stack(fill([history.snapshot.state for history in histories]))
+    totals = stack_totals(fill([history.snapshot.totals for history in histories]))
+    states, totals, ends = batch.advance(states, totals, 0, 0)  # compiles, and runs no round
+    compiling, seconds, done, pace = time.perf_counter() - start, 0.0, 0, 1
+    progress(Progress(done, seconds, compiling))
+    while done < rounds and not all(history.error for history in histories):
+        stop = min((done // eval_every + 1) * eval_every, rounds)
+        start, until = time.perf_counter(), min(done + pace, stop)
+        states, totals, ends = batch.advance(states, totals, done, until)
+        elapsed = time.perf_counter() - start
+        seconds, done, pace = seconds + elapsed, until, adapt_pace(until - done, elapsed)
+        for run, (snapshot, evaluations, error) in enumerate(histories):
+            if error or not (done == stop or totals.failed[run].any()):
+                continue
+            sums = jax.tree.map(operator.itemgetter(run), totals)
+            try:
+                sums.check(ends[run])
+                snapshot = Snapshot(batch.take(states, run), snapshot.messages, sums, seconds / len(histories))
+                snapshot, evaluation = close_interval(simulations[run], snapshot, done, evaluations[-1])
+                evaluations.append(evaluation)
+                histories[run] = History(snapshot, evaluations)
+            except DivergedError as error:
+                histories[run] = History(snapshot, evaluations, error.with_traceback(None))
+        if done == stop:
+            totals = stack_totals(fill([history.snapshot.totals for history in histories]))
+        progress(Progress(done, seconds, compiling))
+    return histories

@@ -1,0 +1,76 @@
+"""A whole run as one pure JAX function."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from ddjax.backend.strategies import tracing_for
+from ddjax.learning import infer_task
+from ddjax.simulation.divergence import init_divergence_monitor
+from ddjax.simulation.metrics import Measures, evaluate_algorithm
+from ddjax.simulation.simulation import Totals
+from ddjax.types import Algorithm, Info, Problem, Traffic
+
+
+def compute_run_metrics(
+    algorithm: Algorithm, problem: Problem, key: jax.Array, zeros: Totals, sizes: Traffic, rounds: int, eval_every: int
+) -> dict[str, jax.Array]:
+    """Run an algorithm with the keys of `Simulation`, in loops of fixed length; return metrics `[T]` by name.
+
+    `zeros` are totals whose sums are zero, and `sizes` are the bytes of one message of each kind.
+    """
+    metric = infer_task(problem.y).metric
+
+    @jax.checkpoint  # a gradient then keeps only the state of each round
+    def step(carry: tuple[Any, Totals], number: jax.Array) -> tuple[tuple[Any, Totals], None]:
+        with tracing_for("differentiation"):
+            state, info = algorithm.round(jax.random.fold_in(jax.random.fold_in(key, 1), number), carry[0], problem)
+        totals = carry[1].after(info, None, sizes)
+        return (state, totals._replace(failed=totals.failed | carry[1].failed)), None
+
+    def evaluate(state: Any, totals: Totals) -> dict[str, jax.Array]:
+        measures = evaluate_algorithm(algorithm, state, problem, None)
+        row = {"round": state.round, "diverged": totals.failed.any() | ~measures.finite.all()}
+        return row | _summarize_scores(metric, measures) | _summarize_rounds(totals.info, sizes)
+
+    def train_and_evaluate(carry: tuple[Any, Totals], numbers: jax.Array) -> tuple[Any, dict[str, jax.Array]]:
+        carry, _ = jax.lax.scan(step, (carry[0], carry[1]._replace(info=zeros.info)), numbers)
+        return carry, evaluate(*carry)
+
+    state = algorithm.init(jax.random.fold_in(key, 0), problem)
+    carry = state, zeros._replace(watch=init_divergence_monitor(algorithm, state, problem))
+    parts = [jax.tree.map(jnp.atleast_1d, evaluate(*carry))]
+    complete, rest = jnp.split(jnp.arange(rounds), [rounds - rounds % eval_every])
+    for numbers in (complete.reshape(-1, eval_every), rest[None]):
+        if numbers.size:
+            carry, rows = jax.lax.scan(train_and_evaluate, carry, numbers)
+            parts.append(rows)
+    metrics = jax.tree.map(lambda *columns: jnp.concatenate(columns), *parts)
+    return metrics | {name: metrics[name].cumsum() for name in ("device_steps", "bytes_sent_total")}
+
+
+def _summarize_scores(metric: str, measures: Measures) -> dict[str, jax.Array]:
+    """Name scores as `metrics.csv` does; the score of a Byzantine device is NaN, and does not count."""
+    statistics: dict[str, Any] = {"mean": jnp.nanmean, "min": jnp.nanmin, "max": jnp.nanmax}
+    row = {f"{metric}_{name}": statistic(measures.score) for name, statistic in statistics.items()}
+    optional = {
+        f"{metric}_average_model": measures.average_score,
+        f"{metric}_private_mean": measures.private_score,
+        f"{metric}_extra_mean": measures.extra_score,
+        "attack_success_rate": measures.attack_success,
+    }
+    row |= {name: jnp.nanmean(score) for name, score in optional.items() if score is not None}
+    return row | {f"ensemble_{metric}": measures.ensemble_score, "disagreement": measures.disagreement}
+
+
+def _summarize_rounds(info: Info, sizes: Traffic) -> dict[str, jax.Array]:
+    steps = info.steps.astype(float).sum()
+    sent = [
+        counts[kind].astype(float).sum() * float(size[kind])
+        for counts, size in zip(info.messages, sizes, strict=True)
+        for kind in counts
+    ]
+    losses = {"loss": info.loss, "distillation_loss": info.distillation_loss}
+    row = {name: jnp.where(steps > 0, loss.sum() / jnp.maximum(steps, 1), jnp.nan) for name, loss in losses.items()}
+    return row | {"device_steps": steps, "bytes_sent_total": sum(sent, jnp.zeros(()))}
