@@ -62,7 +62,6 @@ extra:
     concepts/consensus: method/
     concepts/method: method/
     concepts/mixing: communication/
-    convergence: experiments/#convergence-studies
     decisions: extending/#working-on-ddjax-itself
     decisions/data: extending/#working-on-ddjax-itself
     decisions/execution: extending/#working-on-ddjax-itself
@@ -74,7 +73,7 @@ extra:
     decisions/systems: extending/#working-on-ddjax-itself
     design: extending/#working-on-ddjax-itself
     faults: robustness/
-    guide/convergence: experiments/#convergence-studies
+    guide/convergence: convergence/
     guide/execution: execution/
     guide/resuming: experiments/#stop-and-resume
     guide/sweep: experiments/#sweeps
@@ -109,6 +108,7 @@ nav:
       - Failures and Byzantine robustness: robustness.md
       - Privacy: privacy.md
       - Experiments and clusters: experiments.md
+      - Convergence studies: convergence.md
       - Python interface: python.md
       - Execution: execution.md
       - Extending ddjax: extending.md

@@ -79,12 +79,16 @@ from ddjax.version import __version__ as __version__
 if TYPE_CHECKING:
     from ddjax.api.functions import report, sweep, train
     from ddjax.api.run_function import make_run_function
+    from ddjax.api.studies import convergence
     from ddjax.experiments.runner import Callback, RunState
+    from ddjax.experiments.studies.device_loss import DeviceLoss
     from ddjax.experiments.trained.run import load_run
 else:
     # These names load `ddjax.experiments`, which takes time, so they are imported when they are first used.
+    # So is `convergence`, which was a module in ddjax 0.1 (see `deprecated.imports`).
     _LAZY = {
         "Callback": "ddjax.experiments.runner",
+        "DeviceLoss": "ddjax.experiments.studies.device_loss",
         "RunState": "ddjax.experiments.runner",
         "load_run": "ddjax.experiments.trained.run",
         "make_run_function": "ddjax.api.run_function",
@@ -99,13 +103,14 @@ else:
         return getattr(importlib.import_module(_LAZY[name]), name)
 
     def __dir__() -> list[str]:
-        return sorted({*globals(), *_LAZY})
+        return sorted({*globals(), *__all__})
 
 
 __all__ = [
     "Algorithm",
     "Callback",
     "Device",
+    "DeviceLoss",
     "DivergedError",
     "Evaluation",
     "Group",
@@ -131,6 +136,7 @@ __all__ = [
     "choco",
     "cmfd",
     "co_regularization",
+    "convergence",
     "corlsr",
     "data",
     "def_kt",

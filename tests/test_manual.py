@@ -118,7 +118,9 @@ def test_a_page_runs(page, monkeypatch, launch):
         else:
             command, arguments = split_command(text)
             arguments = shrink(command, arguments)
-            if "--precision=float64" in arguments:  # it would hold for all later tests of this process
+            if (
+                "--precision=float64" in arguments or command == "convergence"
+            ):  # it would hold for all later tests of this process
                 process = launch([sys.executable, "-m", "ddjax", command, *arguments])
                 _, errors = process.communicate()
                 assert process.returncode == 0, errors

@@ -29,6 +29,7 @@ TRAINING = (
     "augment",
     "sam_radius",
     "learning_rate_warmup",
+    "gradient_noise",
 )
 SENDING = (*TRAINING, *FAULTS)
 MIXING = ("mixing", "compressor", "liars")

@@ -187,8 +187,6 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
     with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
         folder = Path(*folders or [temporary, "sweep"]).expanduser()
         request = read_keywords(keywords | {"sweep_dir": folder}, sweeping=True)
-        if request.values["scheduler"] and any(bound_objects(*request.values[name]) for name in plan.LISTED):
-            raise InputError("workers of a scheduler cannot receive Python objects; use files and include instead")
         if not folders and (request.values["tensorboard"] or request.values["shard"] != "0/1"):
             raise InputError("tensorboard and shard need a folder; set output_dir")
         try:

@@ -118,6 +118,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     learning_rate: Numbers
     learning_rate_schedule: Texts
     learning_rate_warmup: Integers
+    gradient_noise: Numbers
     sam_radius: Numbers
     weight_decay: Numbers
     augment: Texts | Sequence[str]

@@ -29,7 +29,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
     all other draws of training, whereas the setting `seed` fixes the data and the graph. With `jax.random.key(seed)`,
     the results equal those of `ddjax.train` up to rounding. The hyperparameters are scalars, such as `learning_rate`,
     which replace the values in `settings`. They are taken literally, so 0 does not select a default. To vary
-    `weight_decay` or `sam_radius`, give it a positive value in `settings`.
+    `weight_decay`, `sam_radius` or `gradient_noise`, give it a positive value in `settings`.
 
     The metrics are arrays `[T]` over all evaluations, including round 0. They are named as in `metrics.csv`: `round`,
     `accuracy_mean` (or `mse_mean`) and its relatives, `loss`, `distillation_loss`, `disagreement`, `device_steps` and

@@ -7,7 +7,7 @@ import contextlib
 import difflib
 import re
 from collections import ChainMap
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from ddjax.errors import InputError
@@ -21,10 +21,13 @@ from ddjax.experiments.options.fields import (
 )
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.studies.settings import StudySettings
 from ddjax.experiments.sweeps.plan import LISTED, SweepSettings, sweep_fields
-from ddjax.registry import as_spec
+from ddjax.registry import as_spec, bound_objects
 
-_FIELDS = ChainMap(ADDED_SETTINGS, builtin_fields(Settings), builtin_fields(SweepSettings))
+_FIELDS = ChainMap(
+    ADDED_SETTINGS, builtin_fields(Settings), builtin_fields(SweepSettings), builtin_fields(StudySettings)
+)
 # Keywords of other tools, for the hint of an error.
 _USUAL_ELSEWHERE = {"lr": "learning_rate", "epochs": "local_epochs", "clients": "devices", "num_clients": "devices"}
 _USUAL_ELSEWHERE |= {"server_lr": "server_learning_rate"}
@@ -64,7 +67,9 @@ def errors_in_keywords() -> Iterator[None]:
         raise
 
 
-def read_keywords(keywords: Mapping[str, Any], sweeping: bool) -> GivenSettings:
+def read_keywords(
+    keywords: Mapping[str, Any], sweeping: bool, fields: Callable[[], Mapping[str, Field]] = sweep_fields
+) -> GivenSettings:
     """Convert the keyword arguments of `train` or `sweep` into settings.
 
     If an argument is a Python object, such as a model class, the setting keeps that object (see `BoundSpec`).
@@ -72,6 +77,7 @@ def read_keywords(keywords: Mapping[str, Any], sweeping: bool) -> GivenSettings:
     Args:
       keywords: keyword → value; `None` stands for the default.
       sweeping: whether the keywords are those of a sweep, in which a list gives several values to try.
+      fields: function that returns the keywords of that sweep, which may be a convergence study.
 
     Raises:
       InputError: a keyword is unknown, or its value has the wrong type.
@@ -79,12 +85,14 @@ def read_keywords(keywords: Mapping[str, Any], sweeping: bool) -> GivenSettings:
     keywords = {name: value for name, value in keywords.items() if value is not None}
     keywords |= dict(keywords.pop("added", ()))  # as in `dataclasses.asdict(settings)`
     include_named_files(keywords)  # first, because they may add settings
-    accepted, listed = (sweep_fields(), LISTED) if sweeping else (setting_fields(Settings), ())
+    accepted, listed = (fields(), LISTED) if sweeping else (setting_fields(Settings), ())
     for name in keywords.keys() - {"flagfile"}:
         _check_name(name, accepted)
     values, inherited = convert_keywords(keywords, {name: _FIELDS[name] for name in accepted}, listed)
     for name, value in values.items():
         values[name] = [as_spec(_cast(name, item)) for item in value] if name in listed else _cast(name, value)
+    if values.get("scheduler") and any(bound_objects(*values[name]) for name in values if name in listed):
+        raise InputError("workers of a scheduler cannot receive Python objects; use files and include instead")
     defaults = {name: field.default for name, field in accepted.items()}
     return GivenSettings(defaults | values, frozenset(values), [], inherited)
 
@@ -102,10 +110,11 @@ def _check_name(keyword: str, accepted: Mapping[str, Field]) -> None:
     """Raise `InputError` if `keyword` does not name one of the `accepted` settings."""
     if (name := stored_name(keyword)) in accepted:
         return
-    if name in _FIELDS:
-        raise InputError(
-            f"{keyword} is a keyword of ddjax.{'train' if name in setting_fields(Settings) else 'sweep'} only"
-        )
+    if name in _FIELDS and "target_error" in accepted:
+        raise InputError(f"{keyword} has no effect on a convergence study")
+    for function, settings in (("train", Settings), ("sweep", SweepSettings), ("convergence", StudySettings)):
+        if name in setting_fields(settings):
+            raise InputError(f"{keyword} is a keyword of ddjax.{function} only")
     flags = [field.flag for field in accepted.values()]
     similar = difflib.get_close_matches(_USUAL_ELSEWHERE.get(keyword, keyword), flags, n=1)
     hint = f"did you mean {similar[0]!r}?" if similar else "help(ddjax.train) lists the keywords"

@@ -1,30 +1,40 @@
-"""Measure the quantities that convergence theory bounds, at log-spaced rounds, and fit their convergence rates.
+"""Measure how fast algorithms minimize an objective: their tuned rounds to a target error, or their rates.
 
+    ddjax convergence --algorithm=dsgd,gradient_tracking --dataset=quadratic --target_error=1e-4
     ddjax convergence --topology=ring,directed_ring --consensus=tracking --precision=float64
 
-The quantities are computed exactly, not estimated. The command takes the flags of `ddjax train`, as comma-separated
-lists like those of `ddjax sweep`. A *curve* is one combination of flags, run with every seed, and a *study* is the set
-of all curves. The command writes into --output_dir: convergence.csv (a row per curve, seed and round), devices.csv (a
-row per curve, seed, round and device), summary.json, summary.md, and figures (PNG and PDF).
+The command takes comma-separated lists, as `ddjax sweep` does. A *curve* is one combination of flags, run with every
+seed, and a *study* is the set of all curves. docs/convergence.md lists the files that it writes into --output_dir.
 """
 
+import contextlib
 import datetime
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import pandas as pd
+
+from ddjax.backend.waits import observe_waits, waiting_for
+from ddjax.cli import sweep
 from ddjax.cli.console import tolerate_figure_errors
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.cli.sweep_progress import Display
-from ddjax.commands import command_invocation, current_command_line, message_prefix
-from ddjax.experiments.construction import execution
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.overview import data_lines
+from ddjax.cli.progress import WaitDisplay
+from ddjax.commands import command_invocation, message_prefix
+from ddjax.experiments.reports.study import Study, write_study
 from ddjax.experiments.storage.files import FolderLock
 from ddjax.experiments.studies import page, running
-from ddjax.experiments.studies.settings import DEFAULTS, StudySettings, check_algorithm, shared_settings, study_fields
-from ddjax.experiments.sweeps import plan
-from ddjax.experiments.sweeps.plan import LISTED, SweepRun, SweepSettings
+from ddjax.experiments.studies.settings import StudySettings, study_fields
+from ddjax.experiments.sweeps.plan import SweepRun
+
+
+class _Console(sweep._Console):
+    name = "convergence"
+
+    def conclude(self, path: Path, finished: int, total: int, failures: pd.DataFrame) -> None:
+        if finished < total:
+            self.warn(f"{total - finished} of {total} runs failed; {path}/failures.csv says why")
 
 
 def plan_study_runs(command_line: CommandLine) -> list[SweepRun]:
@@ -32,61 +42,50 @@ def plan_study_runs(command_line: CommandLine) -> list[SweepRun]:
 
     Omitted flags take the defaults of `ddjax convergence`, which differ from those of `ddjax sweep`.
     """
-    lists = DEFAULTS | {name: command_line.values[name] for name in LISTED if name in command_line.present}
-    cells = plan.plan_runs(
-        lists,
-        shared_settings(command_line.values),
-        command_line.take(SweepSettings),
-        warn=lambda text: print(f"{message_prefix('convergence')}: {text}", file=sys.stderr),
-    )
-    for cell in cells:
-        check_algorithm(cell.settings.algorithm)
-    return cells
+    return running.plan_study(command_line, _Console().warn)
 
 
 def run_study(command_line: CommandLine) -> int:
     """Run the convergence study that the command line describes, and return the exit code."""
-    settings = command_line.take(StudySettings)
-    settings.check()
-    cells = plan_study_runs(command_line)
-    lock = FolderLock(settings.output_dir, f"runs/convergence-{datetime.datetime.now():%Y%m%d-%H%M%S}")
-    try:
-        precision = plan.process_precision(cells)
-        execution.configure_jax(Settings(host_devices=command_line.values["host_devices"] or 1, precision=precision))
-        return _run_and_report(settings, cells, lock.path)
-    finally:
-        lock.release()
-
-
-def _run_and_report(settings: StudySettings, cells: Sequence[SweepRun], folder: Path) -> int:
-    """Run the convergence study, write the results into `folder`, and return the exit code."""
-    planned = running.plan_curves(cells, settings, data_lines)
-    for line in dict.fromkeys(line for curve in planned for line in curve.lines):
-        print(f"  {line}", flush=True)
-    works = {cell.name: cell.settings.rounds * cell.settings.devices for curve in planned for cell in curve.cells}
-    with Display(len(cells), 0, works) as display:
-        curves, summary = running.run_curves(planned, settings, folder, current_command_line(), display)
-    print("drawing figures", flush=True)
-    with tolerate_figure_errors(message_prefix("convergence"), "the figures", f"all numbers are in {folder}"):
-        page.write_figures_and_page(folder, curves, summary)
-    print("", *map(page.describe_curve, summary["curves"]), "", sep="\n")
-    print(f"written to {folder}; summary.md has the tables and the figures")
-    diverged = "; ".join(curve.label for curve in curves if running.has_diverged(curve))
-    if diverged:
-        print(
-            f"{message_prefix('convergence')}: these curves diverged; try a smaller step size: {diverged}",
-            file=sys.stderr,
-        )
-    return 3 if diverged else 0
+    settings, console = command_line.take(StudySettings), _Console()
+    with contextlib.ExitStack() as stack:
+        folder = Path(os.path.expanduser(settings.output_dir))
+        if not settings.output_dir:
+            lock = FolderLock("", f"runs/convergence-{datetime.datetime.now():%Y%m%d-%H%M%S}")
+            stack.callback(lock.release)
+            folder = lock.path
+        stack.enter_context(observe_waits(WaitDisplay()))
+        curves, summary, code = running.execute_study(command_line, folder, console)
+        with (
+            waiting_for("drawing the figures"),
+            tolerate_figure_errors(message_prefix("convergence"), "the figures", f"all numbers are in {folder}"),
+        ):
+            write_study(folder, curves, summary, settings)
+    lines = (
+        [Study(curves).summarize(settings.cost)]
+        if settings.target_error
+        else map(page.describe_curve, summary["curves"])
+    )
+    print("", *lines, "", f"written to {folder}; summary.md has the tables and the figures", sep="\n")
+    if diverged := "; ".join(curve.label for curve in curves if running.has_diverged(curve)):
+        console.warn(f"these curves diverged; try a smaller step size: {diverged}")
+    return code
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
     text = (
-        f"Measure convergence rates, and compare them with theory:\n\n  {command_invocation('convergence')} "
-        "--topology=ring,exponential"
+        "Measure the tuned rounds to a target error, or rates of convergence:\n\n"
+        f"  {command_invocation('convergence')} "
+        "--algorithm=dsgd,gradient_tracking --dataset=quadratic --target_error=1e-4"
     )
-    return run_with_flags(run_study, study_fields, text, argv)
+    return run_with_flags(
+        run_study,
+        study_fields,
+        text,
+        argv,
+        hint="finished runs are kept; name their folder in --output_dir to continue",
+    )
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ from ddjax.phrases import format_count
 class _Console(Reporter):
     """Reporter that prints a sweep's planned runs and results on stdout, and its progress and problems on stderr."""
 
-    own_process = True
+    own_process, name = True, "sweep"
 
     @property
     def command(self) -> str:  # type: ignore[override]
@@ -42,7 +42,7 @@ class _Console(Reporter):
         print(text, flush=True)
 
     def warn(self, text: str) -> None:
-        tqdm.write(f"{message_prefix('sweep')}: {text}", file=sys.stderr)  # above the progress bar, if there is one
+        tqdm.write(f"{message_prefix(self.name)}: {text}", file=sys.stderr)  # above the progress bar, if there is one
 
     def display(
         self, total: int, done: int, works: Mapping[str, float], stage: str

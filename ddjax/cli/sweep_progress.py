@@ -89,6 +89,8 @@ class Pace:
         if compiling and not run.first and len(compilations) < self._lanes:
             compilations.append(compiling)
             run.compiling = compiling
+        if share < run.share:  # a search repeats its rounds, so they do not tell when it will end
+            run.first = moment, 1.0
         run.first, run.share = run.first or (moment, share), share
 
     def end(self, name: str, moment: float, ran: bool) -> None:
@@ -126,7 +128,9 @@ class Pace:
             else remaining
             for name, remaining in ahead.items()
         ]
-        waiting = sum(predict(p, p.waiting) + slowness * p.compiling * (not p.compilations) for p in self._programs)
+        waiting = sum(
+            predict(p, p.waiting) + slowness * p.compiling * (not (p.compilations or p.work)) for p in self._programs
+        )
         return max([(sum(ends) + waiting) / self._lanes, *ends, 0.0])
 
 

@@ -3,7 +3,7 @@
 # The help text lists the datasets in the order of these imports.
 # isort: off
 from ddjax.data.readers import digits, standard  # noqa: F401
-from ddjax.data import synthetic
+from ddjax.data import quadratics, synthetic  # noqa: F401 (the first registers its dataset)
 from ddjax.data.readers import tfds, npz, tables, libsvm, idx, images, leaf, hub  # noqa: F401
 
 # isort: on

@@ -60,7 +60,9 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
     if isinstance(train, Table):
         train = train.without_empty_rows()
         roles = assign_roles(train, options)
-    test, test_notes = (None, ()) if options.unlabeled else _read_test_split(splits, name, roles)
+    test, test_notes = (
+        (None, ()) if options.unlabeled or not options.needs_test_set else _read_test_split(splits, name, roles)
+    )
     notes = (*train.notes, *splits.notes, *test_notes)
     if isinstance(train, Examples):
         return _from_examples(splits.path, train, test, options, notes)

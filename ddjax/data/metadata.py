@@ -55,7 +55,7 @@ class Inputs(TypedDict):
 class ExampleCounts(TypedDict):
     """Numbers of private, reference, validation and test examples, and the name of the partition among devices.
 
-    `evaluated_on` says on which set the run is evaluated: `test` or `validation`.
+    `evaluated_on` says on which set the run is evaluated: `test`, `validation` or `training`.
     """
 
     partition: str
@@ -202,7 +202,9 @@ def describe_problem(
         standardized={"inputs": inputs, "targets": targets},
         examples=examples,
         reference=_describe_reference(dataset, problem, options.reference_source),
-        duplicates=_count_duplicates(dataset, np.concatenate([rows.private, rows.reference]), rows.test),
+        duplicates=0
+        if options.evaluate_on == "training"
+        else _count_duplicates(dataset, np.concatenate([rows.private, rows.reference]), rows.test),
         notes=[],
     )
 

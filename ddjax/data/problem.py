@@ -126,7 +126,8 @@ def make_problem(
         reference set is drawn from the training data, because the classes of another dataset would not match.
       validation_examples: number of validation examples. They are drawn uniformly from the training data before all
         other examples, and no device holds them.
-      evaluate_on: `test`, or `validation` to use the validation examples as the test examples of the problem.
+      evaluate_on: `test`, or `validation` to use the validation examples as the test examples of the problem. With
+        `training`, the training examples serve as test examples, and the reference set takes none from the devices.
       shards: number of JAX devices (accelerators or virtual CPU devices) over which the simulated devices will be
         spread. If it is above 1 and there is no `feature_shift`, private inputs are preprocessed only when they are
         needed (see `rows.LazyRows`).
@@ -215,14 +216,15 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     """
     options = SplitOptions(**choices)
     network = as_network(network)
-    dataset = load_dataset(dataset, seed=options.seed, partition=options.partition * options.keep_clients)
+    keeps_all, partition = options.evaluate_on == "training", options.partition * options.keep_clients
+    dataset = load_dataset(dataset, seed=options.seed, partition=partition, needs_test_set=not keeps_all)
     path, holders = (
         index_file(options.partition),
         network.devices + count_new_devices(options.new_devices, network.devices),
     )
     dataset, indices_in_file, file_notes = apply_index_file(path, dataset, holders) if path else (dataset, [], ())
     rng = np.random.default_rng(options.seed)
-    order, tests = rng.permutation(len(dataset.x_train)), len(dataset.x_test)
+    order, tests = rng.permutation(len(dataset.x_train)), len(dataset.x_train if keeps_all else dataset.x_test)
     unlisted, owner, clients = len(order), np.asarray(dataset.owner), np.zeros(0, int)
     if path:
         order, unlisted = put_unlisted_first(order, indices_in_file)
@@ -232,7 +234,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         unlisted = max(len(order) - len(clients), options.validation_examples + 1)
         order = spare_last_examples(order, options.validation_examples, owner)
     dataset, order = split_validation(dataset, order, options.validation_examples, options.evaluate_on)
-    options = _with_reference_size(options, dataset, len(order), unlisted - options.validation_examples)
+    spare = len(order) if keeps_all else unlisted - options.validation_examples
+    options = _with_reference_size(options, dataset, len(order), spare)
     _check_split_options(options, dataset, len(order), min(tests, len(dataset.x_test)))
     y_scaling, y_train, y_test = scaled_targets(dataset, dataset, options.standardize)
     default_partition = "iid" if dataset.next_token else infer_task(y_train).partition
@@ -247,12 +250,13 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
             order = spare_last_examples(order, reach, np.asarray(dataset.owner))
         choice = options.reference_size, rng, options.reference_classes, options.reference_alpha
         reference_rows, private = references.hold_out_reference(dataset, order, *choice)
+        private = order if keeps_all else private
     if len(clients):
         check_owners_remain(dataset, clients, private)
     # Draw `sample` in either case, so that the devices hold the same examples whether or not the test set is used.
     evaluated = slice(options.eval_examples or None)
     sample = rng.permutation(tests)[evaluated]
-    test = sample if options.evaluate_on == "test" else np.arange(len(dataset.x_test))[evaluated]
+    test = sample if options.evaluate_on != "validation" else np.arange(len(dataset.x_test))[evaluated]
     listed, lost_notes = select_listed(path, indices_in_file, original_rows[private]) if path else ([], ())
     parts, *new = partition_examples(dataset, y_train, private, network.devices, options, rng, listed)
     owners, by_owner = None, PARTITIONS.parse(options.partition).entry.by_owner

@@ -38,6 +38,7 @@ class ReadOptions(NamedTuple):
       partition: partition that will divide the examples. It affects how ddjax draws a test set: with `natural`, each
         owner keeps at least one training example, and with `indices:FILE`, the draw avoids the examples that the file
         lists.
+      needs_test_set: whether a test set is read or drawn; if not, the training examples take its place.
     """
 
     seed: int = 0
@@ -58,6 +59,7 @@ class ReadOptions(NamedTuple):
     paths: bool = False
     new: bool = False
     partition: str = ""
+    needs_test_set: bool = True
 
 
 def _recognize_nothing(path: Path) -> bool:

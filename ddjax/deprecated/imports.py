@@ -67,6 +67,17 @@ class _CallableModule(_Module):
         return _resolve(self.__name__.removeprefix("ddjax."))(*args, **kwargs)
 
 
+class _ConvergenceModule(_Module):
+    """`ddjax.convergence`, which acts as today's function, and keeps the members of the module of ddjax 0.1."""
+
+    def __init__(self, name: str):
+        self.__wrapped__ = importlib.import_module("ddjax.api.studies").convergence
+        super().__init__(name, self.__wrapped__.__doc__)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self.__wrapped__(*args, **kwargs)
+
+
 class _SourceLoader(SourceFileLoader):
     """Loader for a module that still exists; it keeps the deprecated names of the module's members accessible."""
 
@@ -79,6 +90,8 @@ class _AliasLoader(Loader):
 
     def create_module(self, spec: ModuleSpec) -> types.ModuleType:
         old = spec.name.removeprefix("ddjax.")
+        if old == "convergence":
+            return _ConvergenceModule(spec.name)
         kind = _CallableModule if old in _MEMBERS else _Module
         return kind(spec.name, f"Deprecated name of `ddjax.{MODULES[old]}`.")
 

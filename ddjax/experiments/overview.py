@@ -146,6 +146,8 @@ def _describe_training(experiment: Experiment) -> str:
         text += f", warm-up of {format_count(settings.learning_rate_warmup, 'round')}"
     if radius := experiment.resolved.settings.sam_radius:
         text += f", sharpness-aware with radius {radius:g}"
+    if noise := settings.builtin("gradient_noise"):
+        text += f", gradient noise {noise:g}"
     if decay := settings.weight_decay or default_weight_decay(settings.optimizer):
         text += f", weight decay {decay:g}"
     if settings.augment:
@@ -216,7 +218,11 @@ def data_lines(experiment: Experiment) -> list[str]:
     )
     settings = experiment.settings
     withheld = examples["reference"] and reference["source"] == "the training data" and not settings.examples_per_device
-    if withheld and not (settings.audit or learns_from_reference(experiment.resolved.entry)):
+    if (
+        withheld
+        and settings.evaluate_on != "training"
+        and not (settings.audit or learns_from_reference(experiment.resolved.entry))
+    ):
         remedy = "leave out --reference_size and " * bool(settings.reference_size) + "set --reference_dataset=none"
         lines.append(
             f"note       {settings.algorithm} uses no reference set, but {examples['reference']:,} training examples "
@@ -250,6 +256,8 @@ def _describe_owners(owners: Owners) -> str:
 def _describe_held_out(examples: ExampleCounts) -> str:
     """Describe the examples on which no device trains: test examples and validation examples."""
     private = f"{examples['private_test']:,} local test, " if "private_test" in examples else ""
+    if examples["evaluated_on"] == "training":
+        return f"{private}no test set; the reference set takes no example from a device"
     if examples["evaluated_on"] == "validation":
         return f"{private}{examples['test']:,} validation; the test set is not used"
     validation = f"{examples['validation']:,} validation, not used here, " if examples["validation"] else ""

@@ -107,7 +107,7 @@ def supervised_learner(
         if protected:
             raise InputError(_DP_MODEL_ERROR)
         micro_batch = 0
-    outputs = pure.outputs
+    outputs, example_loss = pure.outputs, (lambda out, y: out[:, 0]) if pure.returns_loss else task.loss
     divergence = divergence or task.divergence("squared_euclidean")
 
     restart, update = optimizer_steps(optimizer, pure.trained)
@@ -125,14 +125,14 @@ def supervised_learner(
 
         def private(params: PyTree, x: jax.Array, y: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
             out, statistics = pure.trained_outputs(params, x, key, batch[2], at_each_token=pure.is_causal)
-            loss = losses.next_token_loss(out, x, y) if pure.is_causal else task.loss(out + shift, y)
+            loss = losses.next_token_loss(out, x, y) if pure.is_causal else example_loss(out + shift, y)
             return (loss * share).sum(), (statistics, None)
 
         def with_term(params: PyTree, x: jax.Array, y: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
             assert term
             model = partial(pure.trained_outputs, key=key, weight=batch[2])
             (out, statistics), features = call_with_features(model, params, x)
-            seen = Activations(x, y, out, features, task.loss(out + shift, y))
+            seen = Activations(x, y, out, features, example_loss(out + shift, y))
             total = ((seen.loss + term(seen)) * share).sum()
             return total, (statistics, seen._replace(inputs=None))
 
@@ -169,7 +169,7 @@ def supervised_learner(
         if protected:
             add_up = partial(
                 sum_micro_batches,
-                make_clipped_gradient_sum(task.loss, pure.definition, batch.protection.clipping_norm),
+                make_clipped_gradient_sum(example_loss, pure.definition, batch.protection.clipping_norm),
                 micro_batch,
             )
             loss, gradients = noisy_gradient(key, add_up, params, batch)

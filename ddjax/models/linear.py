@@ -3,9 +3,10 @@
 import math
 
 import jax
+import jax.numpy as jnp
 from flax import nnx
 
-from ddjax.models.dense import Dense
+from ddjax.models.dense import Dense, kernel_matmul
 from ddjax.models.layers import flatten_inputs
 from ddjax.models.ngrams import on_ngrams
 from ddjax.models.registry import MODELS, Activation, ModelEntry
@@ -24,4 +25,21 @@ class Linear(nnx.Module):
         return self.dense(flatten_inputs(x))
 
 
+class ZeroLinear(nnx.Module):
+    """Linear map of the flattened input that starts at zero and has no bias, as in convergence analyses."""
+
+    def __init__(self, input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs):
+        self.kernel = nnx.Param(jnp.zeros((outputs, math.prod(input_shape))))
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        """Map inputs `[B, …]` to outputs `[B, K]`."""
+        return kernel_matmul(self.kernel[...], flatten_inputs(x)).T
+
+
+def _build_logistic(input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs) -> nnx.Module:
+    return ZeroLinear(input_shape, 1 if outputs == 2 else outputs, activation, rngs)  # two classes need one logit
+
+
 MODELS.add(ModelEntry("linear", Linear, on_tokens=on_ngrams(Linear), activates=False))
+MODELS.add(ModelEntry("least_squares", ZeroLinear, activates=False, scales=False))
+MODELS.add(ModelEntry("logistic", _build_logistic, activates=False, scales=False))

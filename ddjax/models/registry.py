@@ -30,6 +30,7 @@ class ModelEntry(Entry):
       causal: constructor that is used instead of `build` for next-token prediction. The module then also has the method
         `at_each_token`, `[B, L] → [B, L, K]`, which predicts the next token at each position. `None` for a model that
         cannot predict next tokens.
+      scales: whether the data are standardized for this model by default.
       activates: whether the model applies the `activation` that its constructor gets.
     """
 
@@ -39,6 +40,7 @@ class ModelEntry(Entry):
     on_tokens: Callable | None = None
     causal: Callable | None = None
     activates: bool = True
+    scales: bool = dataclasses.field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.arguments:

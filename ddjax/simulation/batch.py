@@ -33,9 +33,14 @@ class Batch:
     Args:
       simulations: one simulation per run, all made from the same one by `Simulation.with_problem`.
       keys: the key of each run.
+      observer: a function `(round, state, watch, constants) → watch` that updates `Totals.watch` after each round, and
+        its constants.
     """
 
-    def __init__(self, simulations: Sequence[Simulation], keys: Sequence[jax.Array]):
+    def __init__(
+        self, simulations: Sequence[Simulation], keys: Sequence[jax.Array], observer: tuple[Callable, Any] | None = None
+    ):
+        observe, constants = observer or (None, None)
         self._first, self._size = simulations[0], len(simulations)
         inputs = [
             (np.asarray(jax.random.key_data(key)), run.problem, run.hyperparameters, run.timing)
@@ -43,10 +48,10 @@ class Batch:
         ]
         structure = jax.tree.structure(inputs[0])
         leaves, axes = zip(*map(_stack_unless_equal, *map(jax.tree.leaves, inputs)), strict=True)
-        self._inputs = self._first._place(leaves)
-        if axes not in self._first._batched:
-            self._first._batched[axes] = _compile_batch(self._first, structure, axes)
-        self._programs: _Programs = self._first._batched[axes]
+        self._inputs, programs = (self._first._place(leaves), jax.device_put(constants)), self._first._derived
+        if (axes, observe) not in programs:
+            programs[axes, observe] = _compile_batch(self._first, structure, axes, observe)
+        self._programs: _Programs = programs[axes, observe]
 
     def stack(self, states: Sequence[Any]) -> Any:
         """Stack the states of all runs."""
@@ -88,23 +93,27 @@ def _stack_unless_equal(*leaves: Any) -> tuple[Any, int | None]:
     return stacked.astype(jax.dtypes.canonicalize_dtype(stacked.dtype)), 0
 
 
-def _compile_batch(simulation: Simulation, structure: Any, axes: tuple[int | None, ...]) -> _Programs:
+def _compile_batch(
+    simulation: Simulation, structure: Any, axes: tuple[int | None, ...], observe: Callable | None
+) -> _Programs:
     step, layout = simulation._step, jax.tree.structure(simulation.shapes.state)
     counter = jax.tree.unflatten(layout, range(layout.num_leaves)).round
 
     def step_run(round: jax.Array, state: Any, totals: Totals, end: jax.Array, inputs: tuple) -> tuple:
-        bits, *arguments = jax.tree.unflatten(structure, inputs)
+        bits, *arguments = jax.tree.unflatten(structure, inputs[0])
         leaves = jax.tree.leaves(state)
         # With a batched round, `lax.cond` would compute both of its branches.
         leaves[counter] = round.astype(leaves[counter].dtype)
         key = jax.random.fold_in(jax.random.wrap_key_data(bits), 1)
         state, added = step(key, jax.tree.unflatten(layout, leaves), totals, *arguments)
+        if observe:
+            added = added._replace(watch=observe(round + 1, state, added.watch, inputs[1]))
         return state, *jax.tree.map(partial(jnp.where, totals.failed.any()), (totals, end), (added, round + 1))
 
     def advance(states: Any, totals: Totals, start: jax.Array, until: jax.Array, inputs: tuple) -> tuple:
         return jax.lax.while_loop(
             lambda carry: (carry[0] < until) & ~carry[2].failed.any(1).all(),
-            lambda carry: (carry[0] + 1, *jax.vmap(step_run, (None, 0, 0, 0, axes))(*carry, inputs)),
+            lambda carry: (carry[0] + 1, *jax.vmap(step_run, (None, 0, 0, 0, (axes, None)))(*carry, inputs)),
             (start, states, totals, jnp.full(len(totals.failed), start)),
         )[1:]
 

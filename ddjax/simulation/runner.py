@@ -276,6 +276,13 @@ def _evaluate_state(
         further_scores=additional_scores(measures, simulation.problem),
         attack_success_rate=None if measures.attack_success is None else float(np.nanmean(measures.attack_success)),
     )
+    return add_simulated_time(simulation, state, evaluation, last, totals)
+
+
+def add_simulated_time(
+    simulation: Simulation, state: Any, evaluation: Evaluation, last: Evaluation | None, totals: Totals | None
+) -> Evaluation:
+    """Return `evaluation` with its simulated time and energy, if the simulation has a clock."""
     if isinstance(activity := getattr(state, "activity", None), Activity):
         return add_activity(evaluation, activity, simulation.problem.timing)
     return simulation.timing.timed(evaluation, last, totals) if simulation.timing else evaluation

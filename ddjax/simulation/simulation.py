@@ -260,7 +260,7 @@ class Simulation:
         once = strategies.one_shot_compiler_options(platform)
         quick = strategies.quick_compiler_options(platform, operations)
         self._step, self._loop_options = step, strategies.loop_compiler_options(platform, operations)
-        self._batched: dict[Any, Any] = {}  # the programs of `batch.Batch`
+        self._derived: dict[Any, Any] = {}  # programs that others build from these, such as those of a batch
         compiled = partial(Program, mesh=self.mesh)
         self._init = compiled(init, out_shardings=layout, compiler_options=once)
         self._watch = compiled(
@@ -310,6 +310,12 @@ class Simulation:
         clone._current.check(problem)
         clone._unplaced = self._unplaced and problem
         clone.problem, clone.hyperparameters, clone.timing = placed, hyperparameters, timing and self._place(timing)
+        return clone
+
+    def _vary(self, hyperparameters: Any) -> "Simulation":
+        """Return a simulation whose programs get other hyperparameters, without the checks of `with_problem`."""
+        clone = copy.copy(self)
+        clone.hyperparameters = hyperparameters
         return clone
 
     def with_algorithm(self, algorithm: Algorithm, state: Any) -> "Simulation":

@@ -109,7 +109,8 @@ def test_the_head_is_the_last_layer_of_every_model(name):
     x = np.zeros((1, 6), int) if tokens else np.zeros((1, 16, 16))
     learner = ddjax.supervised_learner(build_model(name, x.shape[1:], CLASSES, tokens=tokens), optax.sgd(RATE))
     layers = mark_last_layer(learner, small_problem()._replace(x=x))
-    assert jax.tree.leaves(layers.pop("dense" if name == "linear" else "out")) == [True, True]
+    head = {"linear": "dense", "logistic": "kernel", "least_squares": "kernel"}.get(name, "out")
+    assert jax.tree.leaves(layers.pop(head)) == [True] * (1 if head == "kernel" else 2)
     assert not any(jax.tree.leaves(layers))
 
 

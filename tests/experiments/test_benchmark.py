@@ -40,6 +40,7 @@ def test_what_a_run_leaves(tmp_path, capsys):
     (row,) = json.loads(output.read_text())
     assert list(output.parent.iterdir()) == [output]
     assert {name: row[name] for name in Case._fields} == {
+        "runs_at_once": None,
         "work": "distillation",
         "models": "linear",
         "devices": 4,

@@ -12,8 +12,8 @@ import pytest
 from commands import cells, one_line
 
 from ddjax.cli import convergence
+from ddjax.experiments.studies import job
 from ddjax.experiments.studies import laws as laws_of
-from ddjax.experiments.studies import running
 
 
 @pytest.fixture(autouse=True)
@@ -147,7 +147,7 @@ def test_stochastic_mlps_come_to_rest_on_every_device(tmp_path):
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        (["--algorithm=fedavg"], "convergence of 'fedavg' is not measured"),
+        (["--algorithm=fedproto"], "convergence of 'fedproto' is not measured"),
         (["--algorithm=dsgd"], "can be derived only for distillation or local"),
         (["--models=mlp"], "can be derived only for distillation or local"),
         (["--batch_size=4"], "can be derived only for distillation or local"),
@@ -211,14 +211,14 @@ def test_devices_alone_have_a_derived_step_too(tmp_path):
 
 @pytest.mark.slow
 def test_an_interrupted_study_keeps_the_curves_that_are_done(tmp_path, monkeypatch):
-    out, run = tmp_path / "study", running.run_curve
+    out, run = tmp_path / "study", job.measure_run
 
-    def second_is_interrupted(cells, *arguments):
-        if cells[0].settings.algorithm == "dsgd":
+    def second_is_interrupted(cell, *arguments):
+        if cell.settings.algorithm == "dsgd":
             raise KeyboardInterrupt
-        return run(cells, *arguments)
+        return run(cell, *arguments)
 
-    monkeypatch.setattr(running, "run_curve", second_is_interrupted)
+    monkeypatch.setattr(job, "measure_run", second_is_interrupted)
     flags = ["--devices=4", "--rounds=20", "--learning_rate=0.05", "--points=5", "--algorithm=distillation,dsgd"]
     assert call(*flags, f"--output_dir={out}") == 130
     assert list(curves_of(out)) == ["distillation"]

@@ -39,6 +39,8 @@ def draw_test_rows(count: int, source: str, options: ReadOptions, owner: np.ndar
     Raises:
       InputError: there are too few examples, or the file of the partition `indices:FILE` cannot be read.
     """
+    if not options.needs_test_set:
+        return Draw(np.arange(count), np.arange(count), ())
     train, test, notes = draw_test_split(count, options.seed, source)
     order, size = np.concatenate([test, train]), len(test)
     if path := index_file(options.partition):

@@ -9,7 +9,7 @@ from ddjax.data.dataset import Dataset
 from ddjax.data.rows import Streamed, iterate_blocks
 from ddjax.errors import InputError, unknown_name_error
 
-EVALUATED = ("test", "validation")
+EVALUATED = ("test", "validation", "training")
 
 
 def split_validation(
@@ -21,7 +21,7 @@ def split_validation(
       dataset: dataset with `M` training examples.
       order: random order `[M]` of the training examples; the first examples in this order become validation examples.
       examples: number of validation examples.
-      evaluate_on: `test`, or `validation` to use the validation examples as the test set of the returned dataset.
+      evaluate_on: `test`, or `validation` or `training` to use those examples as the test set of the returned dataset.
 
     Returns:
       A pair: the dataset after the validation examples have been removed from its training data, and the random order
@@ -40,6 +40,11 @@ def split_validation(
         )
     if evaluate_on == "validation" and not examples:
         raise InputError("evaluate_on 'validation' needs validation examples; set validation_examples")
+    if evaluate_on == "training":
+        if examples:
+            raise InputError("evaluate_on 'training' holds out no example; leave out validation_examples")
+        missing = dataset.missing and (dataset.missing[0], dataset.missing[0])
+        dataset = dataset._replace(x_test=dataset.x_train, y_test=dataset.y_train, missing=missing)
     if not examples:
         return dataset, order
     validation, training = order[:examples], order[examples:]

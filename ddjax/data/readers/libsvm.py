@@ -36,7 +36,13 @@ def read_libsvm(path: str, seed: int, task: str = "") -> Dataset:
     Raises:
       InputError: the file does not exist, or a line is malformed; the message names the line.
     """
-    options = ReadOptions(seed, task=task)
+    return _build_dataset(ReadOptions(seed, task=task), path)
+
+
+def _build_dataset(options: ReadOptions, path: str) -> Dataset:
+    options = options._replace(
+        partition="", owner_key="", unlabeled=False, new=False
+    )  # stored runs were read without these
     return assemble_dataset(_open_libsvm(options, path), options)
 
 
@@ -126,7 +132,7 @@ def _can_parse(lines: list[bytes]) -> bool:
 DATASETS.add(
     DatasetEntry(
         "libsvm",
-        lambda options, path: read_libsvm(path, options.seed, options.task),
+        _build_dataset,
         uses=("task",),
         form="FILE.libsvm",
         suffixes=(".libsvm", ".svm", ".libsvm.t", ".svmlight"),

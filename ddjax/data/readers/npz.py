@@ -91,7 +91,7 @@ def _open_npz(options: ReadOptions, path: Any) -> Splits:
     elif "x_train" not in names and ("x" in names or names == ["data"] or _is_single_input(options, names)):
         suffixes = {"train": ""}
     else:
-        suffixes = {"train": "_train", **({} if options.unlabeled else {"test": "_test"})}
+        suffixes = {"train": "_train", **({} if options.unlabeled or not options.needs_test_set else {"test": "_test"})}
         _check_names(
             path, [name for suffix in suffixes.values() for name in _required_array_names(options, suffix)], names
         )

@@ -1,6 +1,5 @@
 """Workloads of `ddjax benchmark`: algorithms on random data, and the FLOPs and memory traffic that a round needs."""
 
-import copy
 import math
 from typing import Any, NamedTuple
 
@@ -201,9 +200,7 @@ def build_batch(case: Case, problem: Problem, mesh: jax.sharding.Mesh) -> tuple[
         return build_algorithm(case.work, case, rate)._replace(check=lambda problem: None)  # it may be only shapes
 
     first = Simulation(make, problem, mesh, LEARNING_RATE)
-    runs = [copy.copy(first) for _ in range(case.runs_at_once or 1)]
-    for number, run in enumerate(runs, 1):
-        run.hyperparameters = LEARNING_RATE / number
+    runs = [first._vary(LEARNING_RATE / (1 + number)) for number in range(case.runs_at_once or 1)]
     return first, Batch(runs, [jax.random.key(0)] * len(runs))
 
 

@@ -42,6 +42,7 @@ from ddjax.learning import (
 )
 from ddjax.learning.draws import count_from_fraction
 from ddjax.learning.layers import mark_last_layer
+from ddjax.learning.noise import with_gradient_noise
 from ddjax.learning.optimizers import (
     OPTIMIZERS,
     build_optimizer,
@@ -65,7 +66,7 @@ from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
 
 Hyperparameters = Mapping[str, Any]
 _STEP = 0.05  # the default learning rate
-_OPTIONAL = ("weight_decay", "sam_radius")  # hyperparameters that are left out at 0, which saves their operations
+OPTIONAL = ("weight_decay", "sam_radius", "gradient_noise")  # hyperparameters whose operations are left out at 0
 
 
 class NotAVariantError(InputError):
@@ -84,7 +85,7 @@ def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
     def filled(names: Iterable[str], defaults: Mapping[str, Any]) -> dict[str, float]:
         return {name: getattr(settings, name) or defaults.get(name, getattr(settings, name)) for name in names}
 
-    names = [name for name in names if name not in _OPTIONAL or getattr(settings, name)]
+    names = [name for name in names if name not in OPTIONAL or getattr(settings, name)]
     values: dict[str, Any] = filled(names, _mixer_defaults(entry.mixes, settings))
     if _exchanges_parameters(resolved):
         defaults = _mixer_defaults("parameters", for_parameters(settings))
@@ -288,6 +289,8 @@ def build_population(
             built = built._replace(normalization=None)
         if "sam_radius" in values:
             built = with_sharpness_awareness(built, values["sam_radius"])
+        if "gradient_noise" in values.keys() - ADDED_SETTINGS.keys():
+            built = with_gradient_noise(built, values["gradient_noise"])
         if settings.augment:
             built = with_augmentation(built, settings.augment, black)
         if name not in values.get("weights", ()):

@@ -157,9 +157,11 @@ def _scale_for_trained_weights(settings: Settings, dataset: data.Dataset) -> tup
     """Return the value of `standardize` for a run, and a note if a model with trained weights has determined it."""
     if settings.standardize or dataset.tokens or has_legacy_inputs(settings):
         return settings.standardize, []
+    pixels = dataset.x_train.dtype.kind in "iu" and dataset.x_train.ndim > 2
+    if not any(MODELS[name].scales for name in _model_names(settings)):
+        return "pixels" if pixels else "none", []
     if not (trained := [name for name in _model_names(settings) if inspect_model(name).has_trained_weights]):
         return "", []
-    pixels = dataset.x_train.dtype.kind in "iu" and dataset.x_train.ndim > 2
     scale = "pixels run from 0 to 1, as after ToTensor" if pixels else "the data are taken as they are"
     note = f"{trained[0]} brings its own weights, so nothing is standardized, and {scale}; --standardize changes this"
     return "pixels" if pixels else "none", [note]
@@ -202,6 +204,7 @@ def load_device_dataset(settings: Settings) -> data.Dataset:
     }
     attributes |= {"devices": count_all_devices(settings), "train": training_examples(settings)}
     attributes |= {"owner_key": data.owner_key(settings.partition), "streamed": True}
+    attributes["needs_test_set"] = settings.evaluate_on != "training"
     if has_legacy_inputs(settings) or not settings.partition:
         attributes["partition"] = "iid"  # which asks nothing of a drawn test set
     dataset = load_shared_dataset(settings.dataset, data.ReadOptions(**attributes))

@@ -158,6 +158,7 @@ class GivenSettings(NamedTuple):
     def take(self, cls: Any, **overrides: Any) -> Any:
         """Make an instance of the settings class `cls` from the matching `values`; `overrides` take precedence."""
         names = setting_fields(cls).keys() & self.values.keys()
+        names -= set() if hasattr(cls, "added") else ADDED_SETTINGS.keys()  # a user may have had a name before ddjax
         return cls(**{name: self.values[name] for name in names} | overrides)
 
 

@@ -257,7 +257,8 @@ class Settings:
     )
     evaluate_on: str = _data(
         "test",
-        "Examples on which devices are evaluated: test, or validation (those of --validation_examples).",
+        "Examples on which devices are evaluated: test, validation (those of --validation_examples), or training. "
+        "With training, no example is withheld from the devices for a test set or a reference set.",
         role=Role.EVALUATION,
     )
     eval_examples: int = _data(
@@ -701,6 +702,14 @@ class Settings:
         "0.01 for dfedsam, and no SAM for other algorithms.",
         role=Role.HYPERPARAMETER,
         kw_only=True,
+        minimum=0,
+    )
+    gradient_noise: float = _training(
+        0.0,
+        "σ²: expected squared norm of the Gaussian noise that is added to the gradient of each local step.",
+        role=Role.HYPERPARAMETER,
+        kw_only=True,
+        yields=True,
         minimum=0,
     )
     weight_decay: float = _training(

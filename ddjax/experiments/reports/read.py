@@ -99,6 +99,8 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
         current = {
             name: legacy.upgrade_run_values(run, folder / "cells" / name) for name, run in sweep["cells"].items()
         }
+    if any("study_settings" in run for run in current.values()):
+        raise InputError(f"{str(folder)!r} holds a convergence study; its summary.md has its tables and figures")
     with _explain_read_errors(folder / "results.csv") as path:
         table = _read_table(path, texts, "cell", "status")
         if table.empty:

@@ -8,12 +8,13 @@ import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.studies.settings import has_one_model
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.learning import REGRESSION, infer_task
 from ddjax.networks import Topology
 from ddjax.schedules import build_schedule
 from ddjax.theory import least_squares
-from ddjax.theory.convergence import measure_distillation
+from ddjax.theory.convergence import measure_averaging, measure_distillation
 from ddjax.types import Problem
 
 
@@ -39,14 +40,15 @@ class Curve(NamedTuple):
 
 def convergence_measure(cell: SweepRun) -> Callable | None:
     """Return the function that measures convergence for a run's algorithm; `None` if the algorithm defines none."""
-    return ALGORITHMS.parse(cell.settings.algorithm).entry.measure
+    entry = ALGORITHMS.parse(cell.settings.algorithm).entry
+    return entry.measure or (measure_averaging if has_one_model(entry) else None)
 
 
 def group_differing_in(cells: Sequence[SweepRun], name: str) -> list[list[int]]:
     """Group the indices of runs that differ only in the setting `name`."""
     groups: dict[str, list[int]] = {}
     for index, cell in enumerate(cells):
-        groups.setdefault(str({**cell.values, name: None}), []).append(index)
+        groups.setdefault(str({**cell.values, name: None, "study_settings": None}), []).append(index)
     return list(groups.values())
 
 
@@ -69,7 +71,8 @@ def effective_distillation_weight(cell: SweepRun) -> float:
 def is_full_batch(cell: SweepRun) -> bool:
     """Return whether each step uses the full batch of private and reference data."""
     distils = convergence_measure(cell) is measure_distillation
-    return not cell.settings.batch_size and not (distils and cell.settings.reference_batch_size)
+    noisy = cell.settings.batch_size or cell.settings.builtin("gradient_noise")
+    return not noisy and not (distils and cell.settings.reference_batch_size)
 
 
 def reached_solution(cell: SweepRun, distance: np.ndarray) -> bool:

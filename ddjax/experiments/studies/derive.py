@@ -32,8 +32,9 @@ def prepare_curve(
       InputError: a setting is wrong, or `learning_rate` or `rounds` is 0 but cannot be derived for this configuration.
     """
     names = [name for name in ("learning_rate", "rounds") if not getattr(cells[0].settings, name)]
+    names = [name for name in names if cells[0].values[name] is not None]  # an Optax optimizer has its own rate
     steps, rounds, lines = [], [], []
-    for cell in cells:
+    for cell in cells if names or describe_data else ():
         settings, step = cell.settings, cell.settings.learning_rate
         experiment = build(dataclasses.replace(settings, learning_rate=step or 1.0))
         lines += describe_data(experiment) if describe_data else []
@@ -44,7 +45,8 @@ def prepare_curve(
             raise InputError(
                 f"--{' and --'.join(names)} can be derived only for distillation or local, with linear models (at "
                 f"most {least_squares.LARGEST} coefficients in all), squared loss, one sgd step of constant size on "
-                "all data per round, uncompressed averaging and a graph that does not change; give numbers"
+                "all data per round, uncompressed averaging and a graph that does not change; give numbers, or "
+                "tune the step size with --target_error"
             )
         if "rounds" in names and settings.consensus_step_size_schedule != "constant":
             raise InputError(

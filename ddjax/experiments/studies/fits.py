@@ -8,6 +8,7 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.experiments.studies.curves import Curve, group_differing_in, reached_solution
+from ddjax.experiments.studies.settings import COSTS
 from ddjax.theory import rates
 
 
@@ -41,7 +42,7 @@ def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
     late = math.sqrt(window[0] * window[1]), window[1]
     fits: dict[str, Any] = {}
     for name in curve.values:
-        if name != "objective":
+        if name not in ("objective", *COSTS):
             values = mask_rounding_noise(curve, name)
             fits[name] = {scale: fit_slope(curve.rounds, values, window, scale) for scale in ("log-log", "semi-log")}
             fits[name]["log-log, late"] = fit_slope(curve.rounds, values, late)

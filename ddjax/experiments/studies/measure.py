@@ -1,14 +1,16 @@
-"""Runs one configuration of a study with each seed, and measures its convergence."""
+"""Measurement of the runs of a study, and their combination into one curve per configuration."""
 
 import math
 import operator
 from collections.abc import Callable, Sequence
 from functools import partial, reduce
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import numpy as np
 
+from ddjax.backend import sharding, strategies
+from ddjax.backend.footprint import operation_count
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build
@@ -24,15 +26,27 @@ from ddjax.experiments.studies.curves import (
 )
 from ddjax.experiments.studies.derive import consensus_rule
 from ddjax.experiments.studies.laws import predict_slopes
-from ddjax.experiments.studies.settings import StudySettings
+from ddjax.experiments.studies.objectives import extract_model, solve_objective, view_as_devices
+from ddjax.experiments.studies.search import choose_width, describe_search, search_step_size
+from ddjax.experiments.studies.settings import COSTS, StudySettings, is_tuned
+from ddjax.experiments.studies.trials import Trials
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.server import server
+from ddjax.simulation.programs import Program
 from ddjax.theory import least_squares, least_squares_rates, rates
-from ddjax.theory.convergence import linear_coefficients, measure_averaging, measure_distillation
+from ddjax.theory.convergence import (
+    linear_coefficients,
+    measure_averaging,
+    measure_distillation,
+    measure_local_training,
+)
 from ddjax.theory.examination import examine_devices
+from ddjax.theory.objective import Objective, compute_errors
 from ddjax.types import Problem
 
+# Rounds times input numbers, below which a run repeats its best trial in a full batch to save a compilation.
+_SHORT = 10**7
 Values = dict[str, np.ndarray]
 
 
@@ -61,48 +75,114 @@ def run_curve(
       study: settings of the study.
       display: receiver of the progress of each run.
     """
-    settings = cells[0].settings
-    metadata: dict[str, Any] = {"derived": derived, "endpoints": [], "spectral_gap": [], "neighbors": []}
-    metadata["mixing_decay"] = None
-    step = f"{settings.rounds:,} rounds, step size {settings.learning_rate:.3g}"
-    points = measured_rounds(settings, study.points)
-    values: dict[str, list[np.ndarray]] = {}
-    devices: dict[str, list[np.ndarray]] = {}
-    first: Any = None
+    measured, like = [], None
     for cell in cells:
         display.begin(cell)
-        # On several shards, hyperparameters are constants of the program, and their defaults may depend on the graph.
-        experiment = build(cell.settings, like=first and first.simulation if jax.device_count() == 1 else None)
-        if first is None:  # all seeds share one function and one population, for which the program is compiled
-            first, measure = experiment, _build_measure(cell, experiment, has_closed_form(cell, experiment.problem))
+        experiment = build(cell.settings, sharding.make_device_mesh(jax.local_devices()[:1]), like)
+        display.train(cell)
         with execution.precision_scope(cell.settings):
-            key, simulation = jax.random.key(cell.settings.seed), experiment.simulation
-            state = simulation.init(key)
-            simulation.compile_record(key, state, points, measure)
-            display.train(cell)
-            state, recorded = simulation.record(key, state, points, measure)
-            totals, device_values = _collect_measurements(cell, experiment, points, recorded, metadata)
-            if study.endpoints:
-                measure_kind = convergence_measure(cell)
-                assert measure_kind is not None
-                ends = examine_devices(first.population, state, experiment.problem, measure_kind, study.endpoints)
-                metadata["endpoints"] += [{"seed": cell.settings.seed, **end._asdict()} for end in ends]
-        for rows, measurements in ((values, totals), (devices, device_values)):
-            for name, value in measurements.items():
-                rows.setdefault(name, []).append(value)
-        if "topology" in experiment.resolved.used:
-            matrices = experiment.topology.matrices
-            metadata["spectral_gap"].append(experiment.topology.spectral_gap)
-            metadata["neighbors"].append(in_degrees(matrices))
-            network = experiment.topology.network
-            if cell is cells[0] and not (network.draws or network.loses_messages):
-                metadata["mixing_decay"] = rates.mixing_decay(matrices)
-        display.end(cell, step, ran=True)
-    if None in metadata["spectral_gap"]:
-        metadata["spectral_gap"] = []
-    metadata["theory"] = predict_slopes(cells[0], metadata, points, fit_window(points, study.window))
-    stacked, per_device = ({name: np.array(rows) for name, rows in kind.items()} for kind in (values, devices))
-    return Curve(label, list(cells), points, stacked, per_device, metadata)
+            measured.append(measure_run(cell, experiment, study))
+        like = experiment.simulation
+        display.end(cell, f"step size {measured[-1].facts['result']['step_size']:.3g}", ran=True)
+    return assemble_curve(cells, label, derived, study, measured)
+
+
+class Measured(NamedTuple):
+    """Results of one run: quantities `[T]` and `[T, N]` by name, and metadata whose lists are joined over seeds."""
+
+    values: Values
+    devices: Values
+    facts: dict[str, Any]
+
+
+def assemble_curve(
+    cells: Sequence[SweepRun], label: str, derived: dict[str, float], study: StudySettings, runs: Sequence[Measured]
+) -> Curve:
+    """Stack the results of the seeds of one configuration; the other arguments are those of `run_curve`."""
+    facts = {
+        name: [item for run in runs for item in run.facts[name]] if isinstance(value, list) else value
+        for name, value in runs[0].facts.items()
+        if name != "result"
+    }
+    facts |= {"derived": derived, "results": [run.facts["result"] for run in runs]}
+    if None in facts["spectral_gap"]:
+        facts["spectral_gap"] = []
+    points = measured_rounds(cells[0].settings, study.points)
+    facts["theory"] = (
+        {} if study.target_error else predict_slopes(cells[0], facts, points, fit_window(points, study.window))
+    )
+    values = {name: np.array([run.values[name] for run in runs]) for name in runs[0].values}
+    devices = {name: np.array([run.devices[name] for run in runs]) for name in runs[0].devices}
+    return Curve(label, list(cells), points, values, devices, facts)
+
+
+def measure_run(
+    cell: SweepRun,
+    experiment: Experiment,
+    study: StudySettings,
+    runs_at_once: int = 0,
+    progress: Callable[[int], None] = lambda round: None,
+) -> Measured:
+    """Measure a run, after a search for its step size if the study asks for one."""
+    settings, solved = cell.settings, solve_objective(experiment, study)
+    points, constants = measured_rounds(settings, study.points), solved.constants if solved else {}
+    measure = _compile_measure(cell, experiment, solved.objective if solved else None)
+    initial = measure(experiment.simulation.init(jax.random.key(settings.seed)))[0].get(study.error, math.nan)
+    start = partial(Trials, experiment, study, solved, initial, progress)
+    width = choose_width(experiment, runs_at_once) if is_tuned(cell, study) else 1
+    copies = width if settings.rounds * math.prod(experiment.problem.x.shape) < _SHORT else 1
+
+    def record(rate: float) -> tuple[Any, Any, float]:
+        trial, rows = start([rate] * copies), []
+        for state, costs in trial.trace_costs(points.tolist()):
+            factor = math.nan if trial.diverged[0] else 1.0
+            rows.append(jax.tree.map(partial(np.multiply, factor), (costs, *measure(state))))
+        since = trial.read_scores()[0][0] if study.target_error else math.nan
+        return state, jax.tree.map(lambda *values: np.array(values, float), *rows), since
+
+    if is_tuned(cell, study):
+        bounds = study.parse_step_sizes(constants.get("smoothness") or 1.0)
+        # With noise or a schedule, an error may rise or fall again after it has settled.
+        settles = (
+            not (settings.batch_size or settings.builtin("gradient_noise"))
+            and settings.learning_rate_schedule == "constant"
+        )
+        for hasty in (True, False) if settles else (False,):
+            rate, scores = search_step_size(start, bounds, settings.rounds, width, hasty)
+            state, (costs, errors, *recorded), since = record(rate)
+            if since == scores[rate][0]:
+                break
+        note = describe_search(rate, scores)
+    else:
+        state, (costs, errors, *recorded), since = record(rate := experiment.learning_rate)
+        note = "this step size does not reach the target" * math.isinf(since)
+    facts = _describe_graph(experiment, study) | {"endpoints": []}
+    result = {"step_size": rate if "learning_rate" in experiment.resolved.used else math.nan}
+    if study.target_error:
+        spent = dict.fromkeys(COSTS, math.nan)
+        if math.isfinite(since):
+            spent |= {"rounds": int(since), **next(start([rate] * copies).trace_costs([int(since)]))[1]}
+        result |= {f"{name}_to_target": value for name, value in spent.items()}
+    facts["result"] = {**result, **constants, "spectral_gap": next(iter(facts["spectral_gap"]), None), "note": note}
+    totals, devices = _collect_measurements(cell, experiment, points, tuple(recorded), facts)
+    totals |= {name: errors.get(name, points * math.nan) for name in ("suboptimality", "distance_to_optimum")} | costs
+    if study.endpoints and (kind := convergence_measure(cell)):
+        models = view_as_devices(state, experiment.population.size) if kind is measure_averaging else state
+        ends = examine_devices(experiment.population, models, experiment.problem, kind, study.endpoints)
+        facts["endpoints"] = [{"seed": settings.seed, **end._asdict()} for end in ends]
+    return Measured(totals, devices, facts)
+
+
+def _describe_graph(experiment: Experiment, study: StudySettings) -> dict[str, Any]:
+    if "topology" not in experiment.resolved.used:
+        return {"spectral_gap": [], "neighbors": [], "mixing_decay": None}
+    topology = experiment.topology
+    is_fitted = not (topology.network.draws or topology.network.loses_messages or study.target_error)
+    return {
+        "spectral_gap": [topology.spectral_gap],
+        "neighbors": [in_degrees(topology.matrices)],
+        "mixing_decay": rates.mixing_decay(topology.matrices) if is_fitted else None,
+    }
 
 
 def _collect_measurements(
@@ -144,12 +224,13 @@ def in_degrees(matrices: Sequence[Any]) -> list[int]:
     return (links.sum(axis=1) - links.diagonal()).tolist()
 
 
-def _build_measure(cell: SweepRun, experiment: Experiment, solved: bool) -> Callable:
-    """Build the function that `Simulation.record` calls to measure convergence from the algorithm's state.
+def _compile_measure(cell: SweepRun, experiment: Experiment, objective: Objective | None) -> Callable[[Any], tuple]:
+    """Return a function of the state that computes the errors of `objective`, `Quantities` and linear coefficients.
 
-    If `solved` is true, the problem has a closed-form solution, and the function also returns the linear coefficients.
+    The coefficients are `None` unless the problem has a closed-form solution.
     """
-    settings = cell.settings
+    settings, simulation = cell.settings, experiment.simulation
+    solved = has_closed_form(cell, experiment.problem) and not settings.weight_decay
     kind: Any = convergence_measure(cell)
     if kind is measure_distillation:
         mixer = None  # the graph, memory and draws of a past round are not available
@@ -162,10 +243,30 @@ def _build_measure(cell: SweepRun, experiment: Experiment, solved: bool) -> Call
             mixer = weighted_average()
         kind = partial(kind, mixer=mixer)
 
-    def measure(state: Any, problem: Problem) -> tuple:
-        return kind(experiment.population, state, problem), linear_coefficients(state.devices) if solved else None
+    def measure(width: int, state: Any, problem: Problem, values: Any, objective: Objective | None) -> tuple:
+        population = simulation._make(values).extras["population"]
+        models = view_as_devices(state, population.size) if kind is measure_averaging else state
+        quantities, errors = (
+            kind(population, models, problem._replace(private_indices=problem.private_indices[:, :width])),
+            {},
+        )
+        if objective:
+            errors = compute_errors(population.groups[0].learner, objective, extract_model(state))
+        if objective and kind in (measure_averaging, measure_local_training):  # which know no penalty and no shares
+            norms = jax.numpy.full(population.size, errors["gradient_norm_sq"])
+            quantities = quantities._replace(objective=errors["objective"], gradient_norm_sq=norms)
+        return errors, quantities, linear_coefficients(models.devices) if solved else None
 
-    return measure
+    operations, width = (
+        operation_count(simulation.traced.jaxpr.jaxpr),
+        np.asarray(simulation.problem.private_counts).max(),
+    )
+    options = strategies.quick_compiler_options(sharding.mesh_platform(simulation.mesh), operations)
+    program = simulation._derived.setdefault(
+        _compile_measure, Program(measure, simulation.mesh, (0,), compiler_options=options)
+    )
+    inputs = simulation.problem, simulation.hyperparameters, objective
+    return lambda state: jax.tree.map(np.asarray, program(int(width), state, *inputs))
 
 
 def _distance_to_centralized(problem: Problem, coefficients: np.ndarray) -> np.ndarray:

@@ -13,7 +13,7 @@ from ddjax.experiments.storage.files import csv_text, write_atomically
 from ddjax.experiments.studies.curves import Curve
 from ddjax.experiments.studies.wording import QUANTITIES, format_fit, format_slope, group_by_x
 
-_SHOWN = ("gradient_norm_sq_mean", "consensus_error", "distance_to_solution")  # in the console
+_SHOWN = ("gradient_norm_sq_mean", "consensus_error", "distance_to_solution", "distance_to_optimum")  # in the console
 _FALLING = -0.1  # a log-log slope that counts as falling
 _ABOUT_RATES = """\
 Slopes are fitted to the logarithm of a quantity, against the logarithm of the round or, if marked `per round`, against
@@ -57,7 +57,8 @@ def write_tables(folder: Path, curves: Sequence[Curve], summary: dict[str, Any])
     write_atomically(folder / "convergence.csv", csv_text(rows))
     write_atomically(folder / "devices.csv", csv_text(of_devices))
     write_atomically(folder / "summary.json", json.dumps(_replace_nonfinite(summary), indent=2, allow_nan=False) + "\n")
-    write_atomically(folder / "summary.md", _render_page(summary, {}))
+    if not summary.get("target_error"):
+        write_atomically(folder / "summary.md", _render_page(summary, {}))
 
 
 def write_figures_and_page(folder: Path, curves: Sequence[Curve], summary: dict[str, Any]) -> None:
@@ -128,6 +129,8 @@ def _describe_outcome(curve: dict[str, Any]) -> str:
     distance, quantity = _mean(curve["final"]["distance_to_solution"]), "distance" if curve["solved"] else "gradients"
     if curve["reached"]:
         return f"reaches the solution (to {curve['flags']['precision']})"
+    if _mean(curve["final"]["distance_to_optimum"]) < 1e-8 * curve["results"][0].get("initial_distance", 0):
+        return "reaches the optimum"
     if "predicted_distance" in curve and math.isclose(distance, _mean(curve["predicted_distance"]), rel_tol=0.01):
         return "rests at the predicted distance"
     fits = curve["slopes"]["distance_to_solution" if curve["solved"] else "gradient_norm_sq_max"]

@@ -1,21 +1,42 @@
-"""Runs a convergence study one configuration at a time, and stores the results after each configuration."""
+"""Driver of a convergence study, whose runs are planned, executed and stored as those of a sweep."""
 
+import dataclasses
+import json
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.waits import waiting_for
+from ddjax.data import find_dataset
 from ddjax.errors import InputError
+from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.options.fields import ADDED_SETTINGS, GivenSettings
+from ddjax.experiments.options.resolution import resolve_settings
+from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import records
 from ddjax.experiments.studies import page
 from ddjax.experiments.studies.curves import Curve, group_differing_in, reached_solution
 from ddjax.experiments.studies.derive import prepare_curve
 from ddjax.experiments.studies.fits import fit_dependence, fit_slopes
-from ddjax.experiments.studies.measure import StudyProgress, fit_window, measured_rounds, run_curve
-from ddjax.experiments.studies.settings import StudySettings
+from ddjax.experiments.studies.job import StudyJob, read_measured
+from ddjax.experiments.studies.measure import StudyProgress, assemble_curve, fit_window, measured_rounds, run_curve
+from ddjax.experiments.studies.settings import (
+    DEFAULTS,
+    StudySettings,
+    check_algorithm,
+    has_one_model,
+    is_tuned,
+    shared_settings,
+)
+from ddjax.experiments.sweeps import course, plan
 from ddjax.experiments.sweeps.plan import SweepRun
+from ddjax.experiments.sweeps.reporter import Reporter
+
+_OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
 
 
 class PlannedCurve(NamedTuple):
@@ -30,6 +51,117 @@ class PlannedCurve(NamedTuple):
     cells: list[SweepRun]
     derived: dict[str, float]
     lines: list[str]
+
+
+def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[SweepRun]:
+    """Expand settings into runs as a sweep does, but with the defaults of a study.
+
+    Raises:
+      InputError: a setting is wrong or has no effect, or an algorithm cannot be measured.
+    """
+    study = request.take(StudySettings)
+    study.check()
+    lists = {name: request.values[name] for name in plan.LISTED if name in request.present}
+    defaults = DEFAULTS | _choose_defaults(DEFAULTS | {"algorithm": Settings.algorithm} | lists, study)
+    common, optional = shared_settings(request.values), request.inherited | defaults.keys() - lists.keys()
+    if study.target_error and lists.get("rounds") in ("0", ["0"]):
+        del lists["rounds"]
+    runs = plan.plan_runs(defaults | lists, common, request.take(plan.SweepSettings), optional, warn=warn)
+    for run in runs:
+        check_algorithm(run.settings.algorithm)
+    idle = ["window"] if study.target_error else ["error"]
+    idle += [] if any(is_tuned(run, study) for run in runs) else ["step_sizes", "runs_at_once"]
+    for name in sorted((request.present - request.inherited - ADDED_SETTINGS.keys()).intersection(idle)):
+        use = {"window": "without --target_error", "error": "with --target_error"}
+        raise InputError(f"--{name} is used only {use.get(name, 'with --target_error and without --learning_rate')}")
+    clocks = {resolve_settings(run.settings).settings.clock for run in runs}
+    if any("+" in clock for clock in clocks) or (study.cost == "seconds" and "" in clocks):
+        raise InputError("simulated time in a study needs exactly one hardware profile, such as --clock=phones:1")
+    return runs
+
+
+def _choose_defaults(lists: dict[str, Any], study: StudySettings) -> dict[str, str]:
+    """Return the defaults that depend on the target, the datasets and the algorithms."""
+    datasets, algorithms = (
+        lists[name].split(",") if isinstance(lists[name], str) else lists[name] for name in ("dataset", "algorithm")
+    )
+    defaults = {"rounds": "10000", "precision": "float64"} if study.target_error else {}
+    if all(spec.partition(":")[0] == "quadratic" for spec in datasets):
+        return defaults | {"models": "least_squares", "partition": "natural", "evaluate_on": "training"}
+    # A generator makes further examples for the reference set, which is part of the objective of `distillation`.
+    generated = all(find_dataset(spec).generated for spec in datasets)
+    one_model = all(has_one_model(ALGORITHMS.parse(spec).entry) for spec in algorithms)
+    return defaults | (
+        {"evaluate_on": "training"} if one_model and not generated and "validation_examples" not in lists else {}
+    )
+
+
+def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> tuple[list[Curve], dict[str, Any], int]:
+    """Execute the runs that `folder` lacks, and write the tables of all finished runs, even after an interruption.
+
+    Returns:
+      The curves, the contents of `summary.json`, and the exit code: 3 if a run failed or diverged, and otherwise 0.
+
+    Raises:
+      InputError: a setting or the folder is unsuitable, or all runs have failed.
+    """
+    study, sweep, runs = (
+        request.take(StudySettings),
+        request.take(plan.SweepSettings),
+        plan_study(request, reporter.warn),
+    )
+    plan.check_scheduler(sweep, request.values["host_devices"])
+    if folder.is_dir() and any(folder.glob("[!.]*")) and not (folder / "sweep.json").exists():
+        raise InputError(f"output_dir {str(folder)!r} is not empty, and holds no study to continue; name a new folder")
+    process = Settings(host_devices=request.values["host_devices"], precision=plan.process_precision(runs))
+    execution.configure_jax(process, own_process=reporter.own_process)
+    with waiting_for("planning the runs"):
+        planned = [_name_runs(curve, study) for curve in plan_curves(runs, study)]
+    runs, job = [run for curve in planned for run in curve.cells], StudyJob(study, sweep.runs_at_once)
+    try:
+        code, _ = course.execute(runs, folder, request, sweep, reporter=reporter, job=job)
+    except InputError as error:
+        raise InputError(str(error).replace("sweep_dir", "output_dir")) from None
+    except BaseException:
+        _collect_curves(planned, study, folder, reporter.command)
+        raise
+    curves, summary = _collect_curves(planned, study, folder, reporter.command)
+    if not curves:
+        reason = json.loads(min(folder.glob("failed/*.json")).read_text())["reason"]
+        raise InputError(f"no configuration has finished, because a run failed: {reason}")
+    return curves, summary, code
+
+
+def _name_runs(curve: PlannedCurve, study: StudySettings) -> PlannedCurve:
+    """Make the names of runs depend on the settings of the study, so that a folder cannot mix two studies."""
+    values = {name: value for name, value in vars(study).items() if value != getattr(StudySettings, name)}
+    text = " ".join(f"{name}={value}" for name, value in (values | curve.derived).items() if name not in _OF_REPORT)
+    runs = [run._replace(values=run.values | {"study_settings": text or "defaults"}) for run in curve.cells]
+    return curve._replace(cells=[run._replace(name=plan.hashed_run_name(run.values)) for run in runs])
+
+
+@waiting_for("writing the tables")
+def _collect_curves(
+    planned: Sequence[PlannedCurve], study: StudySettings, folder: Path, command: str
+) -> tuple[list[Curve], dict[str, Any]]:
+    curves = []
+    for runs, derived, _ in planned:
+        paths = [folder / "cells" / run.name for run in runs]
+        if all(path.is_dir() for path in paths):
+            curves.append(assemble_curve(runs, _label_curve(runs[0]), derived, study, [*map(read_measured, paths)]))
+    summary = {"command": command, **_summarize_study(curves, len(planned), study)}
+    if curves:
+        page.write_tables(folder, curves, summary)
+    return curves, summary
+
+
+def _preset_rate(run: SweepRun, study: StudySettings) -> SweepRun:
+    """Spare a run whose step size will be searched the computation of the default step size."""
+    return run._replace(settings=dataclasses.replace(run.settings, learning_rate=1.0)) if is_tuned(run, study) else run
+
+
+def _label_curve(run: SweepRun) -> str:
+    return ", ".join(part for part in run.label.split(", ") if not part.startswith("seed=")) or run.settings.algorithm
 
 
 def plan_curves(
@@ -47,10 +179,10 @@ def plan_curves(
     Raises:
       InputError: a setting is wrong or cannot be derived, or fewer than two measured rounds lie in `--window`.
     """
-    curves = [
-        PlannedCurve(*prepare_curve([cells[i] for i in indices], describe_data))
-        for indices in group_differing_in(cells, "seed")
-    ]
+    groups = [[cells[i] for i in indices] for indices in group_differing_in(cells, "seed")]
+    if study.target_error:
+        return [PlannedCurve([_preset_rate(run, study) for run in runs], {}, []) for runs in groups]
+    curves = [PlannedCurve(*prepare_curve(runs, describe_data)) for runs in groups]
     for curve in curves:
         points = measured_rounds(curve.cells[0].settings, study.points)
         first, last = fit_window(points, study.window)
@@ -81,8 +213,7 @@ def run_curves(
     curves: list[Curve] = []
     summary: dict[str, Any] = {}
     for cells, derived, _ in planned:
-        label = ", ".join(part for part in cells[0].label.split(", ") if not part.startswith("seed="))
-        curves.append(run_curve(cells, label or cells[0].settings.algorithm, derived, study, progress))
+        curves.append(run_curve(cells, _label_curve(cells[0]), derived, study, progress))
         summary = {"command": command, **_summarize_study(curves, len(planned), study)}
         page.write_tables(folder, curves, summary)
     return curves, summary
@@ -97,19 +228,21 @@ def _summarize_study(curves: Sequence[Curve], planned: int, study: StudySettings
     """Return the contents of `summary.json`, except for the command."""
     return {
         "curves_planned": planned,
+        "target_error": study.target_error,
         **records.describe_environment(),
         "curves": [
             {
                 "label": curve.label,
-                "flags": curve.cells[0].settings.values(),
+                "flags": curve.cells[0].settings.values()
+                | ({"learning_rate": 0.0} if is_tuned(curve.cells[0], study) else {}),
                 "seeds": [cell.settings.seed for cell in curve.cells],
                 "window": fit_window(curve.rounds, study.window),
                 "final": {name: values[:, -1].tolist() for name, values in curve.values.items()},
                 "reached": reached_solution(curve.cells[0], curve.values["distance_to_solution"][:, -1]),
-                "slopes": fit_slopes(curve, fit_window(curve.rounds, study.window)),
+                "slopes": {} if study.target_error else fit_slopes(curve, fit_window(curve.rounds, study.window)),
                 **curve.facts,
             }
             for curve in curves
         ],
-        "dependence": fit_dependence(curves),
+        "dependence": [] if study.target_error else fit_dependence(curves),
     }

@@ -1,13 +1,16 @@
 """Settings of a study of convergence."""
 
+import contextlib
 import dataclasses
+import math
 from functools import partial
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.algorithms.registry import CONSENSUS
-from ddjax.errors import InputError
+from ddjax.algorithms.registry import CONSENSUS, AlgorithmEntry
+from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.fields import Field, Role, setting, setting_fields
-from ddjax.experiments.sweeps.plan import WHOLE, SweepSettings, list_fields
+from ddjax.experiments.sweeps.plan import WHOLE, SweepRun, SweepSettings, list_fields
+from ddjax.theory.convergence import measure_averaging
 
 _study = partial(setting, section="The study")
 # By default, a study solves linear least squares, with full-batch gradients.
@@ -21,13 +24,22 @@ DEFAULTS = {
     "learning_rate": "0",
     "rounds": "0",
 }
+ERRORS = ("suboptimality", "distance_to_optimum", "gradient_norm_sq")
+COSTS = {
+    "rounds": "rounds",
+    "gradient_evaluations": "gradient evaluations",
+    "bytes": "bytes sent",
+    "seconds": "simulated seconds",
+}
 _HELP = {
     "learning_rate": "Learning rate; 0 derives it from the problem's curvature and the graph's spectrum. This needs "
     "linear models, squared loss, one sgd step of constant size on all data per round, uncompressed averaging and a "
-    "graph that does not change.",
+    "graph that does not change. With --target_error, 0 searches the best step size instead.",
     "rounds": "Communication rounds; 0 runs until theory predicts that the distance to the fixed point has shrunk by "
     "a factor of 1e5 (1e10 in float64). This has the same requirements as --learning_rate=0, and needs a constant "
-    "consensus step size.",
+    "consensus step size. With --target_error, 0 stands for 10,000.",
+    "evaluate_on": "With training, the default for algorithms with one model, the devices keep all examples. With "
+    "test, examples are withheld for a test set and a reference set, as in ddjax train.",
 }
 
 
@@ -49,48 +61,92 @@ class StudySettings:
         "average their parameters, the mean model is classified.",
         minimum=0,
     )
-    output_dir: str = _study("", "Folder to write into, new or empty; default runs/convergence-<time>.")
+    output_dir: str = _study("", "Folder of a new study, or of one to continue; default runs/convergence-<time>.")
+    target_error: float = _study(
+        0.0,
+        "Error below which a run must stay; the study tunes the step size for it, unless you give --learning_rate. "
+        "The precision is then float64 by default. With 0, the study fits rates of convergence instead.",
+        minimum=0,
+    )
+    error: str = _study(ERRORS[0], f"Error that --target_error refers to: {', '.join(ERRORS)}.")
+    cost: str = _study("rounds", f"Cost that tables and figures show: {', '.join(COSTS)}; seconds needs --clock.")
+    step_sizes: str = _study(
+        "",
+        "Smallest and largest step size of the search, as LOW:HIGH. By default, HIGH is 8/L, or 8 if the smoothness L "
+        "is unknown, and LOW is HIGH/32768.",
+    )
+    weigh_by_examples: bool = _study(
+        False, "Whether the objective weighs devices by their numbers of examples, as FedAvg does, instead of equally."
+    )
 
     def check(self) -> None:
         """Raise `InputError` if a setting has an invalid value."""
         for name, field in setting_fields(self).items():
             field.check(getattr(self, name))
+        for name, accepted in (("error", ERRORS), ("cost", COSTS)):
+            if getattr(self, name) not in accepted:
+                raise unknown_name_error(name, getattr(self, name), accepted)
+        self.parse_step_sizes()
+
+    def parse_step_sizes(self, smoothness: float = 1.0) -> tuple[float, float]:
+        """Return the bounds of the search for a step size; raise `InputError` if `step_sizes` is malformed."""
+        if not self.step_sizes:
+            return 2**-12 / smoothness, 8 / smoothness
+        with contextlib.suppress(ValueError):
+            low, high = map(float, self.step_sizes.split(":"))
+            if 0 < low < high < math.inf:
+                return low, high
+        raise InputError(f"step_sizes must be LOW:HIGH with 0 < LOW < HIGH, as in 1e-4:1, got {self.step_sizes!r}")
+
+
+def has_one_model(entry: AlgorithmEntry) -> bool:
+    """Return whether an algorithm learns a global model, or models whose average is meaningful."""
+    return entry.offers == "parameters" or entry.measure is measure_averaging or "pooled" in entry.traits
+
+
+def is_tuned(run: SweepRun, study: StudySettings) -> bool:
+    """Return whether a study searches the step size of a run."""
+    return bool(study.target_error) and run.values["learning_rate"] == 0
 
 
 def measurable_algorithms() -> list[str]:
     """List the algorithms that a convergence study supports."""
-    return [entry.name for entry in ALGORITHMS.entries() if entry.measure]
+    return [entry.name for entry in ALGORITHMS.entries() if entry.measure or has_one_model(entry)]
 
 
 def check_algorithm(name: str) -> None:
     """Raise `InputError` if convergence studies do not support the algorithm `name`."""
-    if ALGORITHMS.parse(name).entry.measure is None:
-        raise InputError(f"convergence of {name!r} is not measured; accepted: {', '.join(measurable_algorithms())}")
+    entry = ALGORITHMS.parse(name).entry
+    if not (entry.measure or has_one_model(entry)):
+        raise InputError(f"convergence of {name!r} is not measured, because it has no global or average model")
 
 
 def study_fields() -> dict[str, Field]:
     """Return name → definition for the command-line flags of a convergence study.
 
-    These are the fields of `StudySettings`, the sweep flags `seeds`, `zip` and `exclude`, and the settings of a run,
+    These are the fields of `StudySettings`, some flags of a sweep, and the settings of a run,
     most of which accept a list of values.
 
-    Output and evaluation settings are left out, because a study stores no individual runs and does not use the test
-    set. Settings of Byzantine attacks and of unsupported algorithms are also left out.
+    Output and evaluation settings are left out, because a study does not use the test set.
+    Settings of Byzantine attacks and of unsupported algorithms are also left out.
     """
     flags = setting_fields(StudySettings)
     sweep = {
-        name: field for name, field in setting_fields(SweepSettings).items() if name in ("seeds", "zip", "exclude")
+        name: field
+        for name, field in setting_fields(SweepSettings).items()
+        if name in ("seeds", "zip", "exclude", "scheduler", "runs_at_once")
     }
-    used = {name for entry in ALGORITHMS.entries() if entry.measure for name in entry.names}
+    used = {name for algorithm in measurable_algorithms() for name in ALGORITHMS[algorithm].names}
     used |= {name for entry in CONSENSUS.entries() for name in entry.names}
     unmeasured = {name for entry in ALGORITHMS.entries() for name in entry.names} - used
     lists = {
         name: dataclasses.replace(field, default=DEFAULTS.get(name, field.default), help=_HELP.get(name, field.help))
         for name, field in list_fields().items()
-        if field.role not in (Role.OUTPUT, Role.EVALUATION)
+        if (field.role not in (Role.OUTPUT, Role.EVALUATION) or name in ("clock", "evaluate_on"))
         and name not in unmeasured
         and field.alters != "messages"  # a study measures all devices in the same way
     }
+    lists["evaluate_on"] = dataclasses.replace(lists["evaluate_on"], default="")
     return flags | sweep | lists
 
 

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from typing import Any
 
 QUANTITIES = {
+    "suboptimality": "suboptimality",
+    "distance_to_optimum": "distance to the optimum",
     "gradient_norm_sq_mean": "squared gradient norm, mean over devices",
     "gradient_norm_sq_max": "squared gradient norm, largest over devices",
     "gradient_norm_sq_running": "squared gradient norm, averaged over rounds",

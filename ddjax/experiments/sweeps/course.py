@@ -34,6 +34,7 @@ from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
 from ddjax.experiments.sweeps.store import Store
 from ddjax.experiments.sweeps.tables import csv_text, read_configs
+from ddjax.experiments.sweeps.worker import Job
 from ddjax.phrases import format_count
 
 
@@ -112,12 +113,18 @@ def group_programs(
         batches = divide_into_batches(group, estimate, runs_at_once, len(store.cells))
         width = max(batch.width for batch in batches)
         seconds = estimates.estimate_time_components(estimate.operations, 0, speed)[0] + estimate.overhead
-        programs.append(Program(batches, width * estimate.memory, width * seconds, estimate.compiling))
+        if pool.job:  # which reports no compilation, and may train a batch of its own
+            programs.append(Program(batches, 16 * estimate.memory, seconds + estimate.compiling / len(batches)))
+        else:
+            programs.append(Program(batches, width * estimate.memory, width * seconds, estimate.compiling))
         heading_key = settings.dataset, settings.epsilon > 0, *lines[:2]
         if heading_key not in headings:  # printed once, not for each number of devices
             headings.add(heading_key)
             heading = f"{settings.dataset}, with {format_count(settings.devices, 'device')}"
             reporter.say("\n".join([heading, *(f"  {line}" for line in lines)]))
+        if estimate.details and (key := (settings.dataset, *estimate.details)) not in headings:
+            headings.add(key)
+            reporter.say("\n".join([run.label, *(f"  {line}" for line in estimate.details)]))
     return programs
 
 
@@ -283,6 +290,7 @@ def execute(
     settings: SweepSettings,
     stage: str = "",
     reporter: Reporter = SILENT,
+    job: Job | None = None,
 ) -> tuple[int, list[SweepRun]]:
     """Execute the unfinished runs of this process's `--shard`, and store their results.
 
@@ -296,6 +304,7 @@ def execute(
       stage: text that the progress display appends to the remaining time, such as `" for the trials"`; empty if these
         runs are the whole sweep.
       reporter: receiver of notes and progress.
+      job: what to do with each run, which then is a batch of its own; `None` to train it.
     """
     precision, began = plan.process_precision(cells), reporter.began or time.monotonic()
     number, count = plan.parse_shard(settings.shard)
@@ -318,9 +327,10 @@ def execute(
     else:
         opened = open_local_workers(Settings(host_devices=threads, precision=precision), reporter)
     with opened as pool:
+        pool.job, runs_at_once = job, 1 if job else settings.runs_at_once
         with waiting_for("loading the data and checking each program"):
             # All shards must count the same batches, whenever they start.
-            programs = group_programs(cells if count > 1 else todo, store, pool, reporter, settings.runs_at_once)
+            programs = group_programs(cells if count > 1 else todo, store, pool, reporter, runs_at_once)
             environment = next(iter(pool.processes.values())).greeting.environment
         if count > 1:
             positions = {run.name: position for position, run in enumerate(cells)}
@@ -330,7 +340,7 @@ def execute(
             reporter.say(f"{len(shard_runs)} of them in shard {settings.shard}")
         programs = _select_batches(programs, {run.name for run in todo})
         if todo:
-            reporter.say(_describe_execution(programs, todo, pool.count(), settings.runs_at_once))
+            reporter.say(_describe_execution(programs, todo, pool.count(), runs_at_once))
         with waiting_for("writing the list of runs"):
             store.create(reporter.command, environment)
         try:

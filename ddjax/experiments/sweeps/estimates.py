@@ -2,7 +2,7 @@
 
 import functools
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import jax
@@ -38,6 +38,7 @@ class Estimate(NamedTuple):
       lines: description of the data, for the console.
       tuning: execution strategies that `autotune` picked; `None` if `autotune` is off.
       warnings: warnings about settings that handicap the algorithm.
+      details: further lines for the console, from a `worker.Job`.
       round_memory: bytes of the state and of the arrays that a round creates.
       parameters: number of parameters of the largest model.
       free_memory: bytes that are free for runs.
@@ -53,6 +54,7 @@ class Estimate(NamedTuple):
     lines: list[str]
     tuning: Tuning | None = None
     warnings: tuple[str, ...] = ()
+    details: Sequence[str] = ()
     round_memory: int = 1
     parameters: int = 0
     free_memory: int = 0

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.autotuning import STRATEGIES
+from ddjax.experiments.construction.factory import OPTIONAL
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, Role, Sweep, builtin_fields, setting, stored_name
@@ -127,7 +128,7 @@ class SweepRun(NamedTuple):
         """Key by which runs are scheduled together, because they probably share compiled code; `Blueprint` decides."""
         program_roles = (Role.PROGRAM, Role.EXECUTION)
         settings = ((name, self.values.get(name)) for name, field in LISTED.items() if field.role in program_roles)
-        present = [(name, getattr(self.settings, name) > 0) for name in ("epsilon", "weight_decay", "sam_radius")]
+        present = [(name, self.settings.builtin(name) > 0) for name in ("epsilon", *OPTIONAL)]
         strategies = [(name, getattr(self.settings, name)) for name in STRATEGIES]  # `values` lacks autotuned ones
         return *settings, *present, *strategies, ("include", str(self.values.get("include")))
 

@@ -1,0 +1,23 @@
+"""Gaussian noise on gradients, the model of stochastic gradients in convergence analyses."""
+
+from typing import Any
+
+import jax
+from jax.flatten_util import ravel_pytree
+
+from ddjax.stacked import fill_missing
+from ddjax.types import Learner, PyTree
+
+_STREAM = 2**30  # far from the numbers that other draws fold into the key of a step
+
+
+def with_gradient_noise(learner: Learner, variance: Any) -> Learner:
+    """Add isotropic Gaussian noise with the expected squared norm `variance` to the gradient of each local step."""
+
+    def gradient(key: jax.Array, *arguments: Any, **options: Any) -> tuple[PyTree, Any]:
+        exact, info = learner.gradient(key, *arguments, **options)
+        flat, unflatten = ravel_pytree(learner.trained(exact))
+        noise = jax.random.normal(jax.random.fold_in(key, _STREAM), flat.shape, flat.dtype)
+        return fill_missing(unflatten(flat + (variance / flat.size) ** 0.5 * noise), exact), info
+
+    return learner._replace(gradient=gradient)
