@@ -54,10 +54,10 @@ def format_megabytes(megabytes: float) -> str:
     return f"{float(f'{megabytes:.2g}'):,g}"
 
 
-def write_table(name: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+def write_table(name: str, head: Sequence[str], rows: Iterable[Sequence[str]], file: str = "results.md") -> None:
     """Replace the table that follows the comment `<!-- name -->` in the page."""
     table = "".join(f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *rows))
-    page = DOCS / "results.md"
+    page = DOCS / file
     text, count = re.subn(rf"(?<=<!-- {name} -->\n\n)(\|.*\n)+", lambda _: table, page.read_text("utf-8"))
     if count != 1:
         sys.exit(f"{page} has no table after <!-- {name} --> for these results:\n\n{table}")

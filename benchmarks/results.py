@@ -16,6 +16,7 @@ import pandas as pd
 from asynchrony import asynchronous_graph, asynchronous_server
 from common import DOCS, RUNS, final_by_seed, format_against, format_megabytes, write_table
 from distillation import against_local_training, different_architectures, gap_to_dsgd
+from studies import convergence_studies
 
 from ddjax.algorithms.dual_distillation import INGREDIENTS
 from ddjax.experiments.figures.figure_style import COLORS, STYLES, Axes, Figure, choose_looks, default_style
@@ -179,7 +180,7 @@ RESULTS = {
     function.__name__: function
     for function in (
         *(against_local_training, gap_to_dsgd, different_architectures, logits_against_dsgd, ablation, convergence),
-        *(asynchronous_server, asynchronous_graph),
+        *(asynchronous_server, asynchronous_graph, convergence_studies),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial),
     )
 }

@@ -96,8 +96,8 @@ def _stack_unless_equal(*leaves: Any) -> tuple[Any, int | None]:
 def _compile_batch(
     simulation: Simulation, structure: Any, axes: tuple[int | None, ...], observe: Callable | None
 ) -> _Programs:
-    step, layout = simulation._step, jax.tree.structure(simulation.shapes.state)
-    counter = jax.tree.unflatten(layout, range(layout.num_leaves)).round
+    step, (shapes, layout) = simulation._step, jax.tree.flatten(simulation.shapes.state)
+    counter = jax.tree.unflatten(layout, range(len(shapes))).round
 
     def step_run(round: jax.Array, state: Any, totals: Totals, end: jax.Array, inputs: tuple) -> tuple:
         bits, *arguments = jax.tree.unflatten(structure, inputs[0])
@@ -111,10 +111,11 @@ def _compile_batch(
         return state, *jax.tree.map(partial(jnp.where, totals.failed.any()), (totals, end), (added, round + 1))
 
     def advance(states: Any, totals: Totals, start: jax.Array, until: jax.Array, inputs: tuple) -> tuple:
+        initial: tuple = start, states, totals, jnp.full(len(totals.failed), start)
         return jax.lax.while_loop(
             lambda carry: (carry[0] < until) & ~carry[2].failed.any(1).all(),
             lambda carry: (carry[0] + 1, *jax.vmap(step_run, (None, 0, 0, 0, (axes, None)))(*carry, inputs)),
-            (start, states, totals, jnp.full(len(totals.failed), start)),
+            initial,
         )[1:]
 
     mesh = simulation.mesh

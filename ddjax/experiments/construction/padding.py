@@ -38,7 +38,8 @@ def _ignores_padding(problem: Problem, blueprint: Blueprint, values: Hyperparame
     This holds for minibatches that are drawn with replacement, but not for epochs or sums over all examples.
     """
     algorithm = blueprint(values)
-    if algorithm.extras["population"].local_epochs or "start" in algorithm.extras:
+    population = algorithm.extras["population"]
+    if population.local_epochs or not population.batch_size or "start" in algorithm.extras:
         return False
     algorithm = with_faults(algorithm) if isinstance(problem.network, Faulty) else algorithm
     algorithm.check(problem)

@@ -192,8 +192,9 @@ class Study:
             return f"errors after the last round:\n{means.to_string(float_format='{:.3g}'.format, na_rep='–')}"
         lines = [f"{COSTS[cost]} to the target:", self.table(cost).to_string()]
         lines += [
-            f"{label_title(fit.curve)}: the exponent against {fit.against} is "
-            f"{format_mean(fit.exponent, fit.half_interval)}, from {fit.first:.3g} to {fit.last:.3g}"
+            f"{label_title(fit.curve)}: the exponent against {_CONDITIONS[fit.against][0]} "
+            + f"from {fit.first:.4g} to {fit.last:.4g} "
+            + f"is {fit.exponent:z.2f} ± {fit.half_interval:.2f}".removesuffix(" ± nan")
             for fit in self.exponents(cost).itertuples()
         ]
         notes = zip(self._label_rows(self.runs, []), self.runs["note"], strict=True)

@@ -156,7 +156,7 @@ def measure_run(
     else:
         state, (costs, errors, *recorded), since = record(rate := experiment.learning_rate)
         note = "this step size does not reach the target" * math.isinf(since)
-    facts = _describe_graph(experiment, study) | {"endpoints": []}
+    facts: dict[str, Any] = _describe_graph(experiment, study) | {"endpoints": []}
     result = {"step_size": rate if "learning_rate" in experiment.resolved.used else math.nan}
     if study.target_error:
         spent = dict.fromkeys(COSTS, math.nan)

@@ -16,6 +16,7 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.experiments.studies.device_loss import CONVEX_LOSS, LOSS
 from ddjax.experiments.studies.settings import StudySettings, has_one_model
+from ddjax.learning.optimizers import default_weight_decay
 from ddjax.models import MODELS
 from ddjax.stacked import replicate_tree
 from ddjax.theory.objective import Objective, find_extreme_curvatures, find_optimum, gather_objective, query_devices
@@ -64,6 +65,8 @@ def _explain_missing_objective(experiment: Experiment) -> str:
     settings = experiment.resolved.settings
     if not has_one_model(experiment.resolved.entry) or len(experiment.population.groups) > 1:
         return f"the devices of {settings.algorithm} have no common model"
+    if default_weight_decay(settings.optimizer):
+        return f"the weight decay of {settings.optimizer} is not the gradient of a penalty"
     return "--logit_adjustment changes each device's loss" if settings.prior_adjustment else ""
 
 
@@ -112,7 +115,8 @@ def _solve(experiment: Experiment, params: PyTree, objective: Objective) -> tupl
     name, task = _find_model(experiment), experiment.facts["task"]
     query = partial(query_devices, experiment.population.groups[0].learner)
     options = strategies.quick_compiler_options(sharding.mesh_platform(), 0)
-    program = compute_once((query_devices, name, task), lambda: jax.jit(query, compiler_options=options))
+    key = query_devices, name, task, experiment.facts["outputs"], experiment.problem.x.dtype
+    program = compute_once(key, lambda: jax.jit(query, compiler_options=options))
     arrays, start = jax.device_put((params, objective)), np.concatenate([*map(np.ravel, jax.tree.leaves(params))])
 
     def oracle(point: np.ndarray, direction: np.ndarray) -> Any:

@@ -137,7 +137,7 @@ class Trials:
         simulation, reference = self._experiment.simulation, reference_bytes(self._experiment)
         gradients_per_step = 2 if self._experiment.resolved.settings.sam_radius else 1
         messages, steps, last = None, 0, None
-        for round in (0, *rounds):
+        for number, round in enumerate((0, *rounds)):
             self.advance(int(round))
             state, totals = self._batch.take(self._states, 0), jax.tree.map(operator.itemgetter(0), self._totals)
             counts = accounting.as_counts(totals.info.messages)
@@ -145,8 +145,8 @@ class Trials:
             traffic = accounting.count_bytes(messages, simulation.message_bytes, simulation.problem.network)
             steps += int(totals.info.steps.sum(dtype=np.int64))
             unscored = Evaluation(round, "", np.zeros(0), 0.0, 0.0, 0.0, 0.0, steps, traffic, 0.0)
-            previous, last = last, add_simulated_time(simulation, state, unscored, last, totals)
+            last = add_simulated_time(simulation, state, unscored, last, totals)
             self._totals = stack_totals([simulation.renew(totals)._replace(failed=totals.failed)] * len(self.diverged))
-            if previous:
+            if number:  # a clock must start with round 0
                 costs = {"gradient_evaluations": gradients_per_step * steps, "bytes": traffic.total + reference}
                 yield state, costs | {"seconds": next(iter(last.seconds.values()), math.nan)}

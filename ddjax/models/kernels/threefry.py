@@ -32,7 +32,7 @@ def substitute_random_kernel(program: Jaxpr, sharded: bool) -> Jaxpr:
             new = rewrite(inner.jaxpr, sharded)
             return inner if new is inner.jaxpr else ClosedJaxpr(new, inner.consts)
         equations = [rewrite_equation(equation, sharded) for equation in inner.eqns]
-        return inner if equations == inner.eqns else inner.replace(eqns=equations)  # type: ignore[call-arg]
+        return inner if equations == inner.eqns else inner.replace(eqns=equations)
 
     def rewrite_parameter(value: Any, sharded: bool) -> Any:
         if type(value) is tuple:
