@@ -127,8 +127,8 @@ def _is_callback(value: Any) -> bool:
 class _Reporter(Reporter):
     """Reporter of a sweep's progress and warnings, with Python keywords in place of command-line flags."""
 
-    def __init__(self, verbose: bool):
-        self._verbose, self.began = verbose, time.monotonic()
+    def __init__(self, verbose: bool, command: str = Reporter.command):
+        self._verbose, self.command, self.began = verbose, command, time.monotonic()
 
     def say(self, text: str) -> None:
         if self._verbose:

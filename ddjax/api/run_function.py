@@ -69,11 +69,13 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
                 raise InputError(f"{name} is not a hyperparameter of this run, which has {', '.join(names) or 'none'}")
             if isinstance(value, list | tuple) or jnp.ndim(value):
                 raise InputError(f"{name} takes one number; for several values, use jax.vmap")
+        if key.shape != (() if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else (2,)):
+            raise InputError("the first argument must be one key, such as jax.random.key(0); for several, use jax.vmap")
         # A second mixer has its own copies of some hyperparameters.
         values = jax.tree.map_with_path(
             lambda path, value: hyperparameters.get(path[-1].key, value), simulation.hyperparameters
         )
-        typed = key if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.wrap_key_data(key)
+        typed = jax.random.wrap_key_data(key) if key.shape else key
         with execution.precision_scope(chosen):
             algorithm, sizes = simulation._make(values), simulation.message_bytes
             return compute_run_metrics(algorithm, problem, typed, zeros, sizes, chosen.rounds, chosen.eval_every)

@@ -51,7 +51,7 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary, waits:
         path = Path(folder or temporary).expanduser()
         request = read_keywords(settings | implied | {"output_dir": path}, sweeping=True, fields=study_fields)
-        curves, summary, _ = execute_study(request, path, _Reporter(verbose))
+        curves, summary, _ = execute_study(request, path, _Reporter(verbose, "ddjax.convergence"))
         if folder:
             write_study(path, curves, summary, request.take(StudySettings))
         return Study(curves)

@@ -14,10 +14,15 @@ _STREAM = 2**30  # far from the numbers that other draws fold into the key of a 
 def with_gradient_noise(learner: Learner, variance: Any) -> Learner:
     """Add isotropic Gaussian noise with the expected squared norm `variance` to the gradient of each local step."""
 
-    def gradient(key: jax.Array, *arguments: Any, **options: Any) -> tuple[PyTree, Any]:
-        exact, info = learner.gradient(key, *arguments, **options)
+    def add_noise(key: jax.Array, exact: PyTree, info: Any) -> tuple[PyTree, Any]:
         flat, unflatten = ravel_pytree(learner.trained(exact))
         noise = jax.random.normal(jax.random.fold_in(key, _STREAM), flat.shape, flat.dtype)
         return fill_missing(unflatten(flat + (variance / flat.size) ** 0.5 * noise), exact), info
 
-    return learner._replace(gradient=gradient)
+    def follow(compare: Any, params: PyTree, x: Any, targets: Any, share: Any = None, key: Any = None) -> Any:
+        exact = learner.follow(compare, params, x, targets, share, key)
+        return exact if key is None else add_noise(key, *exact)
+
+    return learner._replace(
+        gradient=lambda key, *data, **term: add_noise(key, *learner.gradient(key, *data, **term)), follow=follow
+    )

@@ -24,6 +24,7 @@ from ddjax.types import Device, PyTree
 
 _LINEAR = ("linear", "logistic", "least_squares")
 _LARGEST_HESSIANS, _MOST_PARAMETERS = 2**27, 1000  # entries of all devices' Hessians, and rows of each
+_STEEP = 1e4  # smoothness that suggests a table with columns of very different scales
 CONSTANTS = {
     "smoothness": "L",
     "strong_convexity": "μ",
@@ -152,6 +153,8 @@ def describe_objective(experiment: Experiment, study: StudySettings) -> list[str
     else:
         local = "; L and μ are those at θ*" * (_find_model(experiment) == CONVEX_LOSS)
         lines.append(f"constants  {', '.join(numbers)} (seed {settings.seed}{local})")
+    if solved.constants.get("smoothness", 0) > _STEEP and experiment.facts["columns"] and not settings.standardize:
+        lines.append("note       L is large, because the data are not scaled; --standardize=columns scales them")
     if np.ptp(counts) and not study.weigh_by_examples:
         lines.append("note       devices differ in size; for the objective of FedAvg, give --weigh_by_examples")
     return lines

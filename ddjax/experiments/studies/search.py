@@ -74,7 +74,8 @@ def describe_search(best: float, scores: Scores) -> str:
     """Say why the result of a search needs attention; the text is empty if it needs none."""
     rates = sorted(scores)
     if math.isinf(scores[best][0]):
-        return f"no step size from {rates[0]:.3g} to {rates[-1]:.3g} reaches the target"
+        end = "all diverge" if math.isinf(error := scores[best][1]) else f"the best ends with an error of {error:.2g}"
+        return f"no step size from {rates[0]:.3g} to {rates[-1]:.3g} reaches the target; {end}"
     for edge, rate in (("lower", rates[0]), ("upper", rates[-1])):
         if scores[rate][0] == scores[best][0] > 0:
             return f"the best step size lies at the {edge} edge of the search"
