@@ -13,6 +13,7 @@ from ddjax.backend import sharding
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.factory import OPTIONAL
 from ddjax.experiments.options.fields import GivenSettings, Role, Sweep, setting_fields
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.recommended import apply_recommended
@@ -65,6 +66,8 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
 
     def run(problem: Problem, key: jax.Array, **hyperparameters: Any) -> dict[str, jax.Array]:
         for name, value in hyperparameters.items():
+            if name in OPTIONAL and name not in simulation.hyperparameters:
+                raise InputError(f"to vary {name}, give it a positive value in make_run_function")
             if name not in names:
                 raise InputError(f"{name} is not a hyperparameter of this run, which has {', '.join(names) or 'none'}")
             if isinstance(value, list | tuple) or jnp.ndim(value):

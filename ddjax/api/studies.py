@@ -54,4 +54,4 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
         curves, summary, _ = execute_study(request, path, _Reporter(verbose, "ddjax.convergence"))
         if folder:
             write_study(path, curves, summary, request.take(StudySettings))
-        return Study(curves)
+        return Study(curves, request.take(StudySettings))

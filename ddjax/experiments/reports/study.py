@@ -44,7 +44,7 @@ class Study:
     An *error* is `suboptimality`, `distance_to_optimum`, `gradient_norm_sq` or `consensus_error`. A *cost* is `rounds`,
     `gradient_evaluations` (on private minibatches, over all devices), `bytes` (sent by all devices and the server,
     including the reference set) or `seconds` (simulated, with the setting `clock`). A method raises `InputError` for an
-    error or a cost that the study has not measured.
+    error or a cost that the study has not measured. By default, the methods use the study's `error` and `cost`.
 
     Attributes:
       runs: one row per run, with the varied settings, the `step_size` and the constants of the objective. With a
@@ -52,7 +52,8 @@ class Study:
       curves: one row per run and measured round, with the varied settings, all errors and all costs.
     """
 
-    def __init__(self, curves: Sequence[Curve]):
+    def __init__(self, curves: Sequence[Curve], settings: StudySettings):
+        self._settings = settings
         values = [cell.values for curve in curves for cell in curve.cells]
         varied = [name for name in LISTED if len({run.get(name) for run in values} - {None}) > 1]
         self._varied = ["algorithm", *(name for name in varied if name not in ("algorithm", "seed"))]
@@ -99,11 +100,12 @@ class Study:
             raise InputError("this study has no simulated time; set clock")
         return f"{cost}_to_target" if to_target else "round" if cost == "rounds" else cost
 
-    def table(self, cost: str = "rounds") -> pd.DataFrame:
+    def table(self, cost: str = "") -> pd.DataFrame:
         """Return the cost of reaching the target as texts: the mean over seeds ± half of its 95 % interval.
 
         If a seed has missed the target, the entry says so. † marks a best step size at the edge of its search.
         """
+        cost = cost or self._settings.cost
         column = self._check_cost(cost)
         entries: dict[str, dict[str, str]] = {}
         for (label, head), runs in self.runs.groupby([*self._split_columns(self.runs)], sort=False):
@@ -115,15 +117,21 @@ class Study:
             entries.setdefault(label_title(label), {})[head or COSTS[cost]] = text + mark
         return pd.DataFrame([*entries.values()], [*entries]).fillna("–")
 
-    def latex(self, cost: str = "rounds") -> str:
+    def _describe_table(self, cost: str) -> str:
+        return f"{COSTS[cost]} to a {_ERRORS[self._settings.error]} of {self._settings.target_error:g}"
+
+    def latex(self, cost: str = "") -> str:
         """Return `table` as LaTeX, for the package booktabs."""
         table = self.table(cost)
         rows = [[label, *((text, math.nan) for text in row)] for label, row in table.iterrows()]
-        return Table(["algorithm", *table.columns], rows).latex()
+        return (
+            f"% {self._describe_table(cost or self._settings.cost)}\n"
+            + Table(["algorithm", *table.columns], rows).latex()
+        )
 
     def _list_scalings(self, against: str, cost: str) -> Iterator[tuple[str, np.ndarray, np.ndarray]]:
         """Yield each curve's label, conditions `[C]` and costs `[S, C]`, where all `S` seeds reached the target."""
-        column, settings = self._check_cost(cost), self._find_settings(against)
+        column, settings = self._check_cost(cost or self._settings.cost), self._find_settings(against)
         if not settings or against not in self.runs:
             return
         for label, runs in self.runs.groupby(self._label_rows(self.runs, settings), sort=False):
@@ -134,7 +142,7 @@ class Study:
             if len(usable) > 1 and np.ptp(np.log(x.mean(0)[usable])) > 1e-3:
                 yield label, x.mean(0)[usable], y[:, usable]
 
-    def exponents(self, cost: str = "rounds") -> pd.DataFrame:
+    def exponents(self, cost: str = "") -> pd.DataFrame:
         """Fit `cost ∝ x^exponent` for each curve and each varied condition `x` (see `scaling_figure`).
 
         The exponent is the mean of one fit per seed, and `half_interval` is half of its 95 % interval. The fit covers
@@ -147,12 +155,13 @@ class Study:
         ]
         return pd.DataFrame(rows, columns=["curve", "against", "exponent", "half_interval", "first", "last"])
 
-    def scaling_figure(self, against: str = "devices", cost: str = "rounds", width: str | float = "column") -> Figure:
+    def scaling_figure(self, against: str = "devices", cost: str = "", width: str | float = "column") -> Figure:
         """Plot the cost of reaching the target, with 95 % intervals and the fitted exponents.
 
         `against` is `devices`, `spectral_gap`, `heterogeneity` or `gradient_noise`. `width` is `column`, `page` or a
         number of inches.
         """
+        cost = cost or self._settings.cost
         if against not in _CONDITIONS:
             raise unknown_name_error("condition", against, _CONDITIONS)
         if not (curves := [*self._list_scalings(against, cost)]):
@@ -164,8 +173,9 @@ class Study:
         panel = Panel("", (_CONDITIONS[against][0], f"{COSTS[cost]} to the target"), lines, "", "xy", ticks)
         return draw_figure({"": (panel, names)}, _choose_looks(names), width)
 
-    def figure(self, error: str = "suboptimality", cost: str = "rounds", width: str | float = "page") -> Figure:
+    def figure(self, error: str = "", cost: str = "", width: str | float = "page") -> Figure:
         """Plot an error against a cost, as geometric means over seeds; `width` is as in `scaling_figure`."""
+        error, cost = error or self._settings.error, cost or self._settings.cost
         if error not in _ERRORS:
             raise unknown_name_error("error", error, _ERRORS)
         x, (labels, heads) = self._check_cost(cost, to_target=False), self._split_columns(self.curves)
@@ -179,23 +189,22 @@ class Study:
                 panel.lines.append(Line(names.index(label), means[x].to_numpy(), means[error].to_numpy(), no_band))
         if not panels:
             raise InputError(f"no run of this study has a positive {error}; it may need a known optimum")
-        return draw_figure(panels, _choose_looks(names), width)
+        figure = draw_figure(panels, _choose_looks(names), width)
+        for axis in figure.axes if self._settings.target_error and error == self._settings.error else ():
+            axis.axhline(self._settings.target_error, color="#888888", linewidth=0.8)
+        return figure
 
     def __repr__(self) -> str:
-        return self.summarize()
-
-    def summarize(self, cost: str = "rounds") -> str:
-        """Return the table, the exponents and the notes as text; without a target, return the final errors."""
         if "rounds_to_target" not in self.runs:
             last = self.curves.groupby([self._label_rows(self.curves, []), "seed"]).tail(1)
             means = last.groupby(self._label_rows(last, []), sort=False)[[*_ERRORS]].agg(lambda x: x.to_numpy().mean())
             return f"errors after the last round:\n{means.to_string(float_format='{:.3g}'.format, na_rep='–')}"
-        lines = [f"{COSTS[cost]} to the target:", self.table(cost).to_string()]
+        lines = [f"{self._describe_table(self._settings.cost)}:", self.table().to_string()]
         lines += [
             f"{label_title(fit.curve)}: the exponent against {_CONDITIONS[fit.against][0]} "
             + f"from {fit.first:.4g} to {fit.last:.4g} "
             + f"is {fit.exponent:z.2f} ± {fit.half_interval:.2f}".removesuffix(" ± nan")
-            for fit in self.exponents(cost).itertuples()
+            for fit in self.exponents().itertuples()
         ]
         notes = zip(self._label_rows(self.runs, []), self.runs["note"], strict=True)
         return "\n".join([*lines, *{label: f"note: {label}: {note}" for label, note in notes if note}.values()])
@@ -211,7 +220,7 @@ def _choose_looks(names: Sequence[str]) -> dict[str, int]:
 
 def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], settings: StudySettings) -> None:
     """Write the figures and the page of a study: its costs to the target if it has one, and otherwise its rates."""
-    study, error, cost = Study(curves), settings.error, settings.cost
+    study, error, cost = Study(curves, settings), settings.error, settings.cost
     write_atomically(folder / "runs.csv", csv_text(study.runs))
     figures = {}
     for name in [error] if settings.target_error else _ERRORS if cost != "rounds" else ():
@@ -221,7 +230,8 @@ def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], 
         write_atomically(folder / "exponents.csv", csv_text(exponents := study.exponents(cost)))
         write_atomically(folder / "table.tex", study.latex(cost))
         figures |= {f"{cost}_vs_{x}": study.scaling_figure(x, cost) for x in exponents["against"].unique()}
-        quoted = textwrap.indent(f"{summary['command']}\n\n{study.summarize(cost)}", "    ")
+        runs = study.runs.drop(columns="note").dropna(axis=1, how="all").to_string(index=False, na_rep="–")
+        quoted = textwrap.indent(f"{summary['command']}\n\n{study}\n\n{runs}", "    ")
         images = "".join(f"\n![{name}]({name}.png)\n" for name in figures)
         write_atomically(folder / "summary.md", f"# Convergence study\n\n{quoted}\n{images}")
     else:

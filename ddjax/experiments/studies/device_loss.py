@@ -61,7 +61,9 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
     try:
         data = jax.tree.map(lambda *leaves: np.stack(leaves), *loss.data)
     except ValueError:
-        raise InputError("the data of all devices must have the same structure and shapes; pad them") from None
+        raise InputError(
+            "the data of all devices must have the same structure and shapes; pad them, with a mask"
+        ) from None
     start = jax.tree.map(lambda leaf: np.asarray(leaf, float), loss.start)
     flat = np.concatenate([leaf.ravel() for leaf in jax.tree.leaves(start)])
 

@@ -13,12 +13,16 @@ import pandas as pd
 
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text
+from ddjax.experiments.studies.device_loss import CONVEX_LOSS, LOSS
 from ddjax.experiments.studies.measure import Measured, measure_run, measured_rounds
 from ddjax.experiments.studies.objectives import describe_objective
+from ddjax.experiments.studies.search import choose_width
 from ddjax.experiments.studies.settings import StudySettings, is_tuned
 from ddjax.experiments.sweeps.cells import Outcome, Report
+from ddjax.experiments.sweeps.estimates import Estimate
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.simulation import Simulation
 
@@ -29,11 +33,23 @@ class StudyJob(NamedTuple):
     study: StudySettings
     runs_at_once: int
 
-    def describe(self, run: SweepRun, experiment: Experiment) -> list[str]:
-        """Check that the study can measure a run, and return the formula and the constants of its objective."""
+    def describe(self, run: SweepRun, experiment: Experiment, estimate: Estimate) -> Estimate:
+        """Check that the study can measure a run, and add the formula and the constants of its objective."""
         if is_tuned(run, self.study) and experiment.simulation._compiles_values:
             raise InputError("the algorithm branches on a hyperparameter, so it cannot be tuned; give --learning_rate")
-        return describe_objective(experiment, self.study)
+        uses_reference, is_loss = (
+            learns_from_reference(experiment.resolved.entry),
+            run.settings.models in (LOSS, CONVEX_LOSS),
+        )
+        return estimate._replace(
+            lines=[
+                line for line in estimate.lines if not is_loss and (uses_reference or not line.startswith("reference"))
+            ],
+            details=describe_objective(experiment, self.study),
+            memory=estimate.memory * choose_width(experiment, self.runs_at_once),
+            overhead=estimate.overhead + estimate.compiling,  # a job does not report its compilation separately
+            compiling=0.0,
+        )
 
     def execute(
         self, run: SweepRun, mesh: jax.sharding.Mesh, like: Simulation | None, report: Callable[[Report], None]

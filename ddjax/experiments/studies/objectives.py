@@ -155,6 +155,8 @@ def describe_objective(experiment: Experiment, study: StudySettings) -> list[str
         lines.append(f"constants  {', '.join(numbers)} (seed {settings.seed}{local})")
     if solved.constants.get("smoothness", 0) > _STEEP and experiment.facts["columns"] and not settings.standardize:
         lines.append("note       L is large, because the data are not scaled; --standardize=columns scales them")
+    if len(counts) < settings.devices:
+        lines.append("note       the examples are pooled, so the constants are those of a single device")
     if np.ptp(counts) and not study.weigh_by_examples:
         lines.append("note       devices differ in size; for the objective of FedAvg, give --weigh_by_examples")
     return lines

@@ -32,12 +32,13 @@ COSTS = {
     "seconds": "simulated seconds",
 }
 _HELP = {
-    "learning_rate": "Learning rate; 0 derives it from the problem's curvature and the graph's spectrum. This needs "
+    "learning_rate": "Learning rate; 0 tunes it for --target_error, or else derives it. Deriving needs "
     "linear models, squared loss, one sgd step of constant size on all data per round, uncompressed averaging and a "
-    "graph that does not change. With --target_error, 0 searches the best step size instead.",
-    "rounds": "Communication rounds; 0 runs until theory predicts that the distance to the fixed point has shrunk by "
+    "graph that does not change.",
+    "rounds": "Communication rounds; 0 means 10,000 with --target_error, and is otherwise derived. A run then lasts "
+    "until theory predicts that the distance to the fixed point has shrunk by "
     "a factor of 1e5 (1e10 in float64). This has the same requirements as --learning_rate=0, and needs a constant "
-    "consensus step size. With --target_error, 0 stands for 10,000.",
+    "consensus step size.",
     "evaluate_on": "With training, the default for algorithms with one model, the devices keep all examples. With "
     "test, examples are withheld for a test set and a reference set, as in ddjax train.",
 }

@@ -136,6 +136,9 @@ class Trials:
         """Yield the state of the first trial and its costs so far after each of the `rounds`."""
         simulation, reference = self._experiment.simulation, reference_bytes(self._experiment)
         gradients_per_step = 2 if self._experiment.resolved.settings.sam_radius else 1
+        gradients_per_step *= (
+            self._experiment.settings.devices // self._experiment.population.size
+        )  # if data are pooled
         messages, steps, last = None, 0, None
         for number, round in enumerate((0, *rounds)):
             self.advance(int(round))

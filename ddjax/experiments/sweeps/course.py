@@ -113,12 +113,9 @@ def group_programs(
         batches = divide_into_batches(group, estimate, runs_at_once, len(store.cells))
         width = max(batch.width for batch in batches)
         seconds = estimates.estimate_time_components(estimate.operations, 0, speed)[0] + estimate.overhead
-        if pool.job:  # which reports no compilation, and may train a batch of its own
-            programs.append(Program(batches, 16 * estimate.memory, seconds + estimate.compiling / len(batches)))
-        else:
-            programs.append(Program(batches, width * estimate.memory, width * seconds, estimate.compiling))
+        programs.append(Program(batches, width * estimate.memory, width * seconds, estimate.compiling))
         heading_key = settings.dataset, settings.epsilon > 0, *lines[:2]
-        if heading_key not in headings:  # printed once, not for each number of devices
+        if lines and heading_key not in headings:  # printed once, not for each number of devices
             headings.add(heading_key)
             heading = f"{settings.dataset}, with {format_count(settings.devices, 'device')}"
             reporter.say("\n".join([heading, *(f"  {line}" for line in lines)]))

@@ -260,7 +260,7 @@ def _differences_from_nearest(settings: dict[str, Any], runs: Sequence[SweepRun]
     """List up to three settings in which a run differs from the run in `runs` that is most like it."""
     differences = [
         [
-            f"{name}={value}, here {run.values.get(name)}"
+            "other code or data, " * (name == "include") + f"{name}={value}, here {run.values.get(name)}"
             for name, value in _identifying_flags(settings).items()
             if run.values.get(name) != value
         ]
