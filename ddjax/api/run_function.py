@@ -49,6 +49,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         function raises it for a hyperparameter that the run does not have.
 
     Examples:
+      >>> import jax
       >>> run = ddjax.make_run_function(algorithm="dsgd", models="linear", devices=4, rounds=20, eval_every=10)
       >>> metrics = jax.vmap(lambda rate: run(jax.random.key(0), learning_rate=rate))(jax.numpy.array([0.01, 0.1]))
       >>> metrics["accuracy_mean"].shape, metrics["bytes_sent_total"][0].tolist()

@@ -265,7 +265,7 @@ def test_mistakes_get_one_line(flags, message, tmp_path, capsys):
 @pytest.mark.parametrize(
     ("choices", "message"),
     [
-        ({"evaluate_on": "tests"}, "accepted: test, validation"),
+        ({"evaluate_on": "tests"}, "accepted: test, training, validation"),
         ({"evaluate_on": "validation"}, "needs validation examples; set validation_examples"),
         ({"validation_examples": 50}, "must be between 0 and 49"),
     ],

@@ -159,7 +159,8 @@ class Settings:
         "Normalization of the inputs: columns (each column is standardized separately), whole (one mean and standard "
         "deviation for all columns), pixels (from 0 for black to 1 for white) or none. The default is columns for "
         "tables, whole for integer pixels, and pixels for pretrained models. Other floating-point inputs are "
-        "normalized only if they are far from unit scale.",
+        "normalized only if they are far from unit scale. The models least_squares and logistic take pixels from 0 "
+        "to 1, and other inputs as they are.",
         role=Role.DATA,
     )
     partition: str = _data(

@@ -31,6 +31,7 @@ class DeviceLoss(NamedTuple):
       convex: whether you vouch that the loss is smooth and convex. Only then does a study compute the optimum.
 
     Examples:
+      >>> import numpy as np
       >>> loss = ddjax.DeviceLoss(lambda x, center: ((x - center) ** 2).sum(), list(np.eye(4)), np.zeros(4), True)
       >>> len(loss.data)
       4

@@ -27,6 +27,7 @@ from ddjax.experiments.studies.curves import (
 from ddjax.experiments.studies.derive import consensus_rule
 from ddjax.experiments.studies.laws import predict_slopes
 from ddjax.experiments.studies.objectives import extract_model, solve_objective, view_as_devices
+from ddjax.experiments.studies.optimum import Objective, compute_errors
 from ddjax.experiments.studies.search import choose_width, describe_search, search_step_size
 from ddjax.experiments.studies.settings import COSTS, StudySettings, is_tuned
 from ddjax.experiments.studies.trials import Trials
@@ -42,7 +43,6 @@ from ddjax.theory.convergence import (
     measure_local_training,
 )
 from ddjax.theory.examination import examine_devices
-from ddjax.theory.objective import Objective, compute_errors
 from ddjax.types import Problem
 
 # Rounds times input numbers, below which a run repeats its best trial in a full batch to save a compilation.

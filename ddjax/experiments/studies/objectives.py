@@ -15,11 +15,17 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.experiments.studies.device_loss import CONVEX_LOSS, LOSS
+from ddjax.experiments.studies.optimum import (
+    Objective,
+    find_extreme_curvatures,
+    find_optimum,
+    gather_objective,
+    query_devices,
+)
 from ddjax.experiments.studies.settings import StudySettings, has_one_model
 from ddjax.learning.optimizers import default_weight_decay
 from ddjax.models import MODELS
 from ddjax.stacked import replicate_tree
-from ddjax.theory.objective import Objective, find_extreme_curvatures, find_optimum, gather_objective, query_devices
 from ddjax.types import Device, PyTree
 
 _LINEAR = ("linear", "logistic", "least_squares")

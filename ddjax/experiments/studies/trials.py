@@ -15,12 +15,12 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.studies.device_loss import CONVEX_LOSS, LOSS
 from ddjax.experiments.studies.objectives import SolvedObjective, extract_model
+from ddjax.experiments.studies.optimum import compute_errors
 from ddjax.experiments.studies.settings import StudySettings
 from ddjax.simulation import Evaluation, accounting
 from ddjax.simulation.batch import Batch, stack_totals
 from ddjax.simulation.runner import adapt_pace, add_simulated_time
 from ddjax.simulation.simulation import Totals
-from ddjax.theory.objective import compute_errors
 from ddjax.types import Info, Learner, working_dtype
 
 _DIVERGED = 1e6  # factor by which the error must grow for a run to count as diverged

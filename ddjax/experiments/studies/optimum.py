@@ -1,4 +1,4 @@
-"""The objective of algorithms that learn one model, `F(θ) = Σ_n p_n f_n(θ)`, with its optimum and its constants."""
+"""Numerics of an objective `F(θ) = Σ_n p_n f_n(θ)`: the errors of a model, the optimum and the curvatures."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
