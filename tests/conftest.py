@@ -123,6 +123,7 @@ def sketched(monkeypatch):
 def _unhurried(monkeypatch):
     """However slow the machine is, a run or sweep adds no lines on its progress to those that tests expect."""
     monkeypatch.setattr("ddjax.cli.progress._SAY_EVERY", math.inf)
+    monkeypatch.setattr("ddjax.cli.sweep_progress._SAY_EVERY", math.inf)
 
 
 @pytest.fixture(autouse=True)

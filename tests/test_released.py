@@ -67,7 +67,7 @@ SAME_DEFAULT = {("learning_rate", "0.05"): "0.0"}
 def resolve(name):
     """The value that a program gets by a name; for a module that was a function, the function."""
     value, short = pkgutil.resolve_name(name), name.removeprefix("ddjax.")
-    if not (isinstance(value, types.ModuleType) and callable(value)):
+    if not (isinstance(value, types.ModuleType) and callable(value)) or short == "convergence":
         return value
     return names.FORMS[short][1](ddjax) if short in names.FORMS else resolve(f"ddjax.{names.NAMES[short]}")
 

@@ -137,7 +137,7 @@ class WaitDisplay:
 
 
 class Display:
-    """Live progress on stderr: one line that is redrawn in a terminal, otherwise a new line every ten seconds.
+    """Live progress on stderr: one line that is redrawn in a terminal, otherwise a new line every few seconds.
 
     Args:
       rounds: number of rounds of the whole run.

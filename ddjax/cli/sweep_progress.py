@@ -15,7 +15,7 @@ from ddjax.experiments.sweeps.reporter import SweepDisplay
 from ddjax.phrases import format_count
 
 _DRAW_EVERY = 1.0  # seconds between two refreshes of the progress bar in a terminal
-_SAY_EVERY = 7.0  # seconds between two lines if stderr is not a terminal and no run ends
+_SAY_EVERY = 6.0  # seconds between two lines if stderr is not a terminal and no run ends
 
 
 @dataclasses.dataclass
@@ -165,6 +165,7 @@ class Display(SweepDisplay):
         self._said, self._lines = self._start, self._bar.disable
 
     def __enter__(self) -> "Display":
+        self._said -= _SAY_EVERY  # the wait before this display may have been silent, too
         self._thread.start()
         return self
 

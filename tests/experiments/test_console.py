@@ -21,7 +21,7 @@ from ddjax.cli import sweep_progress, train
 from ddjax.cli.console import print_wall_time
 from ddjax.cli.progress import Display as Bar
 from ddjax.cli.progress import Pace, WaitDisplay
-from ddjax.cli.sweep_progress import Display
+from ddjax.cli.sweep_progress import _SAY_EVERY, Display
 from ddjax.cli.sweep_progress import Pace as Left
 from ddjax.experiments import Settings, build
 from ddjax.experiments.descriptions.messages import compare_with_model_size, message_lines
@@ -444,7 +444,8 @@ def test_cells_that_did_not_run_to_their_end_measure_nothing():
     assert pace.seconds_left(0.01) is None
 
 
-def test_a_sweep_says_how_long_it_takes_before_a_cell_has_ended(capsys):
+def test_a_sweep_says_how_long_it_takes_before_a_cell_has_ended(capsys, monkeypatch):
+    monkeypatch.setattr(sweep_progress, "_SAY_EVERY", _SAY_EVERY)
     time = Time()
     first, second = plan.plan_runs({"rounds": "10,20"}, {}, plan.SweepSettings())
     display = Display(3, 1, {first.name: 1.0, second.name: 1.0}, " for the trials", time)
