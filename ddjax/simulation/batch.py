@@ -110,11 +110,13 @@ def _compile_batch(
             added = added._replace(watch=observe(round + 1, state, added.watch, inputs[1]))
         return state, *jax.tree.map(partial(jnp.where, totals.failed.any()), (totals, end), (added, round + 1))
 
+    step_runs: Callable[..., tuple] = jax.vmap(step_run, (None, 0, 0, 0, (axes, None)))
+
     def advance(states: Any, totals: Totals, start: jax.Array, until: jax.Array, inputs: tuple) -> tuple:
         initial: tuple = start, states, totals, jnp.full(len(totals.failed), start)
         return jax.lax.while_loop(
             lambda carry: (carry[0] < until) & ~carry[2].failed.any(1).all(),
-            lambda carry: (carry[0] + 1, *jax.vmap(step_run, (None, 0, 0, 0, (axes, None)))(*carry, inputs)),
+            lambda carry: (carry[0] + 1, *step_runs(*carry, inputs)),
             initial,
         )[1:]
 
