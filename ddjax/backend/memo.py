@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 import jax
+import numpy as np
 
 T = TypeVar("T")
 _ENTRIES = 256  # results that are kept at most, because they also hold objects whose size is unknown
@@ -43,7 +44,9 @@ class Memo:
                 self._entries.move_to_end(key)
                 return self._entries[key][0]
         value = compute()
-        size = sum(getattr(leaf, "nbytes", 0) for leaf in jax.tree.leaves(value))
+        held = [part.value for part in jax.tree.leaves(key) if isinstance(part, Identity)]
+        arrays = {id(leaf): leaf for leaf in jax.tree.leaves((value, held)) if isinstance(leaf, np.ndarray | jax.Array)}
+        size = sum(array.nbytes for array in arrays.values())
         with self._lock:
             if key in self._entries:  # another thread was faster
                 return self._entries[key][0]

@@ -13,7 +13,7 @@ from commands import sweep as call
 from variations import base_settings, distinct_algorithms, find_difference, sample
 
 import ddjax
-from ddjax.backend.memo import Memo, share_results
+from ddjax.backend.memo import Identity, Memo, share_results
 from ddjax.cli.sweep_progress import Pace
 from ddjax.data import sharing
 from ddjax.experiments import build
@@ -124,6 +124,12 @@ def test_a_dataset_whose_test_set_is_drawn_is_not_shared_between_seeds():
         shared = [sharing.load_shared_dataset("digits", ddjax.data.ReadOptions(seed)) for seed in (0, 1, 0)]
     assert shared[0] is shared[2]
     np.testing.assert_array_equal(shared[1].y_test, ddjax.load_dataset("digits", seed=1).y_test)
+
+
+def test_a_key_does_not_keep_a_dataset_alive_that_exceeds_the_limit():
+    memo, key = Memo(25), ("digest", Identity(np.zeros(30, np.uint8)))
+    assert memo.recall(key, lambda: "small") == "small"
+    assert key not in memo
 
 
 def test_a_memo_forgets_what_was_used_longest_ago():
