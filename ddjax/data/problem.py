@@ -320,7 +320,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     notes = [*collect_notes(dataset, problem, rows, x_scaling, options.evaluate_on, copied), *file_notes, *lost_notes]
     if path and dataset.rows is None and any("drawn for testing" in note for note in dataset.notes):
         notes.append(f"the indices in {path} count the training examples that this draw leaves, not rows of the data")
-    if options.extra_test is not None and options.evaluate_on == "test":
+    if options.extra_test is not None and options.evaluate_on != "validation":
         if options.feature_shift:
             raise InputError("an extra test set is taken as it is; leave out --feature_shift")
         x_extra, y_extra, extra_notes = read_extra_test(options.extra_test, metadata, options.reading)

@@ -170,3 +170,9 @@ def test_the_name_still_has_the_members_of_the_released_module():
         from ddjax.convergence import of_averaging
     assert of_averaging is ddjax.theory.convergence.measure_averaging
     assert callable(ddjax.convergence)
+
+
+def test_evaluating_on_training_data_withholds_nothing_and_keeps_an_extra_test_set():
+    x, y = np.random.default_rng(0).normal(size=(60, 3)), np.arange(60) % 2
+    problem = ddjax.make_problem((x, y), RING, evaluate_on="training", extra_test=(x[:7], y[:7]))
+    assert (problem.private_counts.sum(), len(problem.extra_test[0])) == (60, 7)
