@@ -40,9 +40,8 @@ def read_libsvm(path: str, seed: int, task: str = "") -> Dataset:
 
 
 def _build_dataset(options: ReadOptions, path: str) -> Dataset:
-    options = options._replace(
-        partition="", owner_key="", unlabeled=False, new=False
-    )  # stored runs were read without these
+    # Stored runs were read without these options.
+    options = options._replace(partition="", owner_key="", unlabeled=False, new=False)
     return assemble_dataset(_open_libsvm(options, path), options)
 
 

@@ -37,10 +37,8 @@ class StudyJob(NamedTuple):
         """Check that the study can measure a run, and add the formula and the constants of its objective."""
         if is_tuned(run, self.study) and experiment.simulation._compiles_values:
             raise InputError("the algorithm branches on a hyperparameter, so it cannot be tuned; give --learning_rate")
-        uses_reference, is_loss = (
-            learns_from_reference(experiment.resolved.entry),
-            run.settings.models in (LOSS, CONVEX_LOSS),
-        )
+        uses_reference = learns_from_reference(experiment.resolved.entry)
+        is_loss = run.settings.models in (LOSS, CONVEX_LOSS)
         return estimate._replace(
             lines=[
                 line for line in estimate.lines if not is_loss and (uses_reference or not line.startswith("reference"))

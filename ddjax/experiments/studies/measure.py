@@ -147,8 +147,8 @@ def measure_run(
             not (settings.batch_size or settings.builtin("gradient_noise"))
             and settings.learning_rate_schedule == "constant"
         )
-        for hasty in (True, False) if settles else (False,):
-            rate, scores = search_step_size(start, bounds, settings.rounds, width, hasty)
+        for stops_early in (True, False) if settles else (False,):
+            rate, scores = search_step_size(start, bounds, settings.rounds, width, stops_early)
             state, (costs, errors, *recorded), since = record(rate)
             if since == scores[rate][0]:
                 break

@@ -105,11 +105,8 @@ def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> t
     Raises:
       InputError: a setting or the folder is unsuitable, or all runs have failed.
     """
-    study, sweep, runs = (
-        request.take(StudySettings),
-        request.take(plan.SweepSettings),
-        plan_study(request, reporter.warn),
-    )
+    study, sweep = request.take(StudySettings), request.take(plan.SweepSettings)
+    runs = plan_study(request, reporter.warn)
     plan.check_scheduler(sweep, request.values["host_devices"])
     if folder.is_dir() and any(folder.glob("[!.]*")) and not (folder / "sweep.json").exists():
         raise InputError(f"output_dir {str(folder)!r} is not empty, and holds no study to continue; name a new folder")

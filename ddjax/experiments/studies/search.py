@@ -26,7 +26,7 @@ def choose_width(experiment: Experiment, requested: int) -> int:
 
 
 def search_step_size(
-    start: Callable[[Sequence[float]], Trials], bounds: tuple[float, float], rounds: int, width: int, hasty: bool
+    start: Callable[[Sequence[float]], Trials], bounds: tuple[float, float], rounds: int, width: int, stops_early: bool
 ) -> tuple[float, Scores]:
     """Try a geometric grid of step sizes, and then finer grids between the neighbours of the best one.
 
@@ -37,8 +37,8 @@ def search_step_size(
       bounds: smallest and largest step size.
       rounds: number of rounds of a run.
       width: number of trials at a time.
-      hasty: whether trials end soon after one has reached the target, or all have come to rest above it. The caller
-        must then verify that the error of the best stays below the target.
+      stops_early: whether trials end soon after one has reached the target, or all have come to rest above it. The
+        caller must then verify that the error of the best stays below the target.
 
     Returns:
       The best step size, and the scores of all.
@@ -49,7 +49,7 @@ def search_step_size(
     while True:
         for rates in np.resize(grid, (math.ceil(len(grid) / width), width)).tolist():
             record = min((since for since, _ in scores.values()), default=math.inf)
-            scores |= zip(rates, _race(start(rates), rounds, record, hasty), strict=True)
+            scores |= zip(rates, _score_trials(start(rates), rounds, record, stops_early), strict=True)
         # Among equally fast step sizes, the smallest is the safest.
         best = min(sorted(scores), key=lambda rate: (scores[rate][0], math.isinf(scores[rate][0]) and scores[rate][1]))
         if ratio <= _RESOLUTION or math.isinf(scores[best][1]):
@@ -58,14 +58,14 @@ def search_step_size(
         grid = np.array([rate for rate in best * ratio ** np.array([2, 1, -1, -2]) if bounds[0] < rate < bounds[1]])
 
 
-def _race(trials: Trials, rounds: int, record: float, hasty: bool) -> list[tuple[float, float]]:
+def _score_trials(trials: Trials, rounds: int, record: float, stops_early: bool) -> list[tuple[float, float]]:
     """Train until the last round, or until no trial can equal the `record` of earlier trials; return the scores."""
     while trials.round < rounds:
         _, before = np.transpose(trials.read_scores())
         trials.advance(min(rounds, trials.round + 10 + trials.round // 20))
         since, errors = np.transpose(trials.read_scores())
         at_rest = trials.round > 100 and np.allclose(errors, before, rtol=1e-6, atol=0)
-        if min(trials.round, *since) > record or (hasty and (at_rest or trials.round > 1.1 * since.min() + 20)):
+        if min(trials.round, *since) > record or (stops_early and (at_rest or trials.round > 1.1 * since.min() + 20)):
             break
     return trials.read_scores()
 
