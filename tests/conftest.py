@@ -71,6 +71,12 @@ def pytest_sessionfinish():
         _PASSED.write_text("\n".join(_passed))
 
 
+@pytest.fixture(autouse=True)
+def _own_record(monkeypatch):
+    """A pytest that a test starts must neither leave out the passed tests nor overwrite their list."""
+    monkeypatch.delenv("DDJAX_PASSED_TESTS", raising=False)
+
+
 @pytest.fixture
 def optimized():
     """For long training tests; other tests do not optimize their programs, which compile in two thirds of the time."""
