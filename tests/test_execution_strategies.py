@@ -1,11 +1,14 @@
 """Forms of execution: rules that follow from shapes and from the abilities of a chip."""
 
+import re
+
 import jax
 import jax.numpy as jnp
 import pytest
 from jax import lax
 
 from ddjax.backend import strategies
+from ddjax.experiments import build
 
 MLP = 101_770  # parameters
 
@@ -76,3 +79,11 @@ def test_jax_multiplies_in_the_precision_that_is_named(platform, precision, bits
         assert algorithm.accumulation_type == jnp.float32
     else:
         assert set(algorithm) == {{24: lax.Precision.HIGHEST, 11: lax.Precision.HIGH, 8: lax.Precision.DEFAULT}[bits]}
+
+
+def test_a_chunk_does_not_copy_the_optimizer_states_of_all_devices(optimized):
+    settings = {"algorithm": "local", "dataset": "synthetic_classification", "models": "linear", "optimizer": "adam"}
+    program = build(**settings, devices=48, device_chunk=4).simulation.lower().compile().as_text()
+    loops, stacked = program.partition("\nENTRY")[0], r"f32\[48,(10,60|60,10)\]\S* "
+    assert re.search(stacked + "dynamic-update-slice", loops)
+    assert not re.search(stacked + "copy", loops)

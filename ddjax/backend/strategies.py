@@ -149,6 +149,7 @@ def is_tracing_for(purpose: Literal["evaluation", "differentiation"]) -> bool:
     return _PURPOSE.get() == purpose
 
 
+_FEW_DEVICES = 32  # up to this number, XLA's default analysis of copies is kept
 _LONG_PROGRAM = 3000  # a program with more primitive operations counts as long
 # Operations that go into CUDA graphs: those that XLA puts there by default, plus loops and conditionals.
 _GRAPHED = "FUSION,CUBLAS,CUBLASLT,CUDNN,CUSTOM_CALL,COLLECTIVES,DYNAMIC_SLICE_FUSION,CONDITIONAL,WHILE"
@@ -165,17 +166,20 @@ def loop_in_cuda_graph(enabled: bool) -> Iterator[None]:
         _LOOP_IN_GRAPH.reset(token)
 
 
-def loop_compiler_options(platform: str, operations: int) -> dict[str, str]:
+def loop_compiler_options(platform: str, operations: int, devices: int = 1) -> dict[str, Any]:
     """Return compiler options for the loop over rounds, given the number of primitive operations in one round.
 
     On a CPU, a program with many operations is compiled at LLVM's optimization level 1. It then compiles faster and
-    runs no slower, because most of its time goes into matrix multiplications.
+    runs no slower, because most of its time goes into matrix multiplications. With many `devices`, XLA is also told to
+    search more thoroughly for needless copies. Otherwise, each chunk of devices copies the optimizer states of all
+    devices, and the time of a round grows with the square of their number.
 
     On a GPU, XLA's defaults apply, so the host waits for the loop condition in each round. `loop_in_cuda_graph` avoids
     this wait, but loops in CUDA graphs have crashed processes (openxla/xla 35760 and 46952).
     """
-    if platform == "cpu" and operations > _LONG_PROGRAM:
-        return {"xla_backend_optimization_level": "1"}
+    if platform == "cpu":
+        level = {"xla_backend_optimization_level": "1"} if operations > _LONG_PROGRAM else {}
+        return level | ({"xla_cpu_copy_insertion_use_region_analysis": True} if devices > _FEW_DEVICES else {})
     if platform != "gpu" or not _LOOP_IN_GRAPH.get():
         return {}
     return {"xla_gpu_enable_command_buffer": _GRAPHED, "xla_gpu_graph_min_graph_size": "1"}

@@ -97,7 +97,9 @@ def _compressed_all_reduce(
         message = compress_messages(compressor, keys[place], branch)
 
         def forward(leaf: jax.Array, branch: jax.Array, message: jax.Array) -> jax.Array:
-            return leaf.at[place].set((branch - message)[0]).at[paths.parents[place]].add(message[0])
+            # With two separate updates, XLA copies the sums of all devices in every turn.
+            pair = jnp.stack([place, paths.parents[place]])
+            return leaf.at[pair].set(jnp.concatenate([branch - message, leaf[pair[1]] + message]))
 
         return jax.tree.map(forward, sums, branch, message)
 

@@ -125,7 +125,7 @@ def _compile_batch(
     quick = strategies.quick_compiler_options(platform, operations)
     compiled = partial(Program, mesh=mesh, out_shardings=sharding.replicated_sharding(mesh), compiler_options=quick)
     return _Programs(
-        compiled(advance, donate_argnums=(0,), compiler_options=quick or simulation._loop_options),
+        compiled(advance, donate_argnums=(0,), compiler_options=simulation._loop_options | quick),
         compiled(lambda states: jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)),
         compiled(lambda states, run: jax.tree.map(operator.itemgetter(run), states), out_shardings=simulation.layout),
     )

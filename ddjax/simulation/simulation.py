@@ -259,7 +259,8 @@ class Simulation:
         platform, operations = sharding.mesh_platform(self.mesh), operation_count(traced.jaxpr.jaxpr)
         once = strategies.one_shot_compiler_options(platform)
         quick = strategies.quick_compiler_options(platform, operations)
-        self._step, self._loop_options = step, strategies.loop_compiler_options(platform, operations)
+        devices = traced.out_info[1].loss.size
+        self._step, self._loop_options = step, strategies.loop_compiler_options(platform, operations, devices)
         self._derived: dict[Any, Any] = {}  # programs that others build from these, such as those of a batch
         compiled = partial(Program, mesh=self.mesh)
         self._init = compiled(init, out_shardings=layout, compiler_options=once)

@@ -1,5 +1,7 @@
 """Exact averages over a tree or at a server: the mean, the messages counted by hand, and what compression keeps."""
 
+import re
+
 import jax
 import jax.numpy as jnp
 import networkx
@@ -78,3 +80,13 @@ def test_servers_compress_both_ways(system):
     assert list(some.down.values()) == list(whole.down.values())
     assert some.up == coded.up == coded.down
     assert sum(coded.up.values()) < sum(whole.up.values()) / 2
+
+
+def test_a_compressed_message_does_not_copy_the_sums_of_all_devices(optimized):
+    """A copy in the loop over senders makes the time of a round quadratic in the number of devices."""
+    key, x, mixer = jax.random.key(0), jnp.zeros((24, 64, 10)), ddjax.tree(compressor("uint8"))
+    network = ddjax.build_topology("ring", 24).network.at_round(key, 0)
+    program = jax.jit(mixer.mix).lower(key, x, mixer.init(x, 2), network).compile().as_text()
+    loops = program.partition("\nENTRY")[0]
+    assert "f32[24,64,10]" in loops
+    assert not re.search(r"f32\[24,64,10\]\S* copy", loops)
