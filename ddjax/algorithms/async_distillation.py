@@ -168,5 +168,13 @@ ALGORITHMS.add(
         family="asynchronous",
         contents={"value": "estimates of {batch} {decisions}"},
         title="Asynchronous distillation",
+        # With the default loss, several local steps overshoot their targets. A higher temperature flattens the loss.
+        recommended={
+            "divergence": "kl",
+            "temperature": 2.0,
+            "distillation_weight": 8.0,
+            "consensus_step_size": 1.0,
+            "reference_batch_size": 128,
+        },
     )
 )

@@ -107,7 +107,8 @@ class AlgorithmEntry(ConfiguredEntry):
       title: name of the algorithm in papers, such as `FedAvg`, for tables and figures; by default, `name`.
       recommended: mapping from the names of settings to the values that the algorithm's authors recommend. The flag
         `--recommended` applies these values. Built-in entries have those of the paper's main experiment, without what
-        depends on the task: the batch size, and the learning rate of plain SGD.
+        depends on the task: the batch size, and the learning rate of plain SGD. As in `defaults`, a value may be a
+        function of the settings.
       warnings: functions `(Experiment) → str`, each of which says why the run's settings handicap the algorithm, or
         returns an empty string.
     """

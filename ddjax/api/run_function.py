@@ -14,9 +14,9 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.construction.factory import OPTIONAL
+from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.options.fields import GivenSettings, Role, Sweep, setting_fields
 from ddjax.experiments.options.measurements import enabled_measurements
-from ddjax.experiments.options.recommended import apply_recommended
 from ddjax.experiments.options.resolution import drop_unused_settings, unused_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.simulation.pure import compute_run_metrics

@@ -17,11 +17,11 @@ from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, 
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
 from ddjax.experiments.construction.experiment import build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
+from ddjax.experiments.construction.recommended import apply_recommended, list_recommended
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
 from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.options.fields import GivenSettings
 from ddjax.experiments.options.objects import bind_components
-from ddjax.experiments.options.recommended import apply_recommended, list_recommended
 from ddjax.experiments.options.resolution import (
     describe_replaced_zeros,
     drop_unused_settings,
@@ -181,7 +181,7 @@ def _train(
     if first_round > settings.rounds:
         raise InputError(f"cannot resume with --rounds={settings.rounds}: the checkpoint is of round {first_round}")
     lines = [*describe_experiment(experiment, request.present), f"  memory     {memory}"]
-    lines += [f"  note       {note}" for note in notes if note]
+    lines += [f"  note       {note}" for note in (*notes, suggest_variant(experiment)) if note]
     if len((selection := select_models(experiment)).devices) < selection.trained:
         lines.append(f"  models     the run keeps {selection}")
     if settings.resume:

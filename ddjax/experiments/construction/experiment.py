@@ -20,12 +20,12 @@ from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.construction.padding import pad_indices
 from ddjax.experiments.construction.profiles import load_profiles
+from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.fields import ADDED_SETTINGS, builtin_fields
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import bind_components
-from ddjax.experiments.options.recommended import apply_recommended
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.stored import find_revision

@@ -103,7 +103,7 @@ class Settings:
     recommended: bool = _run(
         False,
         "Whether the algorithm gets the local work, optimizer and weights of its authors' experiments, wherever you "
-        "give no value.",
+        "give no value. ddjax's own variants of distillation get settings that were chosen on validation data.",
         role=Role.OUTPUT,  # it is replaced by these values before a run is identified
         sweep=Sweep.WHOLE,
         kw_only=True,
@@ -385,8 +385,8 @@ class Settings:
     compressor: str = _mixing(
         "",
         "Compression of messages, by quantization or sparsification. K is the number of entries to keep or, if it is "
-        "below 1, their fraction. Default: none, except that --mixing=choco uses top_k:0.01 for parameters and "
-        "top_k:0.1 for soft decisions.",
+        "below 1, their fraction. Default: none, except that --mixing=choco uses top_k:0.01 for parameters, "
+        "top_k:0.1 for soft decisions, and sign for logits.",
         registry=COMPRESSORS,
     )
     parameter_compressor: str = _mixing(
@@ -398,8 +398,8 @@ class Settings:
     choco_step_size: float = _mixing(
         0.0,
         "γ: step size of CHOCO-Gossip, at most 1; with --consensus=gradient, it should be of the order of "
-        "--consensus_step_size. 0 means 0.04 for parameters and 0.4 for soft decisions, which suit the default "
-        "compressors.",
+        "--consensus_step_size. 0 means 0.04 for parameters, 0.4 for soft decisions and 1 for logits, which suit the "
+        "default compressors.",
         role=Role.HYPERPARAMETER,
         minimum=0,
         maximum=1,

@@ -12,15 +12,16 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.memo import Memo, share_results
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.factory import OPTIONAL
+from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, Role, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.objects import bind_components, object_digests
-from ddjax.experiments.options.recommended import apply_recommended
 from ddjax.experiments.options.resolution import (
     describe_setting_users,
     drop_unused_settings,
@@ -168,9 +169,11 @@ def plan_runs(
     matched: set[str] = set()
     candidates, applicable = [], []
     unmet: list[tuple[str, str, Any]] = []  # algorithm, setting and value
+    tasks = Memo(limit=0)  # keeps the task of each dataset, but no data
     for point in itertools.product(*axes):
         point_values = {name: LISTED[name].parse(text) for part in point for name, text in part.items()}
-        settings = apply_recommended(bind_components(Settings(**common, **point_values)), point_values)
+        with share_results(tasks):
+            settings = apply_recommended(bind_components(Settings(**common, **point_values)), point_values)
         settings = drop_unused_settings(settings, point_values)
         if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
             settings = dataclasses.replace(settings, **{name: LISTED[name].default for name in conditions})

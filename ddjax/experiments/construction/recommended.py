@@ -5,7 +5,10 @@ from collections.abc import Collection
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.memo import compute_once
+from ddjax.experiments.construction.inputs import load_device_dataset
 from ddjax.experiments.options.settings import Settings
+from ddjax.mixing.registry import FAULTS
 
 # If the user gives the setting on the left, these recommendations no longer apply.
 _DISPLACED = {
@@ -14,6 +17,8 @@ _DISPLACED = {
     "epsilon": ("local_epochs",),
     "optimizer": ("learning_rate", "weight_decay"),
     "learning_rate": ("optimizer",),
+    # A tree all-reduce would hide the effect of the graph, and does not support the other settings.
+    **dict.fromkeys(("topology", "mixing_weights", "link_rates", "liars", *FAULTS), ("mixing",)),
 }
 
 
@@ -22,8 +27,15 @@ def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, 
     if not settings.builtin("recommended"):
         return {}
     values = ALGORITHMS.parse(settings.algorithm).entry.recommended
+    if values.get("divergence") == "kl" and _is_regression(settings):  # these values are only for classification
+        return {}
     fixed = {*present, *(name for cause in present for name in _DISPLACED.get(cause, ()))}
-    return {name: value for name, value in values.items() if name not in fixed}
+    return {name: value(settings) if callable(value) else value for name, value in values.items() if name not in fixed}
+
+
+def _is_regression(settings: Settings) -> bool:
+    key = _is_regression, settings.dataset, settings.task, settings.target_column
+    return compute_once(key, lambda: load_device_dataset(settings).y_train.dtype.kind == "f")
 
 
 def apply_recommended(settings: Settings, present: Collection[str] | None = None) -> Settings:
