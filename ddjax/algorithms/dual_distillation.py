@@ -4,7 +4,7 @@ Dual variables remove the bias that local steps on non-IID data cause.
 """
 
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,9 +17,12 @@ from ddjax.algorithms.weaknesses import warn_of_convolutions
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population, round_keys
 from ddjax.learning.projection import (
+    LinearMaps,
+    add_input_noise,
     center_logits,
     class_weights,
     draw_mixtures,
+    is_linear_in_inputs,
     is_linear_in_parameters,
     measure_curvature,
     pull_back,
@@ -54,7 +57,7 @@ class State(NamedTuple):
         the consensus step.
       peak_rate: `[]` the largest learning rate so far.
       mixer: state of the mixer that averages the logits. It has no state per reference example, because the inputs are
-        new in each round.
+        new in each round. With `choco`, it is the `LinearMaps` from which neighbours predict each device's logits.
     """
 
     round: jax.Array
@@ -110,6 +113,13 @@ def dual_distillation(
     never below the initial curvature, and the projection step shrinks in proportion to the learning rate. There are
     then no dual variables, because the devices need not agree.
 
+    With the mixer `choco`, linear models send compressed differences instead of logits. A device and its neighbours
+    keep a linear map `h_n`, which predicts the device's logits on new inputs. The device sends `Q(f_n − h_n)`, where
+    `Q` is the compressor. The decoded logits `h_n + Q(f_n − h_n)` replace `f_n` in the formula for `d_n`, and a ridge
+    regression moves `h_n` toward them. In this mode, the mixtures get Gaussian noise from the shared key. Without
+    noise, `h_n` would lag far behind in directions in which the inputs hardly vary, and `μ_n` would diverge there. The
+    noise also lets a reference set of a few hundred examples span all inputs.
+
     Args:
       population: the devices; their architectures may differ.
       mixer: aggregation rule that takes the place of the weighted sum `Σ_m W[n, m] f_m`.
@@ -125,8 +135,8 @@ def dual_distillation(
 
     Raises:
       InputError: a name in `ablate` or the divergence is unknown, the devices have proxy models, or the mixer needs the
-        same quantity in every round, as `choco` and `push_sum` do. `Algorithm.check` raises this error for an
-        unsuitable graph or reference set.
+        same quantity in every round, as `push_sum` does. `Algorithm.check` raises this error for an unsuitable graph
+        or reference set, and for `choco` with models that are not linear.
 
     Examples:
       >>> algorithm = ddjax.dual_distillation(population, ddjax.weighted_average(), reference_batch_size=32)
@@ -142,11 +152,13 @@ def dual_distillation(
     match_logits = divergence == "squared_euclidean"
     if not match_logits:
         omitted.add("duals")
-    longest_step = _LONGEST_STEP if match_logits else 1.0
-    if "running" in mixer.needs:
+    sends_differences = mixer.name == "choco"
+    # A model cannot express all of a compression error, and Polyak's step would take that for a low curvature.
+    longest_step = _LONGEST_STEP if match_logits and not sends_differences else 1.0
+    if "running" in mixer.needs and not sends_differences:
         raise InputError(
             f"the mixer {mixer.name} needs a running value, but dual_distillation sends new logits in every round; "
-            "use average, tree, server or a robust aggregation rule"
+            "use average, choco, tree, server or a robust aggregation rule"
         )
     if any(group.learner.proxy for group in population.groups):
         raise InputError("dual_distillation does not work with proxies; use distillation")
@@ -160,6 +172,7 @@ def dual_distillation(
 
     def draw_inputs(key: jax.Array, problem: Problem) -> tuple[jax.Array, jax.Array]:
         x = (draw_reference if "mixup" in omitted else draw_mixtures)(key, problem, reference_batch_size)
+        x = add_input_noise(key, x) if sends_differences else x
         return x, jnp.eye(len(x)) if "whitening" in omitted else whitening_matrix(x)
 
     def init(key: jax.Array, problem: Problem) -> State:
@@ -168,9 +181,21 @@ def dual_distillation(
         for (learner, *_), (params, _) in zip(population.groups, devices, strict=True):
             duals.append(None if "duals" in omitted else jax.tree.map(jnp.zeros_like, learner.trained(params)))
             curvature.append(measure_curvature(learner, key, jax.tree.map(lambda leaf: leaf[0], params), *inputs))
-        mixer_state = mixer.init(jnp.zeros_like(message(problem)), 2)
+        mixer_state = mixer.init(jnp.zeros_like(message(problem)), 2).rest
+        if sends_differences:
+            size, _, outputs = message(problem).shape
+            mixer_state = LinearMaps(jnp.zeros((size, outputs, inputs[0][0].size)), jnp.zeros((size, 1, outputs)))
         zero = jnp.zeros((), working_dtype())
-        return State(jnp.zeros((), jnp.int32), devices, tuple(duals), jnp.stack(curvature), zero, mixer_state.rest)
+        return State(jnp.zeros((), jnp.int32), devices, tuple(duals), jnp.stack(curvature), zero, mixer_state)
+
+    def mix_logits(key: jax.Array, x: jax.Array, f: jax.Array, memory: PyTree, network: NetworkRound) -> tuple:
+        # The inputs are new in every round, so a mixer cannot keep a state for each of them.
+        if not sends_differences:
+            mixed, state, sent = mixer.mix(key, f, MixerState(mixer.init(f, 2).rows, memory), network)
+            return mixed, state.rest, sent
+        expected = memory.predict(x)
+        mixed, state, sent = mixer.mix(key, f, MixerState(expected), network)
+        return mixed, memory.fit_change(x, state.rows - expected), sent
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
         keys, groups = round_keys(key), population.members()
@@ -187,13 +212,14 @@ def dual_distillation(
                 for (group, _), stacked in zip(groups, devices, strict=True)
             ]
         )
-        # The inputs are new in every round, so a mixer has nothing to remember about rows.
-        mixed, mixer_state, sent = mixer.mix(keys.mix, f, MixerState(mixer.init(f, 2).rows, state.mixer), network)
+        mixed, mixer_state, sent = mix_logits(keys.mix, x, f, state.mixer, network)
 
         learner = population.groups[0].learner
         exact = keeps_mean and len(groups) == 1 and is_linear_in_parameters(learner, input_shapes(problem))
         symmetric = "linear" not in mixer.traits or _is_symmetric(network, population.size)
-        gain = jnp.where(symmetric, _exact_gain(problem, reference_batch_size) if exact else _LEAK, 0)
+        gain = jnp.where(
+            symmetric, _exact_gain(problem, reference_batch_size, sends_differences) if exact else _LEAK, 0
+        )
         rate, next_rate = (learning_rate(state.round + t) if callable(learning_rate) else 1.0 for t in (0, 1))
         decay = jnp.where(rate > 0, next_rate / rate, 1.0) * (1 if exact else 1 - _LEAK)
         peak_rate = jnp.maximum(state.peak_rate, rate).astype(state.peak_rate.dtype)
@@ -219,13 +245,20 @@ def dual_distillation(
 
         devices, duals = zip(*map(project_group, range(len(groups))), strict=True)
         distance = jnp.square(f - mixed).sum(-1).mean(-1)
-        new_state = State(state.round + 1, devices, duals, state.curvature, peak_rate, mixer_state.rest)
+        new_state = State(state.round + 1, devices, duals, state.curvature, peak_rate, mixer_state)
         return new_state, Info(phase.loss, distance * phase.steps, phase.steps, sent)
 
     def check(problem: Problem) -> None:
         population.check(problem)
         check_reference_batch(problem, "dual_distillation", reference_batch_size)
         check_mixing(mixer, problem.network)
+        if sends_differences and (
+            reference_batch_size < 2 or not _all_models(is_linear_in_inputs, population, problem)
+        ):
+            raise InputError(
+                "dual_distillation with --mixing=choco needs linear models and at least two reference examples per "
+                "round; use --mixing=average --compressor=uint8"
+            )
 
     def message_bytes(problem: Problem) -> Traffic:
         return mixer.message_bytes(message(problem), 2)
@@ -256,15 +289,23 @@ def _compute_logits(
     return carried, center_logits(learner, learner.training_outputs(params, x, key))
 
 
-def _exact_gain(problem: Problem, batch: int) -> float:
+def _exact_gain(problem: Problem, batch: int, sends_differences: bool) -> float:
     """Return the step size `γ` of the dual variables for models that are linear in their parameters.
 
     `batch` inputs span only a fraction of the reference set's input directions. Setting `γ` to this fraction is
-    unstable, so `γ` is a quarter of the estimated fraction.
+    unstable, so `γ` is a quarter of the estimated fraction. If the devices send differences, the decoded logits lag
+    behind the true ones, and `γ` must be smaller still.
     """
     size, *shape = problem.reference.shape
+    if sends_differences:
+        return 0.1 * batch / (batch + math.prod(shape))
     directions = size if jnp.issubdtype(problem.reference.dtype, jnp.integer) else min(size, math.prod(shape))
     return 0.25 * batch / (batch + directions)
+
+
+def _all_models(holds: Callable[..., bool], population: Population, problem: Problem) -> bool:
+    inputs = jax.ShapeDtypeStruct((2, *problem.reference.shape[1:]), problem.reference.dtype)
+    return all(holds(group.learner, inputs) for group in population.groups)
 
 
 def _is_symmetric(network: NetworkRound, devices: int) -> jax.Array:
@@ -278,11 +319,7 @@ def _is_symmetric(network: NetworkRound, devices: int) -> jax.Array:
 
 
 def _warn_of_adam(run: Any) -> str:
-    reference = run.problem.reference
-    inputs = jax.ShapeDtypeStruct((2, *reference.shape[1:]), reference.dtype)
-    if "adam" not in run.settings.optimizer or all(
-        is_linear_in_parameters(group.learner, inputs) for group in run.population.groups
-    ):
+    if "adam" not in run.settings.optimizer or _all_models(is_linear_in_parameters, run.population, run.problem):
         return ""
     return (
         "with Adam, dual_distillation trains models with hidden layers poorly; use --optimizer=sgd or "
@@ -304,6 +341,8 @@ ALGORITHMS.add(
         contents={"value": "{batch} {logits}"},
         measure=measure_averaging,
         title="Dual distillation",
+        # More devices hold more data, and need closer agreement to learn as much from it as D-SGD does.
+        recommended={"reference_batch_size": lambda settings: 128 if settings.devices > 32 else 64},
         warnings=(warn_of_convolutions("divergence"), _warn_of_adam),
     )
 )

@@ -1,5 +1,8 @@
 """Tools for fitting ONE device's model to target outputs, on shared inputs that are drawn from the reference set."""
 
+from collections.abc import Callable
+from typing import NamedTuple
+
 import jax
 import jax.numpy as jnp
 from jax.flatten_util import ravel_pytree
@@ -32,6 +35,14 @@ def draw_mixtures(key: jax.Array, problem: Problem, count: int) -> jax.Array:
     return mean + jnp.cos(angle) * (first - mean) + jnp.sin(angle) * (second - mean)
 
 
+def add_input_noise(key: jax.Array, x: jax.Array) -> jax.Array:
+    """Add Gaussian noise to the inputs `x` `[b, …]`, with half of the inputs' mean standard deviation.
+
+    Mixtures of `R` examples span at most `R` directions of the input space. With noise, they span all directions.
+    """
+    return x + 0.5 * x.var(0).mean() ** 0.5 * jax.random.normal(jax.random.fold_in(key, 2), x.shape, x.dtype)
+
+
 def whitening_matrix(x: jax.Array) -> jax.Array:
     """Return the inverse `[b, b]` of a Gram matrix of the inputs `x` `[b, …]`.
 
@@ -46,6 +57,31 @@ def whitening_matrix(x: jax.Array) -> jax.Array:
         linear = jnp.matmul(centered, centered.T, precision="highest")
         linear /= jnp.maximum(linear.diagonal().mean(), jnp.finfo(linear.dtype).tiny)
     return jax.scipy.linalg.solve(1 + linear + _RIDGE * identity, identity, assume_a="pos")
+
+
+class LinearMaps(NamedTuple):
+    """For each device, an affine function `A x + c` of the flattened inputs.
+
+    Attributes:
+      slopes: `A` `[N, K, D]`, for `K` outputs and `D` input features.
+      offsets: `c` `[N, 1, K]`.
+    """
+
+    slopes: jax.Array
+    offsets: jax.Array
+
+    def predict(self, x: jax.Array) -> jax.Array:
+        """Return the outputs `[N, b, K]` for the inputs `x` `[b, …]`."""
+        return jnp.einsum("nkd,bd->nbk", self.slopes, x.reshape(len(x), -1)) + self.offsets
+
+    def fit_change(self, x: jax.Array, change: jax.Array) -> "LinearMaps":
+        """Add the ridge regression of `change` `[N, b, K]` on `x` `[b, …]`, with the kernel of `whitening_matrix`."""
+        flat = x.reshape(len(x), -1)
+        centered = flat - flat.mean(0)
+        scale = jnp.maximum(jnp.square(centered).sum(1).mean(), jnp.finfo(x.dtype).tiny)
+        weights = jnp.einsum("ab,nbk->nka", whitening_matrix(x), change, precision="highest")
+        offsets = weights @ (1 - centered @ flat.mean(0) / scale)
+        return LinearMaps(self.slopes + weights @ (centered / scale), self.offsets + offsets[:, None])
 
 
 def center_logits(learner: Learner, outputs: jax.Array, weights: jax.Array | float = 1.0) -> jax.Array:
@@ -114,6 +150,20 @@ def is_linear_in_parameters(learner: Learner, x: jax.ShapeDtypeStruct) -> bool:
         params = jax.vmap(learner.init)(jax.random.split(jax.random.key(0), 2)).params
         return jax.vmap(jax.grad(lambda params: learner.outputs(params, x).sum()), out_axes=None)(params)
 
+    return _is_unbatched(gradients, x)
+
+
+def is_linear_in_inputs(learner: Learner, x: jax.ShapeDtypeStruct) -> bool:
+    """Return whether the model is an affine function of its inputs; the check only traces the model."""
+
+    def gradients(x: jax.Array) -> jax.Array:
+        params = learner.init(jax.random.key(0)).params
+        return jax.vmap(jax.grad(lambda x: learner.outputs(params, x).sum()), out_axes=None)(jnp.stack([x, x]))
+
+    return jnp.issubdtype(x.dtype, jnp.floating) and _is_unbatched(gradients, x)
+
+
+def _is_unbatched(gradients: Callable[[jax.Array], PyTree], x: jax.ShapeDtypeStruct) -> bool:
     try:
         jax.eval_shape(gradients, x)
     except ValueError:  # `vmap` refuses `out_axes=None` for a result that depends on the mapped argument

@@ -60,6 +60,7 @@ MIXERS.add(
         usual={
             "parameters": {"compressor": "top_k:0.01", "choco_step_size": 0.04},
             "soft_decisions": {"compressor": "top_k:0.1", "choco_step_size": 0.4},
+            "logits": {"compressor": "sign", "choco_step_size": 1.0},
         },
     )
 )

@@ -9,7 +9,7 @@ import optax
 import pytest
 from jax.flatten_util import ravel_pytree
 from scipy.special import softmax
-from sklearn.linear_model import LogisticRegression
+from sklearn.linear_model import LogisticRegression, Ridge
 from small import DEVICES, close, compressor, make_learners, matrix_of, normalized, rounds, small_problem
 
 import ddjax
@@ -17,7 +17,7 @@ from ddjax.data.synthetic import synthetic_regression
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
 from ddjax.learning import REGRESSION, round_keys
-from ddjax.learning.projection import draw_mixtures, is_linear_in_parameters
+from ddjax.learning.projection import LinearMaps, draw_mixtures, is_linear_in_parameters
 from ddjax.models import MODELS
 from ddjax.models.registry import ModelEntry
 from ddjax.theory import least_squares
@@ -126,6 +126,37 @@ def test_linear_devices_reach_the_logistic_regression_of_scikit_learn(float64):
     close(reached, np.broadcast_to(expected.coef_.T, reached.shape), 1e-7)
 
 
+@pytest.mark.parametrize("size", [4, 40], ids=["fewer reference examples than inputs", "many more"])
+def test_one_bit_per_logit_reaches_the_same_logistic_regression(size, float64):
+    problem = small_problem(partition="class_shares")
+    problem = problem._replace(reference=problem.x[:size])
+    population = make_learners(batch_size=0, optimizer=optax.chain(optax.add_decayed_weights(0.05), optax.sgd(0.2)))
+    algorithm = ddjax.dual_distillation(population, ddjax.choco(compressor("sign"), 1.0), reference_batch_size=size)
+    algorithm.check(problem)
+    reached = linear_coefficients(last_state(algorithm, problem, 60_000 // min(size, 15)).devices)
+    x, y, weights = pooled_examples(problem)
+    expected = LogisticRegression(C=1 / 0.05, fit_intercept=False, tol=1e-12, solver="newton-cg").fit(x, y, weights)
+    close(reached, np.broadcast_to(expected.coef_.T, reached.shape), 1e-7)
+    assert algorithm.message_bytes(problem).peer == {"difference": 8 + np.ceil(size * 3 / 8)}  # a scale, and the signs
+
+
+def test_a_linear_map_changes_by_a_ridge_regression():
+    rng = np.random.default_rng(0)
+    x, new, change = 2 + rng.normal(size=(6, 5)), rng.normal(size=(4, 5)), rng.normal(size=(6, 3))
+
+    def features(rows):
+        return np.c_[(rows - x.mean(0)) / x.var(0).sum() ** 0.5, np.ones(len(rows))]
+
+    expected = Ridge(0.3, fit_intercept=False).fit(features(x), change).predict(features(new))
+    maps = jax.jit(LinearMaps.fit_change)(LinearMaps(np.zeros((1, 3, 5)), np.ones((1, 1, 3))), x, change[None])
+    close(maps.predict(new)[0], 1 + expected, 1e-4)
+
+
+def test_only_linear_models_send_differences():
+    with pytest.raises(InputError, match="needs linear models"):
+        dual(make_learners(("linear", "mlp_4")), ddjax.choco(compressor("sign"), 1.0)).check(small_problem())
+
+
 SMALL = {"algorithm": "dual_distillation", "dataset": "synthetic_classification", "devices": 8, "rounds": 40}
 
 
@@ -196,7 +227,7 @@ def test_batch_norm_dropout_and_compression_resume_to_the_bit_and_predict(tmp_pa
     [
         (lambda population: dual(population, ablate="duals+mixtures"), "mixup"),
         (lambda population: dual(population, divergence="jensen_shannon"), "supports the divergences"),
-        (lambda population: dual(population, ddjax.choco(compressor("top_k:1"), 0.1)), "needs a running value"),
+        (lambda population: dual(population, ddjax.push_sum()), "needs a running value"),
     ],
 )
 def test_mistakes_are_refused(make, message):
