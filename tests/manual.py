@@ -18,7 +18,8 @@ NOT_RUN = {
     r"^#SBATCH": "needs Slurm; test_signals.py stops and resumes a run by SIGUSR1",
     r"^dask |--scheduler=HOST": "needs a cluster; test_dask.py starts one",
     r"--coordinator_address": "needs several machines",
-    r"^with wandb": "needs Weights & Biases and Optuna",
+    r"^import (wandb|mlflow|optuna)$": "needs a package that no extra installs",
+    r"^python device_sweep.py": "is a user's script, which test_manual.py runs separately",
     r"^ddjax \w+ --flagfile=\w+( |$)": "is a published experiment on real data; test_docs.py checks its settings",
 }
 # Flags that replace those of a command, or are added to it.
@@ -80,7 +81,7 @@ def steps(page):
 
 def split_command(text):
     """The name and the arguments of a command of ddjax, also after `srun` or `taskset`; `None` for other commands."""
-    if command := re.search(r"(?:^|\s)ddjax ([a-z]+)(?:\s|$)", text):
+    if command := re.search(r"(?:^|\s)(?:ddjax |python scripts/)([a-z]+)(?:\.py)?(?:\s|$)", text):
         return command[1], shlex.split(text[command.end() :])
     return None
 

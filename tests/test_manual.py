@@ -9,6 +9,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
+import pandas as pd
 import pytest
 from commands import cells, settings
 from manual import MANUAL, NOT_RUN, ROOT, file_name, shrink, shrink_keywords, split_command, steps, write_inputs
@@ -126,6 +127,20 @@ def test_a_page_runs(page, monkeypatch, launch):
                 assert process.returncode == 0, errors
             else:
                 assert importlib.import_module(f"ddjax.cli.{command}").main([command, *arguments]) == 0, text
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("folder")
+@pytest.mark.parametrize("page", [ROOT / "docs/experiments.md"], ids=page_id)
+def test_an_absl_script_adds_a_flag_to_those_of_a_sweep(page, launch):
+    for step in filter(lambda step: step.kind == "file", steps(page)):
+        Path(file_name(step.text)).write_text(step.text)
+    flags = ["--flagfile=linear.flags", "--doublings=1", "--algorithm=local", "--rounds=1", "--seeds=1"]
+    process = launch([sys.executable, "device_sweep.py", *flags, "--sweep_dir=sweep"])
+    _, errors = process.communicate()
+    assert process.returncode == 0, errors
+    results = pd.read_csv("sweep/results.csv")
+    assert ({*results.devices}, {*results.models}) == ({8, 16}, {"linear"})
 
 
 @pytest.mark.parametrize("pattern", NOT_RUN)
