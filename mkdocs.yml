@@ -80,11 +80,12 @@ extra:
     guide/train: getting_started/
     hub: pretrained/
     networks: communication/
+    papers: results/#published-experiments
     questions: results/
     real_tasks: results/
     reference/trained: reference/api/
     results/accelerators: results/#speed
-    results/behaviours: papers/
+    results/behaviours: results/#published-experiments
     results/kernels: results/#speed
     results/learning: results/
     results/operations: results/#speed
@@ -113,7 +114,6 @@ nav:
       - Execution: execution.md
       - Extending ddjax: extending.md
   - Results: results.md
-  - Published experiments: papers.md
   - Notebooks:
       - A first network: notebooks/first_network.ipynb
       - Your own data: notebooks/own_data.ipynb

@@ -8,6 +8,7 @@ import pandas as pd
 from common import final_by_seed, format_against, format_megabytes, run_once, write_table
 
 import ddjax
+from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.sweeps.statistics import confidence_interval
 
@@ -42,6 +43,12 @@ def format_interval(values: Any, decimals: int) -> str:
     return f"{mean:.{decimals}f} ± {half:.{decimals}f}"
 
 
+def write_phones(path: str, speeds: np.ndarray) -> None:
+    """Write the hardware profile `phones`, with each device's computing speed and bandwidth scaled by `speeds`."""
+    profile = {"gflops": 1.7 * speeds, "upload_mbps": 11.2 * speeds, "download_mbps": 36 * speeds}
+    pd.DataFrame(profile | {"latency_ms": 40, "compute_watts": 3.7, "radio_watts": 2}).to_csv(path, index=False)
+
+
 def write_slow_classes() -> dict[str, Any]:
     """Write data in which only the slowest fifth of the devices hold the classes 8 and 9; return its settings."""
     _, y, x_test, y_test = ddjax.load_dataset("fashion_mnist")[:4]
@@ -50,8 +57,7 @@ def write_slow_classes() -> dict[str, Any]:
     owner = np.where(y >= 8, rng.integers(80, 100, len(y)), rng.integers(0, 80, len(y)))
     Path("slow_classes.txt").write_text("".join(f"{device}\n" for device in owner))
     np.savez("slow_classes.npz", x=x_test[y_test >= 8], y=y_test[y_test >= 8])
-    profile = {"gflops": 1.7 * speeds, "upload_mbps": 11.2 * speeds, "download_mbps": 36 * speeds}
-    pd.DataFrame(profile | {"latency_ms": 40, "compute_watts": 3.7, "radio_watts": 2}).to_csv("phones.csv", index=False)
+    write_phones("phones.csv", speeds)
     files = {"partition": "indices:slow_classes.txt", "clock": "phones.csv", "extra_test": "slow_classes.npz"}
     return {"dataset": "fashion_mnist", **files}
 
@@ -94,3 +100,22 @@ def asynchronous_graph() -> None:
         for name in lengths
     ]
     write_table("asynchronous graph", ["algorithm", "accuracy", "simulated seconds", "MB"], rows)
+
+
+def asynchronous_stragglers() -> None:
+    """Measure the simulated time to 88 % on the digits, if 4 of 32 devices compute and send ten times as slowly."""
+    write_phones("stragglers.csv", np.where(np.arange(32) % 8, 1, 0.1))
+    common = {"devices": 32, "local_steps": 4, "clock": "stragglers.csv", "eval_every": 10, "rounds": 1500, "seeds": 3}
+    recommended = ALGORITHMS["async_distillation"].recommended
+    same_loss = {name: value for name, value in recommended.items() if name != "consensus_step_size"}
+    variants = {
+        "synchronous, defaults": {"algorithm": "distillation"},
+        "synchronous, with the recommended loss and `b`": {"algorithm": "distillation", **same_loss, "rounds": 750},
+        "asynchronous, `--recommended`": {"algorithm": "async_distillation", "recommended": True},
+    }
+    rows = []
+    for name, settings in variants.items():
+        first = run_once(**common | settings).query("accuracy_mean >= 0.88").groupby("seed").first().reindex(range(3))
+        seconds = ", ".join(f"{value:.0f}" for value in first.seconds_stragglers).replace("nan", "not reached")
+        rows.append([name, seconds, format_megabytes(first.MB.mean())])
+    write_table("stragglers", ["distillation", "seconds to 88 %, for each seed", "MB to 88 %"], rows)

@@ -2,6 +2,8 @@
 
 import hashlib
 import re
+import shlex
+import subprocess
 import sys
 import warnings
 from collections.abc import Iterable, Sequence
@@ -30,6 +32,24 @@ def run_once(**settings: Any) -> pd.DataFrame:
     return pd.concat([results, total_traffic_bytes(results).rename("MB") / 1e6], axis=1)
 
 
+def run_ddjax(*arguments: object) -> None:
+    """Run a command of ddjax, and exit if it fails."""
+    command = [sys.executable, "-m", "ddjax", *map(str, arguments)]
+    if subprocess.run(command, check=False).returncode not in (0, 3):  # 3 means that some trials diverged
+        sys.exit(f"{shlex.join(command[2:])} failed")
+
+
+def run_sweep(flagfile: str, *flags: str, name: str = "") -> pd.DataFrame:
+    """Run what is missing of a sweep; return the evaluations of its finished runs, with their traffic in `MB`."""
+    folder = RUNS / (name or flagfile)
+    if not (folder / "tested.csv").exists():
+        run_ddjax("sweep", f"--flagfile={flagfile}", *flags, f"--sweep_dir={folder}")
+    results = pd.read_parquet(folder / "results.parquet")
+    if (results.status != "done").any():
+        sys.exit(f"runs of {flagfile} with the selected settings did not finish; see {folder / 'failures.csv'}")
+    return results.assign(MB=total_traffic_bytes(results) / 1e6)
+
+
 def final_by_seed(results: pd.DataFrame, column: str = "accuracy_mean", by: str = "algorithm") -> pd.DataFrame:
     """Return a column after the last round, with a row for each seed and a column for each value of `by`."""
     return results[results["round"] == results.rounds].pivot(index="seed", columns=by, values=column)
@@ -41,6 +61,12 @@ def format_against(accuracy: pd.DataFrame, name: object, baseline: object) -> st
         return "not run"
     mean = f"{accuracy[name].mean():.3f}"
     return mean if name == baseline else f"{mean} ({format_difference(accuracy[name] - accuracy[baseline])})"
+
+
+def format_cells(results: pd.DataFrame, names: Iterable[str], baseline: str, by: str = "algorithm") -> list[str]:
+    """Format a cell for each of `names`: its accuracy, the difference from `baseline`, and its traffic."""
+    accuracy, traffic = final_by_seed(results, by=by), final_by_seed(results, "MB", by).mean()
+    return [f"{format_against(accuracy, name, baseline)}<br>{format_megabytes(traffic[name])} MB" for name in names]
 
 
 def format_difference(differences: pd.Series) -> str:

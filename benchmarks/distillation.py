@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from common import DOCS, final_by_seed, format_against, format_megabytes, run_once, write_table
+from common import DOCS, final_by_seed, format_against, format_cells, format_megabytes, run_once, write_table
 from models import TinyCNN
 
 import ddjax
@@ -148,21 +148,36 @@ def tune(settings: dict[str, Any], point: dict[str, Any]) -> dict[str, Any]:
     return max(peaks, key=score)
 
 
+def run_tuned(name: str, problem: str) -> pd.DataFrame:
+    """Tune one of the `RIVALS` on a problem of `MIXED`, and run the selected settings with three seeds."""
+    common, (_, fixed, start) = MIXED[problem], RIVALS[name]
+    settings = common | fixed | {"algorithm": name}
+    settings["rounds"] = common["rounds"] * common.get("local_steps", 1) // settings.get("local_steps", 1)
+    best = tune(settings, start)
+    print(f"selected for {name} on {problem}: {best}", flush=True)
+    return run_once(**settings | best, seeds=3)
+
+
+def recommended_against_feddf() -> None:
+    """Compare tuned FedDF with augmented distillation that has the same recommended settings on both problems."""
+    variants = {"`--recommended`": {}, "`--recommended --parameters_every=25`": {"parameters_every": 25}}
+    names, columns = ["FedDF, tuned", *variants], []
+    for problem, common in MIXED.items():
+        untuned = {name: value for name, value in common.items() if name not in ("learning_rate", "topology")}
+        runs = [
+            run_once(**untuned, **more, algorithm=AUGMENTED, recommended=True, seeds=3) for more in variants.values()
+        ]
+        results = pd.concat([run_tuned("feddf", problem), *runs], keys=names, names=["row"]).reset_index("row")
+        columns.append(format_cells(results, names, names[0], "row"))
+    write_table("recommended", ["run", *MIXED], zip(names, *columns, strict=True))
+
+
 def different_architectures() -> None:
     """Tune and compare the algorithms that use a reference set, on devices with different architectures."""
-    columns = {}
-    for problem, common in MIXED.items():
-        runs = []
-        for name, (_, fixed, start) in RIVALS.items():
-            settings = common | fixed | {"algorithm": name}
-            settings["rounds"] = common["rounds"] * common.get("local_steps", 1) // settings.get("local_steps", 1)
-            best = tune(settings, start)
-            print(f"selected for {name} on {problem}: {best}", flush=True)
-            runs.append(run_once(**settings | best, seeds=3))
-        accuracy, traffic = final_by_seed(pd.concat(runs)), final_by_seed(pd.concat(runs), "MB").mean()
-        columns[problem] = [
-            f"{format_against(accuracy, name, AUGMENTED)}<br>{format_megabytes(traffic[name])} MB" for name in RIVALS
-        ]
+    columns = {
+        problem: format_cells(pd.concat([run_tuned(name, problem) for name in RIVALS]), RIVALS, AUGMENTED)
+        for problem in MIXED
+    }
     rows = [
         [algorithm_title(name), RIVALS[name][0], *cells] for name, *cells in zip(RIVALS, *columns.values(), strict=True)
     ]

@@ -6,22 +6,32 @@ Run it in the folder that holds the data files. Sweeps go to `runs/FLAGFILE`, an
 """
 
 import re
-import shlex
 import subprocess
 import sys
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
-from asynchrony import asynchronous_graph, asynchronous_server
-from common import DOCS, RUNS, final_by_seed, format_against, format_megabytes, write_table
-from distillation import against_local_training, different_architectures, gap_to_dsgd
+from asynchrony import asynchronous_graph, asynchronous_server, asynchronous_stragglers
+from common import (
+    DOCS,
+    RUNS,
+    final_by_seed,
+    format_against,
+    format_cells,
+    format_megabytes,
+    run_ddjax,
+    run_sweep,
+    write_table,
+)
+from distillation import against_local_training, different_architectures, gap_to_dsgd, recommended_against_feddf
+from scaling import scaling
 from studies import convergence_studies
 
 from ddjax.algorithms.dual_distillation import INGREDIENTS
 from ddjax.experiments.figures.figure_style import COLORS, STYLES, Axes, Figure, choose_looks, default_style
 from ddjax.experiments.formatting.titles import algorithm_title
-from ddjax.experiments.sweeps.statistics import confidence_interval, total_traffic_bytes
+from ddjax.experiments.sweeps.statistics import confidence_interval
 
 # The lines of the tutorial go to the second page, because a figure across both columns cannot stand on the first.
 ARTICLE = r"""\documentclass[twocolumn]{article}
@@ -29,24 +39,6 @@ ARTICLE = r"""\documentclass[twocolumn]{article}
 \begin{document}\null
 RESULTS\null
 \end{document}"""
-
-
-def run_ddjax(*arguments: object) -> None:
-    """Run a command of ddjax, and exit if it fails."""
-    command = [sys.executable, "-m", "ddjax", *map(str, arguments)]
-    if subprocess.run(command, check=False).returncode not in (0, 3):  # 3 means that some trials diverged
-        sys.exit(f"{shlex.join(command[2:])} failed")
-
-
-def run_sweep(flagfile: str) -> pd.DataFrame:
-    """Run what is missing of a sweep; return the evaluations of its finished runs, with their traffic in `MB`."""
-    folder = RUNS / flagfile
-    if not (folder / "tested.csv").exists():
-        run_ddjax("sweep", f"--flagfile={flagfile}", f"--sweep_dir={folder}")
-    results = pd.read_parquet(folder / "results.parquet")
-    if (results.status != "done").any():
-        sys.exit(f"runs of {flagfile} with the selected settings did not finish; see {folder / 'failures.csv'}")
-    return results.assign(MB=total_traffic_bytes(results) / 1e6)
 
 
 def line_style(algorithm: str) -> dict[str, object]:
@@ -78,11 +70,25 @@ def logits_against_dsgd() -> None:
     }
     names, rows = ("dsgd", "dual_distillation", "tree_dsgd"), []
     for flagfile, problem in problems.items():
-        results = run_sweep(flagfile)
-        accuracy, traffic = final_by_seed(results), final_by_seed(results, "MB").mean()
-        entries = [f"{format_against(accuracy, n, 'dsgd')}<br>{format_megabytes(traffic[n])} MB" for n in names]
-        rows.append([f"{problem}<br>`{flagfile}`", *entries])
+        rows.append([f"{problem}<br>`{flagfile}`", *format_cells(run_sweep(flagfile), names, "dsgd")])
     write_table("logits", ["models, data and flag file", "D-SGD", "dual distillation", "1-bit all-reduce"], rows)
+
+
+def one_bit_logits() -> None:
+    """Compare dual distillation that sends one bit per logit with D-SGD, on the same split of the data."""
+    clinc150 = "--standardize=whole --examples_per_device=600 --learning_rate=0.1,0.3,1"
+    problems = {
+        "Fashion-MNIST": ("fashion_mnist", ""),
+        "a9a": ("a9a", ""),
+        "features of CLINC150": ("clinc150_features.npz", clinc150),
+        "features of CIFAR-10": ("cifar10_features.npz", "--learning_rate=0.01,0.03,0.1"),
+    }
+    rows = []
+    for problem, (dataset, flags) in problems.items():
+        name = f"sign_{Path(dataset).stem}"
+        results = run_sweep("soft_decisions_sign", f"--dataset={dataset}", *flags.split(), name=name)
+        rows.append([problem, *format_cells(results, ("dsgd", "dual_distillation"), "dsgd")])
+    write_table("one bit", ["data", "D-SGD", "dual distillation, one bit per logit"], rows)
 
 
 def ablation() -> None:
@@ -180,7 +186,8 @@ RESULTS = {
     function.__name__: function
     for function in (
         *(against_local_training, gap_to_dsgd, different_architectures, logits_against_dsgd, ablation, convergence),
-        *(asynchronous_server, asynchronous_graph, convergence_studies),
+        *(scaling, one_bit_logits, recommended_against_feddf),
+        *(asynchronous_server, asynchronous_graph, asynchronous_stragglers, convergence_studies),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial),
     )
 }

@@ -20,7 +20,7 @@ NOT_RUN = {
     r"--coordinator_address": "needs several machines",
     r"^import (wandb|mlflow|optuna)$": "needs a package that no extra installs",
     r"^python device_sweep.py": "is a user's script, which test_manual.py runs separately",
-    r"^ddjax \w+ --flagfile=\w+( |$)": "is a published experiment on real data; test_docs.py checks its settings",
+    r"^(ddjax|python) \S+ --flagfile=\w+( |$)": "is an experiment on real data; test_docs.py checks its settings",
 }
 # Flags that replace those of a command, or are added to it.
 _SHORT = {"rounds": 2, "eval_every": 1}

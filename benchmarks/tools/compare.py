@@ -131,14 +131,16 @@ def measure_tool(python: Path, tool: str, job: jobs.Job, data: Path, limit: floa
 
 
 def print_table(name: str, results: dict[str, list[dict[str, float]]]) -> None:
-    """Print the medians of a job over the repeats, and their ratios to those of the first tool."""
+    """Print the medians of a job over the repeats, and the ratios to the first tool, which are paired for times."""
     medians = {
         tool: {key: statistics.median(run[key] for run in runs) for key in runs[0]} for tool, runs in results.items()
     }
     base = next(iter(medians.values()))
     print(f"\n| {name} | CPU ms per round | ratio | CPU s to round 1 | peak MB | ratio | accuracy |\n{'|---' * 7}|")
     for tool, row in medians.items():
-        speed = f"{1e3 * row['round']:,.0f} | {row['round'] / base['round']:.2f} | {row['first']:.1f}"
+        pairs = zip(results[tool], next(iter(results.values())), strict=True)
+        ratio = statistics.median(run["round"] / first["round"] for run, first in pairs)
+        speed = f"{1e3 * row['round']:,.0f} | {ratio:.2f} | {row['first']:.1f}"
         memory = f"{row['memory'] / 1e6:,.0f} | {row['memory'] / base['memory']:.2f}"
         print(f"| {tool} | {speed} | {memory} | {row['accuracy']:.3f} |", flush=True)
 
