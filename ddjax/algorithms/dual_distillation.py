@@ -57,7 +57,7 @@ class State(NamedTuple):
         the consensus step.
       peak_rate: `[]` the largest learning rate so far.
       mixer: state of the mixer that averages the logits. It has no state per reference example, because the inputs are
-        new in each round. With `choco`, it is the `LinearMaps` from which neighbours predict each device's logits.
+        new in each round. With `choco`, it includes the `LinearMaps` that predict each device's logits.
     """
 
     round: jax.Array
@@ -184,7 +184,8 @@ def dual_distillation(
         mixer_state = mixer.init(jnp.zeros_like(message(problem)), 2).rest
         if sends_differences:
             size, _, outputs = message(problem).shape
-            mixer_state = LinearMaps(jnp.zeros((size, outputs, inputs[0][0].size)), jnp.zeros((size, 1, outputs)))
+            maps = LinearMaps(jnp.zeros((size, outputs, inputs[0][0].size)), jnp.zeros((size, 1, outputs)))
+            mixer_state = maps, mixer_state
         zero = jnp.zeros((), working_dtype())
         return State(jnp.zeros((), jnp.int32), devices, tuple(duals), jnp.stack(curvature), zero, mixer_state)
 
@@ -193,9 +194,10 @@ def dual_distillation(
         if not sends_differences:
             mixed, state, sent = mixer.mix(key, f, MixerState(mixer.init(f, 2).rows, memory), network)
             return mixed, state.rest, sent
-        expected = memory.predict(x)
-        mixed, state, sent = mixer.mix(key, f, MixerState(expected), network)
-        return mixed, memory.fit_change(x, state.rows - expected), sent
+        maps, rest = memory
+        expected = maps.predict(x)
+        mixed, state, sent = mixer.mix(key, f, MixerState(expected, rest), network)
+        return mixed, (maps.fit_change(x, state.rows - expected), state.rest), sent
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
         keys, groups = round_keys(key), population.members()
@@ -252,12 +254,11 @@ def dual_distillation(
         population.check(problem)
         check_reference_batch(problem, "dual_distillation", reference_batch_size)
         check_mixing(mixer, problem.network)
-        if sends_differences and (
-            reference_batch_size < 2 or not _all_models(is_linear_in_inputs, population, problem)
-        ):
+        if sends_differences and reference_batch_size < 2:
+            raise InputError("dual_distillation with --mixing=choco needs a --reference_batch_size of at least 2")
+        if sends_differences and not _all_models(is_linear_in_inputs, population, problem):
             raise InputError(
-                "dual_distillation with --mixing=choco needs linear models and at least two reference examples per "
-                "round; use --mixing=average --compressor=uint8"
+                "dual_distillation with --mixing=choco needs linear models; use --mixing=average --compressor=uint8"
             )
 
     def message_bytes(problem: Problem) -> Traffic:

@@ -176,6 +176,15 @@ def test_the_duals_of_linear_devices_add_up_to_zero(options):
     assert np.abs(duals.sum(0)).max() < 1e-4 * np.abs(duals).max()
 
 
+@pytest.mark.slow
+def test_an_attack_reaches_devices_that_send_differences():
+    honest, attacked = (
+        ddjax.train(**SMALL, models="linear", mixing="choco", verbose=False, **attack).summary["accuracy_mean"]
+        for attack in ({}, {"byzantine": "flip:0.25"})
+    )
+    assert attacked < honest
+
+
 def test_duals_stay_zero_on_a_directed_graph_and_devices_still_agree():
     problem, population = small_problem("directed_ring"), make_learners(optimizer=optax.sgd(0.002))
     state = last_state(dual(population), problem, 1000)
