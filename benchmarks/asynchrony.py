@@ -5,11 +5,10 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from common import final_by_seed, format_against, format_megabytes, run_once, write_table
+from common import format_megabytes, run_once, write_table
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
-from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.sweeps.statistics import confidence_interval
 
 TARGET, BUDGET = 0.8, 60.0  # accuracy, and simulated seconds
@@ -79,27 +78,6 @@ def asynchronous_server() -> None:
         rows.append([title, format_interval(first.seconds_phones, 1), format_megabytes(first.MB.mean()), *scores])
     head = ["algorithm", "seconds to 80 %", "MB to 80 %", "accuracy on all classes", "on the classes of slow devices"]
     write_table("asynchronous", head, rows)
-
-
-def asynchronous_graph() -> None:
-    """Compare synchronous distillation with asynchronous distillation that gets less than half of its time."""
-    common = {"dataset": "fashion_mnist", "devices": 16, "models": "linear:6+mlp_100:6+lenet:4", "activation": "relu"}
-    common |= {"topology": "random_regular:3", "dirichlet_alpha": 0.3, "logit_adjustment": 1.0, "clock": "phones:1"}
-    common |= {"examples_per_device": 300, "reference_size": 500, "local_steps": 2, "distillation_weight": 3.0}
-    common |= {"learning_rate": 0.03, "learning_rate_schedule": "cosine", "eval_every": 10**6, "seeds": 3}
-    lengths = {"distillation": 400, "async_distillation": 1750}
-    runs = pd.concat([run_once(**common, algorithm=name, rounds=rounds) for name, rounds in lengths.items()])
-    accuracy, seconds, traffic = (final_by_seed(runs, column) for column in ("accuracy_mean", "seconds_phones", "MB"))
-    rows = [
-        [
-            algorithm_title(name),
-            format_against(accuracy, name, "distillation"),
-            f"{seconds[name].mean():.0f}",
-            format_megabytes(traffic[name].mean()),
-        ]
-        for name in lengths
-    ]
-    write_table("asynchronous graph", ["algorithm", "accuracy", "simulated seconds", "MB"], rows)
 
 
 def asynchronous_stragglers() -> None:

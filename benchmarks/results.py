@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
-from asynchrony import asynchronous_graph, asynchronous_server, asynchronous_stragglers
+from asynchrony import asynchronous_server, asynchronous_stragglers
 from common import (
     DOCS,
     RUNS,
@@ -187,7 +187,7 @@ RESULTS = {
     for function in (
         *(against_local_training, gap_to_dsgd, different_architectures, logits_against_dsgd, ablation, convergence),
         *(scaling, one_bit_logits, recommended_against_feddf),
-        *(asynchronous_server, asynchronous_graph, asynchronous_stragglers, convergence_studies),
+        *(asynchronous_server, asynchronous_stragglers, convergence_studies),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial),
     )
 }
