@@ -189,6 +189,6 @@ ALGORITHMS.add(
         parameter_mixer="parameter_mixer",
         traits={"teaches_first"},
         title="Augmented distillation",
-        recommended={"optimizer": "adam", "learning_rate": 0.003, "distillation_weight": 5.0, "mixing": "tree"},
+        recommended={"optimizer": "adam", "learning_rate": 0.0015, "distillation_weight": 5.0, "mixing": "tree"},
     )
 )

@@ -218,10 +218,9 @@ def dual_distillation(
 
         learner = population.groups[0].learner
         exact = keeps_mean and len(groups) == 1 and is_linear_in_parameters(learner, input_shapes(problem))
+        exact_gain = _exact_gain(problem, reference_batch_size, sends_differences)
         symmetric = "linear" not in mixer.traits or _is_symmetric(network, population.size)
-        gain = jnp.where(
-            symmetric, _exact_gain(problem, reference_batch_size, sends_differences) if exact else _LEAK, 0
-        )
+        gain = jnp.where(symmetric, exact_gain if exact else _LEAK, 0)
         rate, next_rate = (learning_rate(state.round + t) if callable(learning_rate) else 1.0 for t in (0, 1))
         decay = jnp.where(rate > 0, next_rate / rate, 1.0) * (1 if exact else 1 - _LEAK)
         peak_rate = jnp.maximum(state.peak_rate, rate).astype(state.peak_rate.dtype)
