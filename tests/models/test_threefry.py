@@ -7,6 +7,7 @@ import pytest
 
 from ddjax.backend.sharding import make_device_mesh
 from ddjax.models.kernels.compilation import load_kernels
+from ddjax.models.kernels.threefry import TESTED_VERSIONS
 from ddjax.simulation.programs import Program
 
 pytestmark = pytest.mark.skipif(bool(load_kernels("threefry")), reason="there is no C++ compiler")
@@ -26,6 +27,7 @@ def draw(key):
 )
 def test_draws_equal_those_of_jax(float64, generator, partitionable, replaced):
     key, program = jax.random.key(2**40 + 5, impl=generator), Program(draw, make_device_mesh(jax.devices()[:1]))
+    replaced = replaced and jax.__version__ in TESTED_VERSIONS
     with jax.threefry_partitionable(partitionable):
         assert ("ddjax_threefry" in program.lower(key).as_text()) == replaced
         if replaced:

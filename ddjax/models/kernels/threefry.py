@@ -10,21 +10,23 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive
-from jax.extend.core.primitives import random_bits_p, random_fold_in_p, random_split_p
-from jax.interpreters import batching, mlir
 
 from ddjax.models.kernels.compilation import load_kernels
 
+# The primitives for random numbers change between patch releases, so only versions that CI runs get the kernel.
+TESTED_VERSIONS = ("0.10.1", "0.10.2", "0.12.1")
 _GENERATOR = "threefry2x32"
 _REPLICATED = 4096  # random numbers that every shard may compute; XLA cannot divide a kernel's work among shards
 
 
-def substitute_random_kernel(program: Jaxpr, sharded: bool) -> Jaxpr:
-    """Return a program for CPUs that draws with the kernel, or `program` itself if the kernel is not available.
+def substitute_random_kernel(program: Any, sharded: bool) -> Any:
+    """Return a jaxpr for CPUs that draws with the kernel, or `program` itself if the kernel is not available.
 
     `sharded` says whether XLA divides the program among several shards.
     """
+    if jax.__version__ not in TESTED_VERSIONS:
+        return program
+    from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
     @functools.cache  # a function that is called in several places is then still lowered once
     def rewrite(inner: Jaxpr | ClosedJaxpr, sharded: bool) -> Any:
@@ -41,7 +43,7 @@ def substitute_random_kernel(program: Jaxpr, sharded: bool) -> Jaxpr:
 
     def rewrite_equation(equation: JaxprEqn, sharded: bool) -> JaxprEqn:
         if _is_supported(equation, sharded):
-            return equation.replace(primitive=_draw_p, params={"draw": equation.primitive, **equation.params})
+            return equation.replace(primitive=_define_substitute(equation.primitive))
         sharded = sharded and equation.primitive.name != "shard_map"
         params = {name: rewrite_parameter(value, sharded) for name, value in equation.params.items()}
         return equation if params == equation.params else equation.replace(params=params)
@@ -50,19 +52,23 @@ def substitute_random_kernel(program: Jaxpr, sharded: bool) -> Jaxpr:
 
 
 def _is_supported(equation: Any, sharded: bool) -> bool:
-    if equation.primitive not in (random_bits_p, random_fold_in_p, random_split_p):
+    if equation.primitive.name not in ("random_bits", "random_fold_in", "random_split"):
         return False
+    with equation.ctx.manager:
+        is_partitionable = jax.threefry_partitionable.value
     size, is_single = equation.outvars[0].aval.size, all(operand.aval.size == 1 for operand in equation.invars)
     return (
         str(equation.invars[0].aval.dtype) == "key<fry>"
-        and equation.ctx.threefry_partitionable
+        and is_partitionable
+        and len(equation.outvars) == 1
+        and equation.params.get("out_sharding") is None
         and (0 < size <= _REPLICATED and is_single if sharded else 0 < size < 2**32)
         and not load_kernels("threefry")
     )
 
 
 def _draw(
-    keys: jax.Array, counters: Any = 0, *, draw: Primitive, shape: tuple[int, ...] = (), bit_width: int = 64
+    name: str, keys: jax.Array, counters: Any = 0, *, shape: tuple[int, ...] = (), bit_width: int = 64, **_: Any
 ) -> jax.Array:
     """Compute `bits`, `split` or `fold_in`: the first two hash the counters 0, 1, …, and the last hashes its data."""
     leading = np.broadcast_shapes(keys.shape, np.shape(counters))
@@ -70,18 +76,26 @@ def _draw(
     result = jax.ShapeDtypeStruct((math.prod(leading), math.prod(shape), 2 if bit_width == 64 else 1), np.uint32)
     operands = jax.random.key_data(keys).reshape(-1, 2), jnp.asarray(counters, np.uint32).ravel()
     words = jax.ffi.ffi_call("ddjax_threefry", result)(*operands).reshape(*leading, *shape, -1)
-    if draw is not random_bits_p:
+    if name != "random_bits":
         return jax.random.wrap_key_data(words, impl=_GENERATOR)
     words = words.astype(f"uint{bit_width}")
     return words[..., 0] << 32 | words[..., 1] if bit_width == 64 else words[..., 0]
 
 
-def _map(operands: Any, axes: Any, *, draw: Primitive, **params: Any) -> tuple[jax.Array, int]:
-    return jax.vmap(functools.partial(draw.bind, **params), tuple(axes))(*operands), 0
+@functools.cache
+def _define_substitute(draw: Any) -> Any:
+    """Define a primitive that behaves like JAX's primitive `draw`, but is lowered to a call of the kernel."""
+    from jax.extend.core import Primitive
+    from jax.interpreters import batching, mlir
 
+    def map_draw(operands: Any, axes: Any, **params: Any) -> tuple[Any, Any]:
+        results = jax.vmap(functools.partial(draw.bind, **params), tuple(axes))(*operands)
+        return results, [0] if draw.multiple_results else 0
 
-_draw_p = Primitive("ddjax_random")
-_draw_p.def_impl(lambda *operands, draw, **params: draw.bind(*operands, **params))
-_draw_p.def_effectful_abstract_eval(lambda *operands, draw, **params: draw.abstract_eval(*operands, **params))
-mlir.register_lowering(_draw_p, mlir.lower_fun(_draw, multiple_results=False))
-batching.primitive_batchers[_draw_p] = _map
+    substitute = Primitive(f"ddjax_{draw.name}")
+    substitute.multiple_results = draw.multiple_results
+    substitute.def_impl(draw.bind)
+    substitute.def_effectful_abstract_eval(draw.abstract_eval)
+    mlir.register_lowering(substitute, mlir.lower_fun(functools.partial(_draw, draw.name), multiple_results=False))
+    batching.primitive_batchers[substitute] = map_draw
+    return substitute
