@@ -11,9 +11,11 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, Literal, NamedTuple
 
+import jax
 import jaxlib
 
 from ddjax.backend.accelerators import plannable_memory
+from ddjax.backend.fallbacks import drop_unsupported_options
 
 
 class Chip(NamedTuple):
@@ -131,22 +133,22 @@ def chunk_size_that_fits(platform: str, count: int, bytes_each: float) -> int:
     return fitting // _TILE * _TILE or fitting
 
 
-_PURPOSE: ContextVar[str] = ContextVar("purpose", default="training")
+_PURPOSES: ContextVar[tuple[str, ...]] = ContextVar("purposes", default=())
 
 
 @contextlib.contextmanager
 def tracing_for(purpose: Literal["evaluation", "differentiation"]) -> Iterator[None]:
     """Say what the code that is traced in this `with` block is for, so that it can choose a suitable strategy."""
-    token = _PURPOSE.set(purpose)
+    token = _PURPOSES.set((*_PURPOSES.get(), purpose))
     try:
         yield
     finally:
-        _PURPOSE.reset(token)
+        _PURPOSES.reset(token)
 
 
 def is_tracing_for(purpose: Literal["evaluation", "differentiation"]) -> bool:
-    """Return whether the innermost `tracing_for` has this purpose."""
-    return _PURPOSE.get() == purpose
+    """Return whether an enclosing `tracing_for` has this purpose."""
+    return purpose in _PURPOSES.get()
 
 
 _FEW_DEVICES = 32  # up to this number, XLA's default analysis of copies is kept
@@ -178,11 +180,12 @@ def loop_compiler_options(platform: str, operations: int, devices: int = 1) -> d
     this wait, but loops in CUDA graphs have crashed processes (openxla/xla 35760 and 46952).
     """
     if platform == "cpu":
-        level = {"xla_backend_optimization_level": "1"} if operations > _LONG_PROGRAM else {}
-        return level | ({"xla_cpu_copy_insertion_use_region_analysis": True} if devices > _FEW_DEVICES else {})
+        level = one_shot_compiler_options(platform) if operations > _LONG_PROGRAM else {}
+        copies = {"xla_cpu_copy_insertion_use_region_analysis": True} if devices > _FEW_DEVICES else {}
+        return level | drop_unsupported_options(copies)
     if platform != "gpu" or not _LOOP_IN_GRAPH.get():
         return {}
-    return {"xla_gpu_enable_command_buffer": _GRAPHED, "xla_gpu_graph_min_graph_size": "1"}
+    return drop_unsupported_options({"xla_gpu_enable_command_buffer": _GRAPHED, "xla_gpu_graph_min_graph_size": "1"})
 
 
 def one_shot_compiler_options(platform: str) -> dict[str, str]:
@@ -191,7 +194,9 @@ def one_shot_compiler_options(platform: str) -> dict[str, str]:
     At LLVM's optimization level 1, such a program compiles on a CPU in a fraction of the time, and the initial state is
     bitwise identical.
     """
-    return {"xla_backend_optimization_level": "1"} if platform == "cpu" else {}
+    is_lower = jax.config.values.get("jax_disable_most_optimizations")  # the user has chosen level 0
+    options = {"xla_backend_optimization_level": "1"} if platform == "cpu" and not is_lower else {}
+    return drop_unsupported_options(options)
 
 
 def quick_compiler_options(platform: str, operations: int) -> dict[str, Any]:
@@ -203,7 +208,7 @@ def quick_compiler_options(platform: str, operations: int) -> dict[str, Any]:
     if platform != "cpu" or operations > _LONG_PROGRAM or not jaxlib.__version__.startswith("0.10."):
         return {}
     older = {"xla_cpu_use_fusion_emitters": False, "xla_cpu_parallel_codegen_split_count": 1}
-    return one_shot_compiler_options(platform) | older
+    return one_shot_compiler_options(platform) | drop_unsupported_options(older)
 
 
 def matmul_precision(platform: str, precision: str) -> str:

@@ -8,6 +8,7 @@ import jax
 from jax.sharding import Mesh
 
 from ddjax.backend import sharding
+from ddjax.backend.fallbacks import report_fallback
 from ddjax.models.kernels.threefry import substitute_random_kernel
 
 _LARGE = 2**20  # bytes; smaller constants stay in the program
@@ -19,7 +20,8 @@ class Program:
     """Compiled function like that of `jax.jit`, except that large arrays in its closure are passed as arguments.
 
     As a constant, such an array would be copied into every compiled function, and XLA would constant-fold it during
-    compilation. As an argument, it is stored once per accelerator. On a CPU, random numbers come from a kernel.
+    compilation. As an argument, it is stored once per accelerator. On a CPU, random numbers come from a kernel. If
+    these optimizations or the compiler options fail, the function runs under plain `jax.jit`.
 
     Args:
       function: function of arrays.
@@ -40,18 +42,34 @@ class Program:
         self._jitted: Any = jax.jit(function, static_argnums=static_argnums)
         self._mesh, self._static, self._options = mesh, static_argnums, options
         self._donated = tuple(1 + number - sum(s < number for s in static_argnums) for number in donate_argnums)
-        self._variants: dict[Any, tuple[Any, list[jax.Array]]] = {}
+        self._variants: dict[Any, tuple[Any, list[jax.Array]] | None] = {}  # `None` after a fallback
+        plain = {name: value for name, value in options.items() if name != "compiler_options"}
+        self._plain = jax.jit(function, static_argnums=static_argnums, donate_argnums=donate_argnums, **plain)
 
-    def _prepare(self, arguments: tuple) -> tuple[Any, tuple]:
-        """Return the jitted function to call or lower, and its arguments, which include any large constants."""
+    def _invoke(self, method: str, arguments: tuple) -> Any:
+        """Call or lower the optimized function or, if only that works, the plain one."""
         arrays = [argument for number, argument in enumerate(arguments) if number not in self._static]
         leaves, structure = jax.tree.flatten(arrays)
         context = jax.enable_x64.value, jax.default_matmul_precision.value
         key = structure, context, *(arguments[number] for number in self._static), *map(_describe_array, leaves)
-        if key not in self._variants:
-            self._variants[key] = self._rewrite(self._jitted.trace(*arguments))
-        function, constants = self._variants[key]
-        return function, (constants, *arrays)
+        # An error in tracing belongs to the function itself.
+        traced = None if key in self._variants else self._jitted.trace(*arguments)
+        try:
+            if traced:
+                self._variants[key] = self._rewrite(traced)
+            if variant := self._variants[key]:
+                return getattr(variant[0], method)(variant[1], *arrays)
+        except Exception as error:
+            if "RESOURCE_EXHAUSTED" in str(error):
+                raise
+            try:
+                result = getattr(self._plain, method)(*arguments)
+            except Exception:
+                raise error from None
+            self._variants[key] = None
+            report_fallback("the optimization of traced programs", error)
+            return result
+        return getattr(self._plain, method)(*arguments)
 
     def _rewrite(self, traced: Any) -> tuple[Any, list[jax.Array]]:
         program, constants, structure = traced.jaxpr.jaxpr, traced.jaxpr.consts, jax.tree.structure(traced.out_info)
@@ -77,13 +95,11 @@ class Program:
 
     def __call__(self, *arguments: Any) -> Any:
         """Call the compiled function."""
-        function, arguments = self._prepare(arguments)
-        return function(*arguments)
+        return self._invoke("__call__", arguments)
 
     def lower(self, *arguments: Any) -> jax.stages.Lowered:
         """Lower the function, as `jax.jit(f).lower` does; `arguments` may be arrays or only their shapes."""
-        function, arguments = self._prepare(arguments)
-        return function.lower(*arguments)
+        return self._invoke("lower", arguments)
 
 
 def _describe_array(leaf: Any) -> Any:

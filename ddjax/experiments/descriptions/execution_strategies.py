@@ -9,7 +9,7 @@ import jax
 from ddjax.backend import sharding
 from ddjax.models import MODELS, micro_batch_for
 from ddjax.models.build import resolve_convolution
-from ddjax.models.kernels.compilation import load_kernels
+from ddjax.models.kernels.operations import explain_broken
 from ddjax.networks import Cycle, Dense, Links
 from ddjax.phrases import format_count
 from ddjax.simulation import Simulation
@@ -106,7 +106,7 @@ def _format_strategies(simulation: Simulation, models: Sequence[tuple[str, Model
         devices = "as many devices as fit in memory" if form.devices is None else format_count(form.devices, "device")
         examples = f", in micro-batches of {format_count(form.examples, 'example')}" if form.examples else ""
         convolutions = f", with {_CONVOLUTIONS[form.convolution]}" if form.convolution else ""
-        if form.convolution == "products" and mesh.devices.flat[0].platform == "cpu" and (reason := load_kernels()):
+        if form.convolution == "products" and mesh.devices.flat[0].platform == "cpu" and (reason := explain_broken()):
             convolutions += f", because {reason}"
         parts.append(f"{name} trains {devices} at a time{examples}{convolutions}")
     if product:

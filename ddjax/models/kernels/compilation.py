@@ -16,6 +16,7 @@ from pathlib import Path
 import jax
 import jaxlib
 
+from ddjax.backend.fallbacks import report_fallback
 from ddjax.backend.host import cache_folder, is_private
 
 _SOURCES = Path(__file__).parent
@@ -35,6 +36,8 @@ def load_kernels(source: str = "kernels") -> str:
       An empty string on success; otherwise the reason for the failure, as a clause that can follow the word "because"
       in a message.
     """
+    if platform.system() == "Windows":
+        return "the kernels are not built on Windows"
     try:
         with _LOADING, tempfile.TemporaryDirectory(dir=(cache := cache_folder())) as work:
             path = (cache or Path(work)) / f"{source}-{_digest_build()}.so"
@@ -44,14 +47,17 @@ def load_kernels(source: str = "kernels") -> str:
                     return "there is no C++ compiler"
                 _compile_kernels(compiler, Path(work) / f"{source}.so").replace(path)  # others see only a whole file
             library = _libraries.setdefault(source, ctypes.CDLL(str(path)))
+        for name in re.findall(r"^EXPORT\((\w+),", (_SOURCES / f"{source}.cc").read_text("utf-8"), re.MULTILINE):
+            jax.ffi.register_ffi_target(f"ddjax_{name}", jax.ffi.pycapsule(library[f"ddjax_{name}"]), platform="cpu")
     except subprocess.CalledProcessError as error:
         lines = [line for line in error.stderr.splitlines() if "error" in line]
-        return f"the C++ compiler failed ({lines[0] if lines else f'exit code {error.returncode}'})"
-    except (OSError, ValueError, subprocess.TimeoutExpired) as error:
-        return f"the kernels could not be built or loaded ({error})"
-    for name in re.findall(r"^EXPORT\((\w+),", (_SOURCES / f"{source}.cc").read_text("utf-8"), re.MULTILINE):
-        jax.ffi.register_ffi_target(f"ddjax_{name}", jax.ffi.pycapsule(library[f"ddjax_{name}"]), platform="cpu")
-    return ""
+        reason = f"the C++ compiler failed ({lines[0] if lines else f'exit code {error.returncode}'})"
+    except Exception as error:  # also of JAX's interface for foreign functions
+        reason = f"the kernels could not be built or loaded ({error})"
+    else:
+        return ""
+    report_fallback("the CPU kernels", RuntimeError(reason))
+    return reason
 
 
 def _is_intact(path: Path) -> bool:

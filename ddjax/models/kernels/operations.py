@@ -1,6 +1,7 @@
 """Convolution, pooling and normalization with the CPU kernels, and the choice between them and plain JAX."""
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
@@ -8,9 +9,11 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 
 from ddjax.backend import sharding
+from ddjax.backend.fallbacks import passes_probe
 from ddjax.models import convolution as products
 from ddjax.models.kernels.compilation import load_kernels
 from ddjax.models.kernels.primitive import Axis, Geometry, call_kernel
@@ -36,7 +39,28 @@ def explain_unavailable() -> str:
     """
     if sharding.mesh_platform() != "cpu" or working_dtype() != jnp.float32:
         return "the kernels are for float32 on CPUs"
-    return load_kernels()
+    return explain_broken()
+
+
+def explain_broken() -> str:
+    """Return the reason why the kernels cannot be built or run, as in `explain_unavailable`."""
+    return load_kernels() or ("" if _kernels_work() else "the kernels do not work with this version of JAX")
+
+
+@functools.cache
+def _kernels_work() -> bool:
+    def convolve(x: jax.Array, kernel: jax.Array) -> jax.Array:
+        return call_kernel("convolve", _slide_windows(x)._replace(steps=(1, 1, 1), weights=kernel.shape), x, kernel)
+
+    def probe() -> None:
+        x, kernel = (np.full((1,) * 5, value, np.float32) for value in (2, 3))
+        product = jax.value_and_grad(lambda x, kernel: convolve(x, kernel).sum(), (0, 1))
+        with jax.default_device("cpu"):
+            results = [leaf.item() for leaf in jax.tree.leaves(jax.jit(jax.vmap(product))(x, kernel))]
+        if results != [6, 3, 2]:
+            raise ArithmeticError(f"the product of 2 and 3 and its gradient are {results}")
+
+    return passes_probe("the CPU kernels for convolutions", probe)
 
 
 def kernels_accept(*arrays: jax.Array) -> bool:

@@ -15,8 +15,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend.core import Primitive
-from jax.interpreters import ad, batching, mlir
 
 from ddjax.backend.footprint import KERNEL_PRIMITIVE
 from ddjax.backend.host import available_cores
@@ -102,7 +100,7 @@ def call_kernel(name: str, geometry: Geometry, *operands: jax.Array) -> jax.Arra
     operands = tuple(lax.pcast(x, axes, to="varying") if axes else x for x, axes in zip(operands, missing, strict=True))
     places = geometry.batch * geometry.down.output * geometry.across.output
     flops = 2 * places * math.prod(geometry.weights) * math.prod(_mapped_shape(operands)) if geometry.weights else 0
-    return _kernel.bind(*operands, name=name, geometry=geometry, flops=flops)
+    return _define_primitive().bind(*operands, name=name, geometry=geometry, flops=flops)
 
 
 def _mapped_shape(operands: Any) -> tuple[int, ...]:
@@ -137,6 +135,8 @@ def _weight_moments(moments: jax.Array, mean: float, covariance: float) -> jax.A
 
 def _differentiate(primals: Any, tangents: Any, *, name: str, geometry: Geometry, flops: int) -> tuple[Any, Any]:
     """Apply the rule for forward mode. Given one operand, a kernel uses it as both of its operands."""
+    from jax.interpreters import ad
+
     call, (a, b) = functools.partial(call_kernel, name, geometry), (primals[0], primals[-1])
 
     def along(position: int, tangent: jax.Array) -> jax.Array:
@@ -165,6 +165,8 @@ _TRANSPOSED = {
 
 
 def _transpose(cotangent: Any, *operands: Any, name: str, geometry: Geometry, flops: int) -> list[Any]:
+    from jax.interpreters import ad
+
     linear = int(ad.is_undefined_primal(operands[1]))
     if type(cotangent) is ad.Zero:
         return [None, None]
@@ -182,10 +184,17 @@ def _map(operands: Any, axes: Any, *, name: str, geometry: Geometry, flops: int)
     return call_kernel(name, geometry, *mapped), 0
 
 
-_kernel = Primitive(KERNEL_PRIMITIVE)
-_kernel.def_impl(_compute)
-_kernel.def_abstract_eval(_infer_result)
-mlir.register_lowering(_kernel, mlir.lower_fun(_compute, multiple_results=False))
-ad.primitive_jvps[_kernel] = _differentiate
-ad.primitive_transposes[_kernel] = _transpose
-batching.primitive_batchers[_kernel] = _map
+@functools.cache
+def _define_primitive() -> Any:
+    """Define the primitive at its first use, so that a change of JAX cannot break the import of ddjax."""
+    from jax.extend.core import Primitive
+    from jax.interpreters import ad, batching, mlir
+
+    kernel = Primitive(KERNEL_PRIMITIVE)
+    kernel.def_impl(_compute)
+    kernel.def_abstract_eval(_infer_result)
+    mlir.register_lowering(kernel, mlir.lower_fun(_compute, multiple_results=False))
+    ad.primitive_jvps[kernel] = _differentiate
+    ad.primitive_transposes[kernel] = _transpose
+    batching.primitive_batchers[kernel] = _map
+    return kernel

@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
+from ddjax.backend.fallbacks import drop_unsupported_options
 from ddjax.errors import InputError
 from ddjax.models.convolution import conv_general_dilated
 from ddjax.models.pytorch.graph import Network
@@ -244,7 +245,7 @@ def _compile_quickly(function: Callable) -> Callable:
     options = {"xla_backend_optimization_level": 0, "xla_cpu_parallel_codegen_split_count": 1}
     if jax.__version__.startswith("0.10."):  # its older code generation is five times as fast; later versions lack it
         options["xla_cpu_use_fusion_emitters"] = False
-    return jax.jit(function, compiler_options=options)
+    return jax.jit(function, compiler_options=drop_unsupported_options(options))
 
 
 def _finite_distance(got: Any, expected: np.ndarray) -> float:

@@ -1,0 +1,42 @@
+"""Fallback to plain JAX if an optimization fails that reaches below JAX's stable interface."""
+
+import functools
+import warnings
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import jax
+
+_reported: set[str] = set()
+
+
+def report_fallback(optimization: str, error: Exception) -> None:
+    """Warn that a run continues without an optimization, once per process."""
+    if optimization not in _reported:
+        _reported.add(optimization)
+        reason = f"{type(error).__name__}: {error}".splitlines()[0][:200]
+        warnings.warn(
+            f"{optimization} failed with JAX {jax.__version__} ({reason}); ddjax continues in plain JAX, which may be "
+            "slower",
+            stacklevel=1,
+        )
+
+
+def passes_probe(optimization: str, probe: Callable[[], Any]) -> bool:
+    """Try an optimization on a small input, and report a fallback if `probe` raises an exception."""
+    with ThreadPoolExecutor(1) as thread:  # which shares neither the caller's trace nor its mesh
+        error = thread.submit(probe).exception()
+    if isinstance(error, Exception):
+        report_fallback(optimization, error)
+    return error is None
+
+
+def drop_unsupported_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the compiler options that the installed XLA accepts."""
+    return {name: value for name, value in options.items() if _accepts_option(name, value)}
+
+
+@functools.cache
+def _accepts_option(name: str, value: Any) -> bool:
+    return passes_probe(f"the compiler option {name}", lambda: jax.jit(lambda: None).lower().compile({name: value}))
