@@ -3,6 +3,9 @@
 import csv
 import json
 import os
+import signal
+
+import pytest
 
 from ddjax.cli import benchmark as benchmarks
 from ddjax.cli import sweep as sweeps
@@ -31,6 +34,9 @@ def one_line(capsys):
     error = capsys.readouterr().err
     assert error.count("\n") == 1
     return error
+
+
+posix_only = pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="it needs the signals or the files of Unix")
 
 
 def until_stopped(process):

@@ -15,7 +15,7 @@ from ddjax.models.kernels import operations, primitive, threefry
 from ddjax.simulation.programs import Program
 
 BROKEN = mock.Mock(side_effect=AttributeError("JAX has changed"))
-needs_compiler = pytest.mark.skipif("bool(compilation.load_kernels())", reason="there is no C++ compiler")
+needs_compiler = pytest.mark.skipif("bool(operations.load_kernels())", reason="there is no C++ compiler")
 
 
 @pytest.fixture(autouse=True)

@@ -1,6 +1,7 @@
 """Cores and memory that a process may use, from files like those of Linux."""
 
 import os
+from unittest import mock
 
 import pytest
 
@@ -13,9 +14,9 @@ GIB = 2**30
 def linux(tmp_path, monkeypatch):
     """A machine of 64 cores with 100 GiB of free memory; returns a function that writes the files of control groups."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(64)), raising=False)
-    for name, path in (("_PROCESS", "process"), ("_GROUPS", "groups"), ("_MEMORY", "meminfo")):
+    for name, path in (("_PROCESS", "process"), ("_GROUPS", "groups")):
         monkeypatch.setattr(host, name, tmp_path / path)
-    (tmp_path / "meminfo").write_text(f"MemTotal: 900000000 kB\nMemAvailable: {100 * 2**20} kB\n")
+    monkeypatch.setattr(host.psutil, "virtual_memory", lambda: mock.Mock(available=100 * GIB, total=100 * GIB))
 
     def write(process, files):
         (tmp_path / "process").write_text(process)

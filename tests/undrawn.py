@@ -33,7 +33,8 @@ def stopping_add(folder, row, devices):
 
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
-signal.signal(signal.SIGHUP, signal.SIG_IGN if "UNDER_NOHUP" in os.environ else signal.SIG_DFL)
+if hasattr(signal, "SIGHUP"):
+    signal.signal(signal.SIGHUP, signal.SIG_IGN if "UNDER_NOHUP" in os.environ else signal.SIG_DFL)
 training._draw = lambda folder, warn: None if (folder.path / "summary.json").exists() else draw(folder, warn)
 training.build, RunFolder.add = stopping_build, stopping_add
 progress._SAY_EVERY = float("inf")

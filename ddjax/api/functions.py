@@ -3,6 +3,7 @@
 import contextlib
 import inspect
 import signal
+import sys
 import tempfile
 import textwrap
 import time
@@ -16,6 +17,7 @@ from ddjax.api.translation import errors_in_keywords, in_keywords, read_keywords
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import signals
 from ddjax.cli.progress import ProgressBar, WaitDisplay
+from ddjax.cli.streams import write_encodable
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Field, builtin_fields, stored_name
@@ -35,7 +37,9 @@ if TYPE_CHECKING:
 
 
 def _say(text: str) -> None:
-    print(in_keywords(text), flush=True)
+    if sys.stdout:
+        write_encodable(sys.stdout, f"{in_keywords(text)}\n")
+        sys.stdout.flush()
 
 
 def _warn(text: str) -> None:
@@ -165,7 +169,7 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
         configurations.
 
     Raises:
-      InputError: a setting, the data or the output folder is unsuitable.
+      InputError: a setting, the data or the output folder is unsuitable, or every run has failed.
 
     Examples:
       >>> results = ddjax.sweep(algorithm=["local", "dsgd"], models="linear", devices=4, rounds=10, verbose=False)

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import jax
+import psutil
 
 from ddjax.backend.memo import is_sharing
 
-_PROCESS, _GROUPS, _MEMORY = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup"), Path("/proc/meminfo")
-_CPUS = Path("/proc/cpuinfo")
+_PROCESS, _GROUPS, _CPUS = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup"), Path("/proc/cpuinfo")
 
 
 def available_cores() -> int:
@@ -38,10 +38,9 @@ def cpu_name() -> str:
 
 def available_host_memory() -> int:
     """Return the bytes of memory that this process can still allocate; the page cache counts as free."""
-    if _MEMORY.exists():
-        free = 1024 * int(re.findall(r"MemAvailable:\s+(\d+)", _MEMORY.read_text())[0])
-    else:
-        free = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    memory = psutil.virtual_memory()
+    # macOS keeps its memory filled, and compresses or swaps the pages of other programs on demand.
+    free = memory.total if psutil.MACOS else memory.available
     for group in _cgroup_directories("memory"):
         limit = _read_words(group / "memory.max") or _read_words(group / "memory.limit_in_bytes")
         usage = _read_words(group / "memory.current") or _read_words(group / "memory.usage_in_bytes")

@@ -7,11 +7,22 @@ import contextlib
 import errno
 import os
 import sys
+import unicodedata
 from collections.abc import Iterator
 from typing import Any
 
 # Replacements for letters that the encoding of a stream lacks; other letters are escaped as in Python.
 _PLAIN = str.maketrans({"×": "x", "±": "+-", "–": "-", "−": "-", "…": "...", "µ": "u", "→": "->", "‖": "|", "²": "^2"})
+_PLAIN |= str.maketrans({"≤": "<=", "≥": ">=", "≈": "~", "∇": "grad ", "Σ": "sum ", "√": "sqrt ", "λ": "lambda"})
+_PLAIN |= {ord(letter): unicodedata.name(letter).split()[-1].lower() for letter in "αβγδεζηθμρστ"}
+
+
+def write_encodable(stream: Any, text: str) -> None:
+    """Write to a stream, in plainer letters if its encoding, such as the code page 1252, lacks some of the text's."""
+    try:
+        stream.write(text)
+    except UnicodeEncodeError:
+        stream.write(text.translate(_PLAIN).encode(stream.encoding, "backslashreplace").decode(stream.encoding))
 
 
 class _Stream:
@@ -34,11 +45,7 @@ class _Stream:
         if self._lost:
             return len(text)
         try:
-            try:
-                self._stream.write(text)
-            except UnicodeEncodeError:
-                encoding = self._stream.encoding
-                self._stream.write(text.translate(_PLAIN).encode(encoding, "backslashreplace").decode(encoding))
+            write_encodable(self._stream, text)
         except (OSError, ValueError) as error:  # ValueError: the stream was closed meanwhile
             self._lose(error)
         return len(text)

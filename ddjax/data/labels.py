@@ -1,7 +1,8 @@
 """Targets: class labels with arbitrary names, or regression targets."""
 
+import re
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -14,6 +15,7 @@ NEXT_TOKEN = "next_token"  # the third task, only for texts
 # If no task is set, floating-point numbers that look like labels are classes only if they have at most _MOST different
 # values, and each value occurs at least _OFTEN times on average.
 _MOST, _OFTEN = 20, 5
+_UNSEEN_SHARE = 0.4  # largest share of the test set that may belong to classes without training examples
 
 
 class Targets(NamedTuple):
@@ -53,7 +55,7 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
 
     Raises:
       InputError: the targets do not suit the task or have only one value, the classes have fewer than two training
-        examples on average, or a class occurs only in the test targets.
+        examples on average, or the test targets are labelled differently.
     """
     check_task(task)
     same = test is train  # as for a table that is divided later
@@ -139,6 +141,27 @@ def _regression_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, s
     return Targets(train, test, train.shape[1], (), tuple(notes))
 
 
+def unknown_label_error(names: tuple[str, str], label: Any, row: int, labels: Iterable[Any]) -> InputError:
+    """Make the error for a test label that is not among the training `labels`; `names` are as in `read_targets`."""
+    return InputError(
+        f"{names[1]} holds the label {_format_class_name(label)} (row {row}), which is missing from {names[0]}; the "
+        f"labels there are {join_names([_format_class_name(value) for value in labels])}"
+    )
+
+
+def _are_rare_classes(labels: np.ndarray, test: np.ndarray, unknown: np.ndarray) -> bool:
+    """Return whether the `unknown` test labels look like rare classes, and not like another spelling or numbering."""
+    new, numeric = np.unique(test[unknown]), labels.dtype.kind in "iuf"
+    if unknown.mean() > _UNSEEN_SHARE or numeric != (test.dtype.kind in "iuf"):
+        return False
+    if not numeric:
+        spellings = [{re.sub(r"[\W_]", "", str(text).casefold()) for text in texts} for texts in (labels, new)]
+        return spellings[1].isdisjoint({"", *spellings[0]})
+    low, high = float(labels[0]), float(labels[-1])
+    is_shifted = (new[-1] > high and test.min() > low) or (new[0] < low and test.max() < high)
+    return not is_shifted and min(low, 0) <= new[0] and new[-1] <= high + len(new) * np.diff(labels.astype(float)).max()
+
+
 def _classification_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], notes: list[str]) -> Targets:
     values, y_train = np.unique(train, return_inverse=True)
     if len(values) < 2:
@@ -148,13 +171,14 @@ def _classification_targets(train: np.ndarray, test: np.ndarray, names: tuple[st
             f"{names[0]} holds {len(values)} different labels in {len(train)} rows (the first label is "
             f"{_format_class_name(values[0])}); a class needs at least two examples on average" + _suggest_remedy(train)
         )
-    unknown = ~np.isin(test, values)
-    if unknown.any():
-        row = int(unknown.argmax())
-        raise InputError(
-            f"{names[1]} holds the label {_format_class_name(test[row])} (row {row}), which is missing from "
-            f"{names[0]}; the labels there are {join_names([_format_class_name(value) for value in values])}"
-        )
+    if (unknown := ~np.isin(test, values)).any():
+        if not _are_rare_classes(values, test, unknown):
+            row = int(unknown.argmax())
+            raise unknown_label_error(names, test[row], row, values)
+        rare = join_names([_format_class_name(value) for value in np.unique(test[unknown])])
+        notes.append(f"classes that occur only in the test set, so that no device can learn them: {rare}")
+        values = np.union1d(values, test)
+        y_train = np.searchsorted(values, train)
     class_names = tuple(_format_class_name(value) for value in values)
     if once := np.flatnonzero(np.bincount(y_train) == 1).tolist():
         notes.append(f"classes with a single training example: {join_names([class_names[label] for label in once])}")

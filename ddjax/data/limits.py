@@ -2,13 +2,13 @@
 
 import contextlib
 from collections.abc import Iterator
-from pathlib import Path
+
+import psutil
 
 from ddjax.backend import host
 from ddjax.errors import InputError
 
 _REMEDY = "save fewer examples, or leave out columns of a table with --ignore_columns"
-_SIZES = Path("/proc/self/statm")
 
 
 def check_memory(path: str, size: int) -> None:
@@ -21,13 +21,10 @@ def check_memory(path: str, size: int) -> None:
 
 def _free_address_space() -> list[int]:
     """Return a list with one item, the bytes that `ulimit -v` still allows; the list is empty if there is no limit."""
-    if not _SIZES.exists():
+    if not psutil.LINUX:
         return []
-    import resource  # missing on Windows
-
-    limit = resource.getrlimit(resource.RLIMIT_AS)[0]
-    used = int(_SIZES.read_text().split()[0]) * resource.getpagesize()
-    return [] if limit == resource.RLIM_INFINITY else [max(0, limit - used)]
+    limit = (process := psutil.Process()).rlimit(psutil.RLIMIT_AS)[0]
+    return [] if limit == psutil.RLIM_INFINITY else [max(0, limit - process.memory_info().vms)]
 
 
 @contextlib.contextmanager

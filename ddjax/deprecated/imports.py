@@ -77,6 +77,9 @@ class _ConvergenceModule(_Module):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.__wrapped__(*args, **kwargs)
 
+    def __reduce__(self) -> tuple:
+        return importlib.import_module, (self.__name__,)
+
 
 class _SourceLoader(SourceFileLoader):
     """Loader for a module that still exists; it keeps the deprecated names of the module's members accessible."""

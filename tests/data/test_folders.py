@@ -6,6 +6,7 @@ import pickle
 import numpy as np
 import pandas as pd
 import pytest
+from commands import posix_only
 
 from ddjax.data import load_dataset
 from ddjax.data.readers.files import find_files
@@ -56,6 +57,7 @@ FOLDERS = {
 
 
 @pytest.mark.parametrize("name", FOLDERS)
+@posix_only
 def test_every_file_is_accounted_for(tmp_path, name):
     for file in FOLDERS[name]:
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)

@@ -8,6 +8,7 @@ import re
 
 import numpy as np
 import pytest
+from commands import posix_only
 from PIL import Image
 
 import ddjax
@@ -394,6 +395,7 @@ def test_a_training_folder_alone_and_images_of_16_bits(tmp_path):
         load_dataset(str(tmp_path))
 
 
+@posix_only
 def test_a_pipe_is_refused_at_once(tmp_path):
     """Nobody writes into the pipe, so that opening it would wait forever."""
     os.mkfifo(pipe := tmp_path / "a.csv")

@@ -1,5 +1,6 @@
 """TensorFlow Datasets: its own builders prepare datasets, which are read back without TensorFlow."""
 
+import importlib.util
 import io
 import sys
 
@@ -12,6 +13,7 @@ from ddjax.data.preprocessing.audio import log_mel
 from ddjax.errors import InputError
 
 tfds = pytest.importorskip("tensorflow_datasets")
+FORMAT = "array_record" if importlib.util.find_spec("array_record") else "parquet"
 RNG = np.random.default_rng(0)
 SPEAKERS = ("ann", "bob", "eve")
 
@@ -85,7 +87,7 @@ def folder(tmp_path_factory):
         ("Hidden", {"train": "train", "test": "hidden", "validation": "test"}, ("image", "label")),
         ("Partly", {"train": "partly", "test": "test"}, ("image", "label")),
     ):  # fmt: skip
-        builder(name, splits, supervised)(data_dir=out, file_format="array_record").download_and_prepare()
+        builder(name, splits, supervised)(data_dir=out, file_format=FORMAT).download_and_prepare()
     return str(out)
 
 
@@ -167,7 +169,7 @@ def test_owners_are_a_feature(folder):
         ("unsaid", {"input_key": "ragged", "target_key": "label"}, "'ragged' has shape .* must have the same shape"),
         ("unsaid", {"input_key": "text+vector", "target_key": "label"}, "'text' holds texts"),
         ("pictures", {"owner_key": "speakr"}, "did you mean 'speaker'"),
-        ("mnist", {}, "tfds:mnist is not prepared in .*tfds build mnist --file_format=array_record .*tfds-prepare"),
+        ("mnist", {}, f"tfds:mnist is not prepared in .*tfds build mnist --file_format={FORMAT} .*tfds-prepare"),
         ("no_such_data", {}, "TensorFlow Datasets does not know it either"),
         ("pictures:7.0.0", {}, "cannot be loaded at version 7.0.0, only: 1.0.0"),
     ],
@@ -186,3 +188,14 @@ def test_a_prepared_dataset_cannot_name_code_to_import(tmp_path, monkeypatch):
     with pytest.raises(InputError, match="needs the Python module 'foreign_code'"):
         load_dataset("tfds:foreign", data_dir=str(tmp_path))
     assert "foreign_code" not in sys.modules
+
+
+def test_without_array_record_a_dataset_is_read_from_parquet(tmp_path, monkeypatch):
+    pytest.importorskip("array_record")
+    for kind in ("array_record", "parquet"):
+        small = builder("small", {"train": 12, "test": 6}, ("vector", "label"))
+        small(data_dir=tmp_path / kind, file_format=kind).download_and_prepare()
+    monkeypatch.setitem(sys.modules, "array_record", None)
+    assert load_dataset("tfds:small", data_dir=str(tmp_path / "parquet")).x_train.shape == (12, 3)
+    with pytest.raises(InputError, match=r"needs the package array_record.*--file_format=parquet"):
+        load_dataset("tfds:small", data_dir=str(tmp_path / "array_record"))

@@ -124,6 +124,7 @@ def test_limits_are_checked_before_reading(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the size of the address space")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the address space")
 def test_the_limit_of_the_address_space_counts():
     program = (
         "import resource; from ddjax.data.limits import check_memory;"

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from commands import call, rows, until_stopped
+from commands import call, posix_only, rows, until_stopped
 
 from ddjax.errors import InputError
 from ddjax.experiments.storage.files import FolderLock
@@ -36,6 +36,7 @@ def signalled(process, number):
 
 
 @pytest.mark.slow
+@posix_only
 def test_a_run_that_is_ended_goes_on_to_the_bit(tmp_path, capsys, start):
     """The first process writes to a terminal without Greek, and is killed. The second, whose output nobody reads,
     ignores SIGHUP, and is interrupted."""
@@ -74,6 +75,7 @@ def test_a_run_that_is_ended_goes_on_to_the_bit(tmp_path, capsys, start):
 
 
 @pytest.mark.slow
+@posix_only
 def test_a_signal_before_the_first_round_ends_the_process(tmp_path, start):
     process = start(*LONG, f"--output_dir={tmp_path / 'run'}", STOP_AT="build")
     signalled(process, signal.SIGTERM)
@@ -83,7 +85,7 @@ def test_a_signal_before_the_first_round_ends_the_process(tmp_path, start):
     assert "no round is lost; repeat the command" in error
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGINT])
+@pytest.mark.parametrize("number", [n for n in signal.Signals if n.name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGINT")])
 def test_each_signal_has_its_exit_code(tmp_path, monkeypatch, capsys, number):
     monkeypatch.setattr("ddjax.experiments.training.build", lambda *arguments, **others: signal.raise_signal(number))
     former = signal.signal(number, signal.default_int_handler)  # these tests may run under nohup

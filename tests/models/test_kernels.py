@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from commands import posix_only
 from flax import nnx
 from jax import lax
 
@@ -297,6 +298,7 @@ def builds(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("length", "mode"), [(0, 0o700), (5000, 0o700), (None, 0o777)])
+@posix_only
 def test_a_library_that_is_damaged_or_open_to_others_is_rebuilt(builds, length, mode):
     path, library, compiled = builds
     path.write_bytes(library[:length])
@@ -306,6 +308,7 @@ def test_a_library_that_is_damaged_or_open_to_others_is_rebuilt(builds, length, 
     assert path.read_bytes() == library
 
 
+@posix_only
 def test_no_library_is_loaded_from_a_folder_that_others_can_write_to(builds):
     path, library, compiled = builds
     path.write_bytes(library)

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import networkx as nx
 import numpy as np
 import pytest
+from commands import posix_only
 from small import SPECS
 
 from ddjax.errors import InputError
@@ -229,6 +230,7 @@ def test_a_mistake_in_an_edge_file_is_named_with_its_line(tmp_path, content, mes
     assert "\n" not in str(raised.value)
 
 
+@posix_only
 def test_an_edge_file_that_is_not_there(tmp_path):
     (tmp_path / "graph.txt").symlink_to("moved.txt")
     link = "is a link to 'moved.txt', which does not exist"

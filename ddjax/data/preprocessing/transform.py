@@ -8,7 +8,7 @@ import scipy.sparse
 
 from ddjax.data.dataset import Column, Dataset
 from ddjax.data.examples import Examples
-from ddjax.data.labels import join_names, one_hot, read_targets
+from ddjax.data.labels import join_names, one_hot, read_targets, unknown_label_error
 from ddjax.data.metadata import Inputs, describe_inputs
 from ddjax.data.preprocessing.arrays import as_array, as_token_ids, channels_first, check_finite
 from ddjax.data.preprocessing.audio import log_mel_as_trained, pad_audio
@@ -138,6 +138,8 @@ class Preprocessing(NamedTuple):
             if y.ndim > 1 and y.shape[1:] != (1,):
                 raise InputError(f"{name} must have shape [examples], or be one-hot rows of {self.outputs} classes")
             targets = read_targets(np.repeat(self.classes, 2), y, names, "classification")
+            for row in np.flatnonzero(~np.isin(targets.y_test, targets.y_train)):
+                raise unknown_label_error(names, targets.classes[targets.y_test[row]], int(row), self.classes)
             return np.array([self.classes.index(label) for label in targets.classes], np.int32)[targets.y_test]
         numbers = read_targets(np.eye(2, self.outputs), y, names, "regression").y_test
         if numbers.shape[1] != self.outputs:

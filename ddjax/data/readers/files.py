@@ -130,7 +130,9 @@ def _select_format(root: Path, everything: Sequence[Parts], file_format: str) ->
     for parts in everything if file_format == "arrow" else ():
         if parts[-1] == "state.json" and is_saved_dataset((state := root.joinpath(*parts)).parent):
             try:
-                saved += [(*parts[:-1], file["filename"]) for file in json.loads(state.read_text())["_data_files"]]
+                saved += [
+                    (*parts[:-1], file["filename"]) for file in json.loads(state.read_text("utf-8"))["_data_files"]
+                ]
             except (ValueError, KeyError, TypeError, RecursionError):
                 raise InputError(f"{state} does not name the files of the dataset; save it again") from None
     return saved or members

@@ -31,6 +31,7 @@ _ADMITTED = {
     "numpy.core.multiarray.scalar": _make_scalar,
     "numpy.core.numeric._frombuffer": _make_array,
     "_codecs.encode": lambda text, encoding: text.encode("latin-1"),  # bytes in protocol 2
+    "builtins.bytes": lambda: b"",  # empty bytes in protocol 2
     "collections.OrderedDict": collections.OrderedDict,
     "collections.defaultdict": collections.defaultdict,
     "builtins.list": list,

@@ -1,6 +1,7 @@
 """Reader of datasets that TensorFlow Datasets has prepared; the reader does not need TensorFlow."""
 
 import contextlib
+import importlib.util
 import io
 import json
 import logging
@@ -137,7 +138,8 @@ def _load_builder(request: ReadOptions, name: str) -> Any:
 
         plain, _, version = name.partition(":")
         folder = os.path.expanduser(request.data_dir) or str(tfds.core.constants.DATA_DIR)
-        command = f"tfds build {plain} --file_format=array_record"
+        has_reader = importlib.util.find_spec("array_record") is not None  # it has no build for Windows
+        command = f"tfds build {plain} --file_format={(file_format := 'array_record' if has_reader else 'parquet')}"
         prepare = f"{command} --data_dir={shlex.quote(folder)}"
         remedy = f"prepare it with `{prepare}`, which needs the network and TensorFlow ({install_hint('tfds-prepare')})"
         _check_feature_classes(Path(folder).expanduser() / plain)
@@ -156,11 +158,16 @@ def _load_builder(request: ReadOptions, name: str) -> Any:
             manual = getattr(builder, "MANUAL_DOWNLOAD_INSTRUCTIONS", None)
             by_hand = f"; some files must be downloaded by hand: {' '.join(manual.split())}" if manual else ""
             raise InputError(f"tfds:{name} is not prepared in {folder}; {remedy}{by_hand}")
+        if builder.info.file_format is tfds.core.FileFormat.ARRAY_RECORD and not has_reader:
+            raise InputError(
+                f"tfds:{name} needs the package array_record; install it or, on Windows, prepare the dataset in "
+                f"another --data_dir with `{command}`"
+            )
         try:
             builder.as_data_source(split=next(iter(builder.info.splits)))
         except NotImplementedError:
             # `tfds build` does nothing in a folder that already has the dataset.
-            elsewhere = f"--data_dir={shlex.quote(f'{os.path.abspath(folder)}_array_record')}"
+            elsewhere = f"--data_dir={shlex.quote(f'{os.path.abspath(folder)}_{file_format}')}"
             raise InputError(
                 f"tfds:{name} is prepared in {builder.data_path} as {builder.info.file_format.value}, which does not "
                 f"allow random access; prepare the dataset in another folder with `{command} {elsewhere}`, and then "

@@ -23,7 +23,7 @@ def load_baseline(path: str, planned: Sequence[tuple[Target, Case]]) -> list[dic
       InputError: the file does not exist, is not a saved benchmark, or has none of the `planned` pairs.
     """
     try:
-        rows = json.loads(Path(path).expanduser().read_text())
+        rows = json.loads(Path(path).expanduser().read_text("utf-8"))
     except FileNotFoundError:
         raise missing_file_error(path) from None
     except ValueError:

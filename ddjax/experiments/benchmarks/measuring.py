@@ -1,7 +1,6 @@
 """Measurement of the time and memory of one benchmark workload on this machine."""
 
 import re
-import resource
 import time
 from collections.abc import Callable
 from importlib.metadata import version
@@ -11,6 +10,7 @@ from typing import Any
 
 import jax
 import numpy as np
+import psutil
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from ddjax.backend.sharding import make_device_mesh
@@ -181,7 +181,11 @@ def peak_memory() -> int:
     if all(on_accelerators):
         return sum(stats["peak_bytes_in_use"] for stats in on_accelerators)
     if (status := Path("/proc/self/status")).exists():  # getrusage also counts the parent process
-        return 1024 * int(re.findall(r"VmHWM:\s+(\d+)", status.read_text())[0])
+        return 1024 * int(re.findall(r"VmHWM:\s+(\d+)", status.read_text("utf-8"))[0])
+    if psutil.WINDOWS:
+        return psutil.Process().memory_info().peak_wset
+    import resource
+
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # bytes on macOS
 
 

@@ -147,7 +147,7 @@ def read_costs(target: Target, case: Case, compiled: jax.stages.Compiled, folder
         return row | {"estimate_ms": estimate, "unestimated_bytes": program.unestimated_bytes()}
     traffic = program.traffic_bytes()
     dumped = sorted(folder.glob("*.thunk_sequence_after_thunk_passes.txt"))
-    launched = parse_launches(dumped[-1].read_text(), evaluation)
+    launched = parse_launches(dumped[-1].read_text("utf-8"), evaluation)
     return row | {
         "traffic_bytes": traffic,
         "floor_ms": 1e3 * traffic / target.bytes_per_second,

@@ -50,7 +50,7 @@ def _v5e(chips: int) -> Target:
 
 
 def _h100(chips: int) -> Target:
-    description = _H100.read_text()
+    description = _H100.read_text("utf-8")
     memory, bandwidth = (
         int(re.findall(rf"{name}: (\d+)", description)[0]) for name in ("device_memory_size", "memory_bandwidth")
     )
@@ -138,5 +138,5 @@ def compile_only_devices(target: Target) -> list[jax.Device]:
         hosts = {"chips_per_host_bounds": (1, 1, 1)} if target.chips == 1 else {}
         name = f"v5e:{_SLICES[target.chips]}"
         return list(topologies.get_topology_desc(name, platform="tpu", **hosts).devices)
-    topology, config = f"1x1x{target.chips}", _H100.read_text()
+    topology, config = f"1x1x{target.chips}", _H100.read_text("utf-8")
     return list(topologies.get_topology_desc(platform="cuda", topology=topology, target_config=config).devices)

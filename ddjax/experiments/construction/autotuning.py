@@ -321,7 +321,7 @@ def _cache_path(default: _Experiment, names: list[str]) -> Path | None:
 def _read_cache(path: Path | None) -> str:
     """Return the strategies in a cache file as a JSON string; an empty string if the file is missing or incomplete."""
     try:
-        return json.dumps(dict(json.loads(path.read_text()))) if path else ""
+        return json.dumps(dict(json.loads(path.read_text("utf-8")))) if path else ""
     except (OSError, ValueError, TypeError):
         return ""
 

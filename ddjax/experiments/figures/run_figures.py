@@ -58,7 +58,7 @@ def _stored_settings(config: Mapping[str, Any]) -> dict[str, Any]:
 def _read_settings(folder: Path) -> dict[str, Any]:
     """Return the settings of a run; raise `InputError` if the folder holds no run."""
     try:
-        return _stored_settings(json.loads((folder / "config.json").read_text()))
+        return _stored_settings(json.loads((folder / "config.json").read_text("utf-8")))
     except (OSError, ValueError, KeyError, TypeError):
         if (folder / "sweep.json").exists():
             raise InputError(f"{str(folder)!r} holds a sweep; draw it with {command_invocation('report')}") from None
@@ -72,7 +72,7 @@ def _read_curve(folder: Path, clock: str) -> tuple[dict[str, Any], Curve]:
     """
     flags = _read_settings(folder)
     try:
-        with (folder / "metrics.csv").open(newline="") as file:
+        with (folder / "metrics.csv").open(encoding="utf-8", newline="") as file:
             rows = list(csv.DictReader(file))
         columns = {name: np.array([float(row[name] or "nan") for row in rows]) for name in rows[0]}
         columns["megabytes"] = _megabytes_per_device(columns, int(flags["devices"]))
@@ -313,7 +313,9 @@ def plot_partition(figure: Path, run: Path) -> None:
       InputError: the folder holds no run or no table of its partition, or Matplotlib cannot write the format.
     """
     extension, flags = _figure_format(figure), _read_settings(run)
-    spec = flags["partition"] or json.loads((run / "config.json").read_text()).get("picked", {}).get("partition", "")
+    spec = flags["partition"] or json.loads((run / "config.json").read_text("utf-8")).get("picked", {}).get(
+        "partition", ""
+    )
     name, colon, argument = spec.partition(":")
     title = f"{Path(flags['dataset']).name}, partition {name}{colon}{Path(argument).name}"
     if name in PARTITIONS and "dirichlet_alpha" in PARTITIONS[name].uses:

@@ -22,7 +22,7 @@ _PLAIN = (str, bytes, int, float, complex, type(None), np.generic)
 # Code that has one of these names may read all fields of an object without naming them.
 _READ_ALL = {"asdict", "astuple", "fields", "vars", "__dict__", "__slots__", "model_dump", "to_dict"}
 _SPECIAL_METHODS = ("__post_init__", "__attrs_post_init__", "__new__", "__getattr__", "__getitem__", "__iter__")
-_LIBRARIES = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]) + "/")
+_LIBRARIES = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]) + os.sep)
 
 
 def digest_code(value: Any) -> str:

@@ -82,7 +82,7 @@ def _resumes_revision_0(keywords: Mapping[str, Any]) -> bool:
     """Return whether the keywords resume a run of the revision 0; `stored.find_revision` needs finished settings."""
     try:
         path = Path(keywords["output_dir"]).expanduser() / "config.json"
-        return bool(keywords["resume"]) and not json.loads(path.read_text()).get("revision")
+        return bool(keywords["resume"]) and not json.loads(path.read_text("utf-8")).get("revision")
     except (KeyError, TypeError, OSError, ValueError, RuntimeError, AttributeError):  # reported when the run begins
         return False
 

@@ -53,7 +53,7 @@ def find_revision(settings: Settings) -> int:
     if not (settings.resume and settings.output_dir):
         return LATEST_REVISION
     path = Path(settings.output_dir).expanduser() / "config.json"
-    return json.loads(path.read_text()).get("revision", 0) if path.exists() else LATEST_REVISION
+    return json.loads(path.read_text("utf-8")).get("revision", 0) if path.exists() else LATEST_REVISION
 
 
 def has_legacy_inputs(settings: Settings) -> bool:
@@ -66,7 +66,7 @@ def has_legacy_inputs(settings: Settings) -> bool:
     if not (settings.resume and settings.output_dir):
         return False
     path = Path(settings.output_dir).expanduser() / "config.json"
-    return path.exists() and json.loads(path.read_text()).get("data", {}).get("legacy_inputs", True)
+    return path.exists() and json.loads(path.read_text("utf-8")).get("data", {}).get("legacy_inputs", True)
 
 
 def began_with_whole_owners(settings: Settings) -> bool:
@@ -78,4 +78,4 @@ def began_with_whole_owners(settings: Settings) -> bool:
     if not (settings.resume and settings.output_dir and settings.new_devices):
         return True
     path = Path(settings.output_dir).expanduser() / "config.json"
-    return not path.exists() or json.loads(path.read_text())["data"].get("owners", {}).get("whole", False)
+    return not path.exists() or json.loads(path.read_text("utf-8"))["data"].get("owners", {}).get("whole", False)

@@ -103,7 +103,7 @@ def draw_graphs(sweep: Sweep, curves: Curves) -> tuple[Panel, Drawing] | None:
 def _find_links(folder: Path, flags: dict[str, Any], devices: int) -> Links:
     """Find the links over which a run sent messages: the graph's edges, the links to a server, or no links."""
     try:
-        directions = json.loads((folder / "summary.json").read_text()).get("message_bytes", {})
+        directions = json.loads((folder / "summary.json").read_text("utf-8")).get("message_bytes", {})
     except (OSError, ValueError, AttributeError):
         raise InputError(f"{str(folder / 'summary.json')!r} cannot be read") from None
     no_ends = np.empty((0, 2), int)

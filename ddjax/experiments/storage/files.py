@@ -11,12 +11,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any
 
-from ddjax.errors import InputError
+import filelock
 
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None  # type: ignore[assignment]
+from ddjax.errors import InputError
 
 _LOCK = ".lock"
 _FORMULA = re.compile(r"\s*[=+\-@]\s*\S")
@@ -101,19 +98,20 @@ class FolderLock:
             except FileNotFoundError:  # another run found the folder empty and removed it
                 continue
             try:
-                if fcntl:
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                if path.exists() and os.path.samestat(os.fstat(file.fileno()), path.stat()):
-                    break
-                file.close()  # meanwhile another run released and removed the lock file
-            except BlockingIOError:
-                holder = file.read().strip() or "another process"
-                file.close()
-                raise InputError(f"{name} is in use by {holder}; name another folder") from None
+                is_locked = filelock.lock_descriptor(file.fileno(), blocking=False)
             except OSError:
                 if fresh:
                     break
+                file.close()
                 raise InputError(f"{name} may be in use by another run; if it is not, remove {str(path)!r}") from None
+            if not is_locked:
+                holder = ""
+                with file, contextlib.suppress(OSError):  # Windows lets nobody else read a locked file
+                    holder = file.read().strip()
+                raise InputError(f"{name} is in use by {holder or 'another process'}; name another folder")
+            if path.exists() and os.path.samestat(os.fstat(file.fileno()), path.stat()):
+                break
+            file.close()  # meanwhile another run released and removed the lock file
         else:
             raise InputError(f"{name} cannot be made: the folder is missing after {_TRIES} attempts")
         file.truncate()
@@ -124,7 +122,11 @@ class FolderLock:
     def release(self) -> None:
         """Release the lock, and remove the folders that this object created if they are still empty."""
         with contextlib.suppress(OSError):
-            (self.path / _LOCK).unlink()
+            try:
+                (self.path / _LOCK).unlink()
+            except PermissionError:  # Windows removes a file only if no process has it open
+                self._file.close()
+                (self.path / _LOCK).unlink()
             for folder in self._made:
                 folder.rmdir()  # fails if the folder is not empty
         self._file.close()
@@ -133,9 +135,9 @@ class FolderLock:
 def _open_lock_file(lock: Path) -> tuple[IO[str], bool]:
     """Open the lock file of a folder; return the file and whether it is new."""
     try:
-        return lock.open("x+"), True
+        return lock.open("x+", encoding="utf-8"), True
     except FileExistsError:
-        return lock.open("r+"), False
+        return lock.open("r+", encoding="utf-8"), False
 
 
 def _new_folder(path: Path) -> Path:

@@ -42,7 +42,7 @@ def saved_config(path: Path) -> dict[str, Any]:
       InputError: the file is missing or damaged.
     """
     try:
-        config = json.loads((path / "config.json").read_text())
+        config = json.loads((path / "config.json").read_text("utf-8"))
         return {**config, "flags": Settings().values() | upgrade_flags(config["flags"])}
     except (OSError, ValueError, KeyError, TypeError):
         raise InputError(f"output_dir {str(path)!r} holds no run to resume (no readable config.json)") from None

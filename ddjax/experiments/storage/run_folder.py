@@ -99,7 +99,7 @@ class RunFolder:
                 f"{format_count(rounds, 'round')} without a checkpoint; begin a new run in another --output_dir, with "
                 "--checkpoint_every if it may go on later"
             )
-        if "unfinished_measurements" in (self.path / "summary.json").read_text():
+        if "unfinished_measurements" in (self.path / "summary.json").read_text("utf-8"):
             raise InputError(
                 "cannot resume: the run was killed during the measurements after its last round, without a checkpoint; "
                 f"its other results and its models are in {str(self.path)!r}"
@@ -110,7 +110,7 @@ class RunFolder:
     def early_stop(self) -> int | None:
         """Return the round after which a callback stopped the complete run in this folder; `None` if none did."""
         with contextlib.suppress(ValueError):
-            summary = json.loads((self.path / "summary.json").read_text())
+            summary = json.loads((self.path / "summary.json").read_text("utf-8"))
             return summary["rounds"] if summary.get("stopped_early") else None
         return None
 
@@ -206,7 +206,7 @@ def _append_rows(path: Path, rows: Sequence[dict]) -> None:
             columns = list(dict.fromkeys([*(table.fieldnames or ()), *rows[0]]))
             if table.fieldnames and columns != list(table.fieldnames):
                 write_atomically(path, csv_text(dict.fromkeys(columns, "") | row for row in table))
-        with path.open("a", newline="") as file:
+        with path.open("a", encoding="utf-8", newline="") as file:
             writer = csv.DictWriter(file, columns, restval="")
             if file.tell() == 0:
                 writer.writeheader()

@@ -85,7 +85,7 @@ def read_measured(folder: Path) -> Measured:
     """Read the results of a run from its folder; raise `InputError` if a file is damaged."""
     try:
         table = pd.read_csv(folder / "metrics.csv", dtype=object).drop(columns=["round", "seconds_train"])
-        devices, summary = (json.loads((folder / f"{name}.json").read_text()) for name in ("devices", "summary"))
+        devices, summary = (json.loads((folder / f"{name}.json").read_text("utf-8")) for name in ("devices", "summary"))
         values = {name: np.array([*map(float, column)]) for name, column in table.items()}
         return Measured(values, {name: np.array(rows) for name, rows in devices.items()}, summary["facts"])
     except (OSError, ValueError, KeyError, AttributeError):

@@ -1,5 +1,6 @@
 """The objective of a run in a convergence study: its model, its optimum, its constants and its formula."""
 
+import contextlib
 import math
 from functools import partial
 from types import SimpleNamespace
@@ -109,7 +110,8 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     state = jax.device_get(simulation.init(jax.random.key(settings.seed)))
     arrays = jax.tree.map(_to_double, (extract_model(state), objective))
     key = _solve, name, digest_arrays(jax.tree.leaves(arrays))
-    optimum, constants = compute_once(key, lambda: _solve(experiment, *arrays))
+    with jax.default_device("cpu") if jax.default_backend() == "tpu" else contextlib.nullcontext():  # for float64
+        optimum, constants = compute_once(key, lambda: _solve(experiment, *arrays))
     return SolvedObjective(jax.device_put(objective._replace(optimum=optimum, minimum=constants["minimum"])), constants)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
@@ -85,7 +86,8 @@ def _choose_defaults(lists: dict[str, Any], study: StudySettings) -> dict[str, s
     datasets, algorithms = (
         lists[name].split(",") if isinstance(lists[name], str) else lists[name] for name in ("dataset", "algorithm")
     )
-    defaults = {"rounds": "10000", "precision": "float64"} if study.target_error else {}
+    precision = "float32" if jax.default_backend() == "tpu" else "float64"
+    defaults = {"rounds": "10000", "precision": precision} if study.target_error else {}
     if all(spec.partition(":")[0] == "quadratic" for spec in datasets):
         return defaults | {"models": "least_squares", "partition": "natural", "evaluate_on": "training"}
     # A generator makes further examples for the reference set, which is part of the objective of `distillation`.
@@ -106,11 +108,15 @@ def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> t
       InputError: a setting or the folder is unsuitable, or all runs have failed.
     """
     study, sweep = request.take(StudySettings), request.take(plan.SweepSettings)
-    runs = plan_study(request, reporter.warn)
     plan.check_scheduler(sweep, request.values["host_devices"])
+    process = Settings(host_devices=request.values["host_devices"])
+    execution.configure_jax(process, own_process=reporter.own_process)  # the default precision depends on the backend
+    runs = plan_study(request, reporter.warn)
+    if study.target_error and "precision" not in request.present and jax.default_backend() == "tpu":
+        reporter.say("note: this study uses float32, because TPUs support float64 only in part")
     if folder.is_dir() and any(folder.glob("[!.]*")) and not (folder / "sweep.json").exists():
         raise InputError(f"output_dir {str(folder)!r} is not empty, and holds no study to continue; name a new folder")
-    process = Settings(host_devices=request.values["host_devices"], precision=plan.process_precision(runs))
+    process = dataclasses.replace(process, precision=plan.process_precision(runs))
     execution.configure_jax(process, own_process=reporter.own_process)
     with waiting_for("planning the runs"):
         planned = [_name_runs(curve, study) for curve in plan_curves(runs, study)]
@@ -124,7 +130,7 @@ def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> t
         raise
     curves, summary = _collect_curves(planned, study, folder, reporter.command)
     if not curves:
-        reason = json.loads(min(folder.glob("failed/*.json")).read_text())["reason"]
+        reason = json.loads(min(folder.glob("failed/*.json")).read_text("utf-8"))["reason"]
         raise InputError(f"no configuration has finished, because a run failed: {reason}")
     return curves, summary, code
 

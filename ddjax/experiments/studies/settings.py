@@ -66,7 +66,7 @@ class StudySettings:
     target_error: float = _study(
         0.0,
         "Error below which a run must stay; the study tunes the step size for it, unless you give --learning_rate. "
-        "The precision is then float64 by default. With 0, the study fits rates of convergence instead.",
+        "The precision is then float64 by default, except on a TPU. With 0, the study fits rates of convergence.",
         minimum=0,
     )
     error: str = _study(ERRORS[0], f"Error that --target_error refers to: {', '.join(ERRORS)}.")

@@ -5,7 +5,7 @@ import contextlib
 import logging
 import pickle
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import Executor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
@@ -133,7 +133,8 @@ def _probe_scheduler(address: str) -> None:
             return await scheduler.identity()
 
     try:
-        kind = asyncio.run(asyncio.wait_for(identity(), _ANSWER))["type"]
+        with ThreadPoolExecutor(1) as thread:  # in a notebook, this thread already runs an event loop
+            kind = thread.submit(asyncio.run, asyncio.wait_for(identity(), _ANSWER)).result()["type"]
         cause = "" if kind == "Scheduler" else f"a Dask {kind.lower()} did"
     except Exception as error:  # whatever listens at the address may answer anything
         cause = " ".join(str(error).split()) or f"waited {_ANSWER} s"

@@ -353,6 +353,8 @@ def execute(
     reporter.began = None
     failed = failures[failures["cell"].isin([run.name for run in shard_runs])]
     total = sum(store.holds(run) for run in cells)
+    if len(failed) and not any(map(store.holds, shard_runs)):
+        raise InputError(f"every run failed, the first because {failed['reason'].iloc[0]}")
     reporter.conclude(store.path, total, len(cells), failed)
     return 3 if len(failed) else 0, cells
 

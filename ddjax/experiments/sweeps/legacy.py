@@ -40,7 +40,7 @@ def _run_flags(folder: Path) -> dict[str, Any]:
     recorded the old algorithm `fedmd` as if it were the current algorithm of that name.
     """
     try:
-        flags = json.loads((folder / "config.json").read_text())["flags"]
+        flags = json.loads((folder / "config.json").read_text("utf-8"))["flags"]
         return flags if _is_legacy_format(flags) else {}
     except (OSError, ValueError, KeyError, TypeError):  # not finished, or damaged, which `Store` reports
         return {}
@@ -53,7 +53,7 @@ def _is_legacy_format(flags: Mapping[str, Any]) -> bool:
 def is_legacy_sweep(path: Path) -> bool:
     """Return whether the folder holds a sweep that was begun in ddjax's earliest storage format (commit 442a648)."""
     try:
-        plan = json.loads((path / "sweep.json").read_text())
+        plan = json.loads((path / "sweep.json").read_text("utf-8"))
         return plan.get("began") == FIRST or any(map(_is_legacy_format, plan["cells"].values()))
     except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `Store` reports damage
         return False
@@ -62,7 +62,7 @@ def is_legacy_sweep(path: Path) -> bool:
 def read_run_values(path: Path) -> list[dict[str, Any]]:
     """Return the `SweepRun.values` of the runs of the sweep stored in `path`; empty if there is no such sweep."""
     try:
-        runs = json.loads((path / "sweep.json").read_text())["cells"]
+        runs = json.loads((path / "sweep.json").read_text("utf-8"))["cells"]
         values = [upgrade_run_values(saved, path / "cells" / name) for name, saved in runs.items()]
     except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `Store` reports damage
         return []

@@ -106,7 +106,7 @@ class Store:
     def _plan(self) -> dict[str, dict[str, Any]]:
         """Read run name → settings from the folder's `sweep.json`; empty if that file does not exist yet."""
         try:
-            plan = json.loads((self.path / "sweep.json").read_text())["cells"]
+            plan = json.loads((self.path / "sweep.json").read_text("utf-8"))["cells"]
             return {name: legacy.upgrade_run_values(settings, self._folder(name)) for name, settings in plan.items()}
         except FileNotFoundError:
             return {}

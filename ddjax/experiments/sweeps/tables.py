@@ -44,10 +44,10 @@ def read_tables(
         source = folder = folder_of(name)
         try:
             if folder.is_dir():
-                with (source := folder / "metrics.csv").open(newline="") as file:
+                with (source := folder / "metrics.csv").open(encoding="utf-8", newline="") as file:
                     table = [{n: _parse_number(text) for n, text in row.items()} for row in csv.DictReader(file)]
                 seconds = float(table[-1]["seconds_train"])
-                summary = json.loads((source := folder / "summary.json").read_text())
+                summary = json.loads((source := folder / "summary.json").read_text("utf-8"))
                 if summary["status"] == "done" and table[-1]["round"] != summary["rounds"]:
                     raise ValueError("lines are missing")
                 status = {"cell": name, "status": summary["status"]}
@@ -60,7 +60,7 @@ def read_tables(
                 if summary["status"] != "done":
                     failures.append(status | settings | {"reason": summary["reason"]})
             elif (source := failure_of(name)).exists():
-                reason = json.loads(source.read_text())["reason"]
+                reason = json.loads(source.read_text("utf-8"))["reason"]
                 failures.append({"cell": name, "status": "failed"} | settings | {"reason": reason})
         except (OSError, ValueError, KeyError, TypeError, IndexError, AttributeError):
             if not source.exists():  # another process has finished this failed run in the meantime

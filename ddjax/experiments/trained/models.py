@@ -108,7 +108,9 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     @property
     def absent(self) -> int:
         """Number of devices whose models were trained but not saved."""
-        summary = self._contents.summary if self._contents else json.loads((self._folder / "summary.json").read_text())
+        summary = (
+            self._contents.summary if self._contents else json.loads((self._folder / "summary.json").read_text("utf-8"))
+        )
         counts = summary["models"]
         return counts["trained"] - counts["kept"]
 
@@ -238,7 +240,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         if self._contents:
             head = ",".join(self._contents.rows[-1])
         else:
-            head = (self._folder / "metrics.csv").read_text().partition("\n")[0]
+            head = (self._folder / "metrics.csv").read_text("utf-8").partition("\n")[0]
         if trained.devices and "_average_model" not in head:
             raise InputError("this run has no average model, because its devices did not average their parameters")
         return trained._replace(
@@ -320,7 +322,7 @@ def _explain_missing_models(folder: Path) -> str:
     start, path = f"{str(folder)!r} holds no trained models, because", shlex.quote(str(folder))
     resume = f"{command_invocation('train')} --resume --output_dir={path}"
     try:
-        counts = json.loads((folder / "summary.json").read_text()).get("models")
+        counts = json.loads((folder / "summary.json").read_text("utf-8")).get("models")
     except (OSError, ValueError):
         return f"{start} the run is not complete; continue with {resume}"
     if counts is None:

@@ -126,7 +126,7 @@ class TrainedRun:
         if self._contents:
             return self._contents.summary
         try:
-            return json.loads((self.path / "summary.json").read_text())
+            return json.loads((self.path / "summary.json").read_text("utf-8"))
         except (OSError, ValueError):
             raise InputError(f"{str(self.path)!r} has no readable summary.json; the run is not complete") from None
 
