@@ -163,6 +163,7 @@ class NamedObject(NamedTuple):
       fingerprint: hash like `digest` that also covers the values that the component's code reads from other modules and
         objects, such as `args.width`. Empty if `digest` or the hash of an `--include` file already covers everything.
       configuration: hash like `fingerprint` that also covers fields that code does not name, as in `asdict(config)`.
+      contents: hash like `configuration` that also covers the objects of libraries, such as jitted functions.
     """
 
     registry: "Registry"
@@ -170,6 +171,7 @@ class NamedObject(NamedTuple):
     digest: str = ""
     fingerprint: str = ""
     configuration: str = ""
+    contents: str = ""
 
 
 class _Detached(Entry):

@@ -256,6 +256,8 @@ TRAITS = {
     "central": "Messages go through a server, and the graph is not used.",
     "relayed": "Devices relay messages, so a subset of the devices can mix over the links of the whole graph.",
     "by_link": "The mixer reads each message separately, so it is faster if the graph is stored as an edge list.",
+    "copies": "Devices send differences from public copies of their values, which are `MixerState.rows`.",
+    "compares": "A device compares each message with its own last value, which is in `MixerState.rows`.",
 }
 
 

@@ -13,6 +13,7 @@ from ddjax.errors import InputError, check_number
 from ddjax.learning import CLASSIFICATION, Population, round_keys
 from ddjax.learning.reference_phase import check_reference_batch, compute_teacher_outputs
 from ddjax.learning.views import VIEWS, choose_views
+from ddjax.mixing.base import renew_rows
 from ddjax.mixing.checks import check_mixing
 from ddjax.stacked import fill_missing
 from ddjax.types import Algorithm, Device, Info, Learner, Mixer, MixerState, Problem, PyTree, StepInfo, Traffic
@@ -137,7 +138,7 @@ def augmented_distillation(
         outputs = compute_teacher_outputs(population, keys.reference, state.devices, x)
         s = task.decision(outputs, _SOFTENING * temperature)
         network = problem.network.at_round(keys.graph, state.round)
-        targets, mixer_state, sent = mixer.mix(keys.mix, s, MixerState(mixer.init(s, 2).rows, state.mixer), network)
+        targets, mixer_state, sent = mixer.mix(keys.mix, s, renew_rows(mixer, s, state.mixer), network)
         if task is CLASSIFICATION:  # compression and robust rules need not leave probability vectors
             targets = jnp.clip(targets, 0, 1)
             targets /= jnp.maximum(targets.sum(-1, keepdims=True), jnp.finfo(targets.dtype).tiny)

@@ -29,6 +29,7 @@ from ddjax.learning.projection import (
     whitening_matrix,
 )
 from ddjax.learning.reference_phase import check_reference_batch, draw_reference
+from ddjax.mixing.base import renew_rows
 from ddjax.mixing.checks import check_mixing
 from ddjax.networks import NetworkRound
 from ddjax.stacked import expand_like, fill_missing
@@ -113,12 +114,12 @@ def dual_distillation(
     never below the initial curvature, and the projection step shrinks in proportion to the learning rate. There are
     then no dual variables, because the devices need not agree.
 
-    With the mixer `choco`, linear models send compressed differences instead of logits. A device and its neighbours
-    keep a linear map `h_n`, which predicts the device's logits on new inputs. The device sends `Q(f_n − h_n)`, where
-    `Q` is the compressor. The decoded logits `h_n + Q(f_n − h_n)` replace `f_n` in the formula for `d_n`, and a ridge
-    regression moves `h_n` toward them. In this mode, the mixtures get Gaussian noise from the shared key. Without
-    noise, `h_n` would lag far behind in directions in which the inputs hardly vary, and `μ_n` would diverge there. The
-    noise also lets a reference set of a few hundred examples span all inputs.
+    With `choco`, or another mixer that has the trait `copies`, linear models send compressed differences instead of
+    logits. A device and its neighbours keep a linear map `h_n`, which predicts the device's logits on new inputs. The
+    device sends `Q(f_n − h_n)`, where `Q` is the compressor. The decoded logits `h_n + Q(f_n − h_n)` replace `f_n` in
+    the formula for `d_n`, and a ridge regression moves `h_n` toward them. In this mode, the mixtures get Gaussian noise
+    from the shared key. Without noise, `h_n` would lag far behind in directions in which the inputs hardly vary, and
+    `μ_n` would diverge there. The noise also lets a reference set of a few hundred examples span all inputs.
 
     Args:
       population: the devices; their architectures may differ.
@@ -152,7 +153,7 @@ def dual_distillation(
     match_logits = divergence == "squared_euclidean"
     if not match_logits:
         omitted.add("duals")
-    sends_differences = mixer.name == "choco"
+    sends_differences = "copies" in mixer.traits
     # A model cannot express all of a compression error, and Polyak's step would take that for a low curvature.
     longest_step = _LONGEST_STEP if match_logits and not sends_differences else 1.0
     if "running" in mixer.needs and not sends_differences:
@@ -192,7 +193,7 @@ def dual_distillation(
     def mix_logits(key: jax.Array, x: jax.Array, f: jax.Array, memory: PyTree, network: NetworkRound) -> tuple:
         # The inputs are new in every round, so a mixer cannot keep a state for each of them.
         if not sends_differences:
-            mixed, state, sent = mixer.mix(key, f, MixerState(mixer.init(f, 2).rows, memory), network)
+            mixed, state, sent = mixer.mix(key, f, renew_rows(mixer, f, memory), network)
             return mixed, state.rest, sent
         maps, rest = memory
         expected = maps.predict(x)

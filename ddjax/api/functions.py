@@ -21,6 +21,7 @@ from ddjax.cli.streams import write_encodable
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Field, builtin_fields, stored_name
+from ddjax.experiments.options.presets import read_with_presets
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, MetricsLogger
 from ddjax.experiments.stopwatch import Clock
@@ -190,7 +191,7 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
         raise InputError("a sweep takes no callbacks, because its runs overlap in time; call ddjax.train in a loop")
     with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
         folder = Path(*folders or [temporary, "sweep"]).expanduser()
-        request = read_keywords(keywords | {"sweep_dir": folder}, sweeping=True)
+        request = read_with_presets(lambda: read_keywords(keywords | {"sweep_dir": folder}, sweeping=True), {})
         if not folders and (request.values["tensorboard"] or request.values["shard"] != "0/1"):
             raise InputError("tensorboard and shard need a folder; set output_dir")
         try:

@@ -10,9 +10,10 @@ from ddjax.api.translation import errors_in_keywords, read_keywords
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
+from ddjax.experiments.options.presets import read_with_presets
 from ddjax.experiments.reports.study import Study, write_study
 from ddjax.experiments.studies.device_loss import DeviceLoss, convert_device_loss
-from ddjax.experiments.studies.running import execute_study
+from ddjax.experiments.studies.running import execute_study, prepare_study
 from ddjax.experiments.studies.settings import StudySettings, study_fields
 
 
@@ -50,8 +51,10 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
     with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary, waits:
         path = Path(folder or temporary).expanduser()
-        request = read_keywords(settings | implied | {"output_dir": path}, sweeping=True, fields=study_fields)
-        curves, summary, _ = execute_study(request, path, _Reporter(verbose, "ddjax.convergence"))
+        keywords, reporter = settings | implied | {"output_dir": path}, _Reporter(verbose, "ddjax.convergence")
+        request = read_with_presets(lambda: read_keywords(keywords, sweeping=True, fields=study_fields), {})
+        request = prepare_study(request, path, reporter)
+        curves, summary, _ = execute_study(request, path, reporter)
         if folder:
             write_study(path, curves, summary, request.take(StudySettings))
         return Study(curves, request.take(StudySettings))

@@ -27,6 +27,11 @@ def mute_debugging() -> Iterator[None]:
         sys.breakpointhook = hook
 
 
+def abstract_key() -> Any:
+    """Return the shape and the dtype of a key of JAX's current default generator."""
+    return jax.eval_shape(lambda: jax.random.key(0))  # a cached trace would outlive a change of the generator
+
+
 def infer_shapes(function: Callable, *arguments: Any) -> Any:
     """Return the shapes of a function's results; the function is traced, or called if compilation is switched off."""
     if not is_eager():

@@ -55,6 +55,8 @@ def run_study(command_line: CommandLine) -> int:
             stack.callback(lock.release)
             folder = lock.path
         stack.enter_context(observe_waits(WaitDisplay()))
+        command_line = running.prepare_study(command_line, folder, console)
+        settings = command_line.take(StudySettings)
         curves, summary, code = running.execute_study(command_line, folder, console)
         with (
             waiting_for("drawing the figures"),

@@ -19,6 +19,7 @@ from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Field, GivenSettings, Sweep
 from ddjax.experiments.options.fields import setting_fields as fields_of
 from ddjax.experiments.options.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
+from ddjax.experiments.options.presets import read_with_presets
 from ddjax.experiments.options.settings import Settings
 from ddjax.registry import describe_overridden
 
@@ -146,7 +147,7 @@ def run_with_flags(
         if text := _requested_help(argv[1:], fields, summary, arguments):
             print(text)
             return 0
-        command_line = parse_command_line(fields, argv)
+        command_line = read_with_presets(lambda: parse_command_line(fields, argv), {})
         if names := describe_overridden():
             note = f"note: {names} of an included file replaces what ddjax has under this name"
             print(note, file=sys.stderr if arguments else sys.stdout, flush=True)  # stdout may be for results

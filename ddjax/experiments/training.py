@@ -23,6 +23,7 @@ from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.options.fields import GivenSettings
 from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.resolution import (
+    apply_entry_presets,
     describe_replaced_zeros,
     drop_unused_settings,
     pin_added_settings,
@@ -127,6 +128,7 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
                 caller.warn(f"{settings.algorithm} cannot apply --{name}; the run continues without it, as it began")
         settings.check()
         settings = pin_added_settings(bind_components(settings))  # a resumed run may name further components
+        settings = apply_entry_presets(settings)
         stores = caller.own_process or settings.output_dir
         for name in ("resume", "checkpoint_every", "tensorboard"):
             if getattr(settings, name) and not stores:

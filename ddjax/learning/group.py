@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding, strategies
-from ddjax.backend.eager import is_eager
+from ddjax.backend.eager import abstract_key, is_eager
 from ddjax.backend.footprint import byte_counter_for, peak_bytes, unpadded_bytes
 from ddjax.backend.sharding import map_device_shards
 from ddjax.models import MODELS
@@ -122,7 +122,7 @@ def choose_chunk_size(model: str, learner: Learner, distills: bool = False) -> i
       >>> ddjax.Group(learner, 100, chunk=choose_chunk_size("mlp", learner)).chunk
       16
     """
-    device = jax.eval_shape(learner.init, jax.eval_shape(jax.random.key, 0))
+    device = jax.eval_shape(learner.init, abstract_key())
     return strategies.choose_device_chunk(
         sharding.mesh_platform(),
         MODELS[model].convolutional,

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend.eager import call_on_values_first
+from ddjax.backend.eager import abstract_key, call_on_values_first
 from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
 from ddjax.backend.strategies import is_tracing_for
@@ -408,7 +408,7 @@ class Population:
     def shapes(self) -> tuple[Device, ...]:
         """Shapes and dtypes of the arrays that `init` returns: one stacked `Device` for each group of devices."""
         if "devices" not in self._traced:
-            self._traced["devices"] = jax.eval_shape(self.init, jax.eval_shape(jax.random.key, 0))
+            self._traced["devices"] = jax.eval_shape(self.init, abstract_key())
         return self._traced["devices"]
 
     def outputs_count(self, problem: Problem) -> int:

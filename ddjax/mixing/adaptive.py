@@ -24,6 +24,7 @@ def adaptive(forgetting: float = 0.05) -> Mixer:
     mixings. The weights in each row sum to 1, but the weights in a column need not, so mixing does not preserve the
     mean over devices. If all devices are honest, the rule hurts learning: a device ignores dissimilar neighbours,
     although it could learn the most from them. The computation covers all pairs of devices, even if `W` is sparse.
+    Augmented and dual distillation have new inputs in every round, so `x_n^last` is there the device's present value.
 
     Args:
       forgetting: `ν` in (0, 1], the weight of the newest squared distance.
@@ -66,7 +67,7 @@ def adaptive(forgetting: float = 0.05) -> Mixer:
         x = Dense(weights + jnp.diag(own_weights)).product(x)
         return x, MixerState(x, variances), one_message_per_link(network)
 
-    return uncompressed_mixer(mix, init, name="adaptive", weights="row", traits={"biased"})
+    return uncompressed_mixer(mix, init, name="adaptive", weights="row", traits={"biased", "compares"})
 
 
 def _precise_matmul(a: jax.Array, b: jax.Array) -> jax.Array:

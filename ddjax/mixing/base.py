@@ -73,3 +73,8 @@ def compress_with_error_feedback(
     total = jax.tree.map(jnp.add, x, lost)
     sent = compress_messages(compressor, key, total)
     return sent, jax.tree.map(jnp.subtract, total, sent)
+
+
+def renew_rows(mixer: Mixer, x: jax.Array, rest: PyTree) -> MixerState:
+    """Return a mixer's state for values `[N, b, K]` on new inputs; `rest` is its state that belongs to no input."""
+    return MixerState(x if "compares" in mixer.traits else mixer.init(x, 2).rows, rest)

@@ -47,6 +47,7 @@ def choco(compressor: Compressor, step_size: float) -> Mixer:
         message_bytes=lambda x, leading: Traffic({"difference": compressed_bytes(compressor, x)}),
         name="choco",
         needs={"fixed_graph", "lossless", "running"},
+        traits=frozenset({"copies"}),
     )
 
 

@@ -11,7 +11,7 @@ import numpy as np
 from jax.extend.core import jaxpr_as_fun
 
 from ddjax.backend import sharding, strategies
-from ddjax.backend.eager import infer_shapes, is_eager, mute_debugging
+from ddjax.backend.eager import abstract_key, infer_shapes, is_eager, mute_debugging
 from ddjax.backend.footprint import operation_count
 from ddjax.backend.memo import is_sharing
 from ddjax.backend.mistakes import check_repeatable, explain_mistakes
@@ -135,7 +135,7 @@ class Simulation:
             algorithm = self._current = self._make(hyperparameters)
             algorithm.check(problem)
             self.message_bytes = algorithm.message_bytes(problem)
-            key = jax.random.key(0) if is_eager() else jax.eval_shape(jax.random.key, 0)
+            key = jax.random.key(0) if is_eager() else abstract_key()
             with jax.set_mesh(self.mesh):
                 state = infer_shapes(algorithm.init, key, problem)
             self._groups = group_sizes(state, problem)
@@ -180,7 +180,7 @@ class Simulation:
             if inspects:
                 with mute_debugging(), jax.set_mesh(self.mesh):
                     check_repeatable(traced.jaxpr, self._trace(state).jaxpr)
-                    key = jax.eval_shape(jax.random.key, 0)
+                    key = abstract_key()
                     jax.eval_shape(start_and_predict, key, tree_shapes(self.problem), self.hyperparameters)
             return traced
         except TypeError:  # as for `if` on a traced number
@@ -199,7 +199,7 @@ class Simulation:
     def _trace(self, state: Any) -> jax.stages.Traced:
         """Trace one round of the algorithm; only the shapes and dtypes of `state` are used."""
         round = jax.jit(lambda key, state, problem, values: self._make(values).round(key, state, problem))
-        key = jax.eval_shape(jax.random.key, 0)
+        key = abstract_key()
         with waiting_for("tracing a round"), jax.set_mesh(self.mesh):
             return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters)
 
@@ -355,7 +355,7 @@ class Simulation:
         with jax.set_mesh(self.mesh):
             if program == "measure":
                 return self._measure.lower(state, self.problem, self.hyperparameters, self._weights)
-            key, totals = self._place((jax.eval_shape(jax.random.key, 0), self.shapes.totals))
+            key, totals = self._place((abstract_key(), self.shapes.totals))
             until = self._place(jax.ShapeDtypeStruct((), np.int32))
             return self._advance.lower(key, state, totals, self.problem, self.hyperparameters, until, self.timing)
 

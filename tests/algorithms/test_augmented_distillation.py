@@ -19,12 +19,14 @@ from small import (
     rounds,
     small_problem,
 )
+from variations import base_settings
 
 import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
 from ddjax.learning import round_keys
 from ddjax.learning.views import VIEWS
+from ddjax.mixing.base import renew_rows
 
 PROBLEM = small_problem()
 
@@ -113,3 +115,17 @@ def test_the_weight_grows_with_the_root_of_the_number_of_classes():
     expected = -RATE * 2 * ((s[0] - s.mean(0)) / 2).T @ with_bias(x) / len(x)
     difference = joined(taught[0].devices[0].params)[0] - joined(alone[0].devices[0].params)[0]
     np.testing.assert_allclose(difference, expected, atol=0.02 * np.abs(expected).max())
+
+
+def test_adaptive_mixing_weighs_neighbours_by_their_distance_on_new_inputs():
+    mixer, x = ddjax.adaptive(forgetting=1.0), np.array([0.0, 1.0, 3.0], np.float32).reshape(3, 1, 1)
+    network = ddjax.build_topology("complete", 3).network.at_round(jax.random.key(0), 0)
+    mixed, *_ = mixer.mix(None, x, renew_rows(mixer, x, mixer.init(x, 2).rest), network)
+    assert mixed[0].item() == pytest.approx(2 / 3 * (1 / 1 + 3 / 9) / (1 / 1 + 1 / 9))
+
+
+@pytest.mark.parametrize("algorithm", ["augmented_distillation", "dual_distillation"])
+def test_adaptive_mixing_learns_the_distances_of_all_links(algorithm):
+    simulation, key = build(**base_settings(algorithm, mixing="adaptive")).simulation, jax.random.key(0)
+    state, _ = simulation.advance(key, simulation.init(key), simulation.zeros(), 2)
+    assert (np.asarray(state.mixer) != 1).sum() == 8

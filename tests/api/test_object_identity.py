@@ -8,13 +8,16 @@ import sys
 import threading
 import types
 
+import jax
 import numpy as np
 import optax
 import pytest
+import scipy.sparse
 from flax import nnx
 
 import ddjax
 from ddjax.experiments import Settings
+from ddjax.experiments.options.code_digests import fingerprint_contents
 from ddjax.experiments.options.objects import bind_components, code_fingerprints
 from ddjax.learning import OPTIMIZERS
 from ddjax.models import MODELS
@@ -124,3 +127,58 @@ def test_a_sweep_notices_a_changed_slot_and_continues_released_runs(tmp_path):
     del config["revision"], config["code"]["configuration of the model lambda"]
     path.write_text(json.dumps(config))
     sweep(Slots(True))
+
+
+def reading(value):
+    return lambda x: (x, value)
+
+
+def scaling(wrap):
+    return lambda n: wrap(lambda x, weights=np.full(3, n): weights * x)  # noqa: B008
+
+
+HIDDEN = {
+    **{wrap.__name__: scaling(wrap) for wrap in (jax.jit, jax.vmap, jax.grad, jax.custom_jvp, jax.checkpoint, nnx.jit)},
+    "slice": slice,
+    "range": range,
+    "activation": lambda n: (jax.nn.relu, jax.nn.relu6)[n - 1],
+    "jitted library function": lambda n: (jax.numpy.sin, jax.numpy.cos)[n - 1],
+    "ufunc": lambda n: (np.sin, np.cos)[n - 1],
+    "key": jax.random.key,
+    "generator": np.random.default_rng,
+    "layer": lambda n: nnx.Linear(2, 2, rngs=nnx.Rngs(n)),
+    "sparse matrix": lambda n: scipy.sparse.eye_array(3) * n,
+    "shape": lambda n: np.zeros(4).reshape(n, -1),
+    "digits": lambda n: ((1, 23), (12, 3))[n - 1],
+    "set of pairs": lambda n: {(n, 0)},
+    "optimizer": optax.adamw,
+}
+
+
+@pytest.mark.parametrize("make", HIDDEN.values(), ids=HIDDEN)
+def test_a_fingerprint_looks_into_the_objects_of_libraries(make):
+    first, again, second = (fingerprint_contents(reading(make(n))) for n in (1, 1, 2))
+    assert first == again != second
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [([*map(HIDDEN["jit"], (1, 2))], "has changed"), ([(n for n in ())] * 2, "generator, which cannot be compared")],
+)
+def test_a_stored_sweep_never_takes_hidden_code_for_unchanged(tmp_path, values, message):
+    def sweep(value):
+        def net(rngs):
+            return value and mlp(rngs)
+
+        ddjax.sweep(algorithm="local", models=net, dataset=(X, Y), devices=2, rounds=1, output_dir=tmp_path)
+
+    sweep(values[0])
+    with pytest.raises(ddjax.InputError, match=message):
+        sweep(values[1])
+
+
+def test_public_functions_can_be_sent_to_a_process_pool():
+    for name in ddjax.__all__:
+        if callable(function := getattr(ddjax, name)) and not isinstance(function, types.ModuleType):
+            assert repickle(function) is function
+    assert repickle(ddjax.convergence) is ddjax.convergence

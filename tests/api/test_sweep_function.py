@@ -66,3 +66,9 @@ def test_a_mistake_is_named_in_keywords(keywords, message):
     with pytest.raises(ddjax.InputError, match=message):
         ddjax.sweep(**SMALL | keywords)
     assert os.listdir() == []
+
+
+def test_a_sweep_in_which_every_run_fails_is_an_error(monkeypatch):
+    monkeypatch.setattr(ddjax.Simulation, "init", lambda *arguments: 1 / 0)
+    with pytest.raises(ddjax.InputError, match="every run failed, the first because division by zero"):
+        ddjax.sweep(algorithm="local", models="linear", devices=2, rounds=1, verbose=False)

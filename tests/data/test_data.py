@@ -1,5 +1,8 @@
 """Partitions, reference sets and files."""
 
+import contextlib
+import io
+import pickle
 import re
 
 import numpy as np
@@ -8,6 +11,8 @@ from sklearn.datasets import load_digits
 
 import ddjax
 from ddjax.data import PARTITIONS, apply_partition, load_dataset
+from ddjax.data.labels import read_targets
+from ddjax.data.readers.plain_pickles import load_plain_pickle
 from ddjax.errors import InputError
 from ddjax.networks import build_topology
 
@@ -434,3 +439,24 @@ def test_dirichlet_equals_a_loop_that_draws_one_example_at_a_time(alpha, total):
     second = np.random.default_rng(1)
     assert [list(part) for part in PARTITIONS["dirichlet"].build(labels, total, 7, second, alpha)] == expected
     assert second.random() == rng.random()
+
+
+@pytest.mark.parametrize(
+    ("train", "test", "accepted"),
+    [
+        *(("0 1 3", "0 1 2 3", True), ("0 1 2", "0 1 2 3", True), ("ant cow dog", "ant bee cow dog", True)),
+        *(("0 1 2", "1 2 3", False), ("0 1 2", "0 1 2 255", False), ("0 1 2", "-1 0 1 2", False)),
+        ("ant cow dog", "ant Cow cow dog", False),
+    ],
+)
+def test_a_rare_class_may_be_only_in_the_test_set_but_another_labelling_may_not(train, test, accepted):
+    with contextlib.nullcontext() if accepted else pytest.raises(InputError, match="which is missing from"):
+        targets = read_targets(np.array(train.split() * 2), np.array(test.split()), ("train", "test"))
+    if accepted:
+        assert [targets.classes[y] for y in (*targets.y_train, *targets.y_test)] == f"{train} {train} {test}".split()
+        assert "only in the test set" in targets.notes[0]
+
+
+@pytest.mark.parametrize("protocol", range(6))
+def test_a_pickle_may_hold_an_empty_array(protocol):
+    assert load_plain_pickle(io.BytesIO(pickle.dumps(np.zeros((0, 3)), protocol)), "file").shape == (0, 3)

@@ -193,9 +193,9 @@ def test_a_prepared_dataset_cannot_name_code_to_import(tmp_path, monkeypatch):
 def test_without_array_record_a_dataset_is_read_from_parquet(tmp_path, monkeypatch):
     pytest.importorskip("array_record")
     for kind in ("array_record", "parquet"):
-        small = builder("small", {"train": 12, "test": 6}, ("vector", "label"))
+        small = builder("small", {"train": "train", "test": "test"}, ("vector", "label"))
         small(data_dir=tmp_path / kind, file_format=kind).download_and_prepare()
     monkeypatch.setitem(sys.modules, "array_record", None)
-    assert load_dataset("tfds:small", data_dir=str(tmp_path / "parquet")).x_train.shape == (12, 3)
+    assert load_dataset("tfds:small", data_dir=str(tmp_path / "parquet")).x_train.shape == (len(EXAMPLES["train"]), 3)
     with pytest.raises(InputError, match=r"needs the package array_record.*--file_format=parquet"):
         load_dataset("tfds:small", data_dir=str(tmp_path / "array_record"))

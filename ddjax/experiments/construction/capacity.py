@@ -9,6 +9,7 @@ import numpy as np
 
 from ddjax.backend import host
 from ddjax.backend.accelerators import free_accelerator_memory
+from ddjax.backend.eager import abstract_key
 from ddjax.backend.processes import max_over_processes
 from ddjax.data import Dataset, find_dataset
 from ddjax.errors import InputError
@@ -106,7 +107,7 @@ def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, 
         values = factory.collect_hyperparameters(resolved) | {"consensus_step_size": 1.0, "learning_rate": 1.0}
         groups = [groups[0]._replace(size=1)] if "pooled" in resolved.entry.traits else groups
         algorithm = factory.build_algorithm(resolved, problem, sample.outputs, groups, values)
-        state = jax.eval_shape(algorithm.init, jax.eval_shape(jax.random.key, 0), problem)
+        state = jax.eval_shape(algorithm.init, abstract_key(), problem)
         needed = max(needed, _tree_bytes((problem, state)))
     _check_fits(needed, host.available_host_memory(), "free on this machine")
 

@@ -158,6 +158,7 @@ def build(
     settings = apply_recommended(settings)
     settings = resolution.drop_unused_settings(bind_components(settings), settings._inherited)
     resolution.check_entries()
+    settings = resolution.apply_entry_presets(settings)
     execution.check_backend(settings)
     arguments = mesh, like, entering, tuning_options or TuningOptions()
     with execution.precision_scope(settings):
@@ -186,7 +187,9 @@ def _build_experiment(
     entering: Callable[[str], None],
     tuning_options: TuningOptions,
 ) -> Experiment:
-    entry, effective, _ = resolved
+    (entry, effective, _), requested = resolved, settings
+    if entry.defaults and find_revision(settings) > 1:
+        settings = dataclasses.replace(settings, **{name: getattr(effective, name) for name in entry.defaults})
     hyperparameters = factory.collect_hyperparameters(resolved)
     if settings.weights:
         hyperparameters["weights"] = inputs.read_weights(settings)
@@ -286,7 +289,7 @@ def _build_experiment(
         algorithm, devices = make(hyperparameters), make.build_population(hyperparameters)
         placed_problem = simulation.problem  # on the accelerators, so that the copy on the host can be freed
         return Experiment(
-            settings, algorithm, placed_problem, simulation, devices, topology, step_size, rate, facts, resolved
+            requested, algorithm, placed_problem, simulation, devices, topology, step_size, rate, facts, resolved
         )
 
     experiment = assemble(resolved, topology, problem, None)

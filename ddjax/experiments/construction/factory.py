@@ -134,6 +134,8 @@ def _build_mixer(mixes: str, mixing: str, compressor: str, settings: Settings, v
     inner = choice.build(**arguments)
     if inner.fewest > 1 and has_legacy_inputs(settings):
         inner = inner._replace(fewest=1)
+    if "compares" in inner.traits and find_revision(settings) < 2:
+        inner = inner._replace(traits={*inner.traits} - {"compares"})
     if compressor and "compressor" not in choice.entry.settings.values():
         inner = encoded(inner, COMPRESSORS.parse(compressor).build())
     return delayed(inner, settings.message_delay) if settings.message_delay else inner

@@ -7,6 +7,7 @@ from typing import Any
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.memo import compute_once
 from ddjax.experiments.construction.inputs import load_device_dataset
+from ddjax.experiments.options.presets import resolve_preset
 from ddjax.experiments.options.settings import Settings
 from ddjax.mixing.registry import FAULTS
 
@@ -26,11 +27,26 @@ def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, 
     """Return the values that `--recommended` sets; settings that the user gave (`present`) are not overridden."""
     if not settings.builtin("recommended"):
         return {}
-    values = ALGORITHMS.parse(settings.algorithm).entry.recommended
+    values = _resolve_recommended(settings)
     if values.get("divergence") == "kl" and _is_regression(settings):  # these values are only for classification
         return {}
     fixed = {*present, *(name for cause in present for name in _DISPLACED.get(cause, ()))}
-    return {name: value(settings) if callable(value) else value for name, value in values.items() if name not in fixed}
+    return {name: value for name, value in values.items() if name not in fixed}
+
+
+def _resolve_recommended(settings: Settings) -> dict[str, Any]:
+    entry = ALGORITHMS.parse(settings.algorithm).entry
+    values = {name: value(settings) if callable(value) else value for name, value in entry.recommended.items()}
+    if entry is not ALGORITHMS.own.get(entry.name):
+        return values
+    # `None` stands for a function. Those of built-in algorithms read only the number of devices.
+    preset = f"--recommended for {entry.name}"
+    constants = resolve_preset(
+        preset, {n: None if callable(value) else value for n, value in entry.recommended.items()}
+    )
+    return (
+        resolve_preset(f"{preset} with {settings.devices} devices", values) if None in constants.values() else constants
+    )
 
 
 def _is_regression(settings: Settings) -> bool:

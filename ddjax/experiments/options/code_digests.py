@@ -1,11 +1,15 @@
 """Hashes of users' classes, functions and modules, used to detect that the code of a stored run has changed."""
 
 import contextlib
+import copyreg
 import dataclasses
+import dis
 import enum
 import functools
 import hashlib
+import importlib.util
 import inspect
+import io
 import os
 import sysconfig
 import types
@@ -13,16 +17,24 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import jax
 import numpy as np
 
 from ddjax.models.modules import is_torch
-from ddjax.registry import Entry
+from ddjax.registry import Entry, Registry
 
 _PLAIN = (str, bytes, int, float, complex, type(None), np.generic)
 # Code that has one of these names may read all fields of an object without naming them.
 _READ_ALL = {"asdict", "astuple", "fields", "vars", "__dict__", "__slots__", "model_dump", "to_dict"}
 _SPECIAL_METHODS = ("__post_init__", "__attrs_post_init__", "__new__", "__getattr__", "__getitem__", "__iter__")
 _LIBRARIES = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]) + os.sep)
+_CONFIGURATIONS = ("Namespace", "FlagValues", "FlagHolder", "Config", "ConfigDict")  # endings of the names of types
+_UNDERSTOOD = (types.ModuleType, types.MethodType, property, functools.cached_property, Entry, Registry, jax.Device)
+OPAQUE = "an object of the type "
+# Packages whose objects, such as locks, loggers and type annotations, do not determine what code computes.
+_INERT = {"_abc", "_thread", "threading", "logging", "tqdm", "typing", "ipykernel"}
+_LATER_TRAITS = {"copies", "compares"}  # which built-in mixers have gained since runs stored their digests
+_UNCALLED = ("__annotate__", "__annotate_func__", "__repr__", "__str__")
 
 
 def digest_code(value: Any) -> str:
@@ -52,6 +64,20 @@ def fingerprint_configuration(value: Any) -> str:
     code calls a function such as `asdict` or `vars`.
     """
     return _digest_until_complete(_ConfigurationWalk(), value)
+
+
+def fingerprint_contents(value: Any) -> str:
+    """Compute a digest as `fingerprint_configuration` does, but also look into the objects of libraries.
+
+    Examples are jitted functions, slices and sparse matrices. If an object does not reveal its contents, the result is
+    `OPAQUE` followed by the name of the object's type.
+    """
+    try:
+        return _digest_until_complete(_ContentWalk(), value)
+    except _OpaqueError as error:
+        return f"{OPAQUE}{error}"
+    except RecursionError:
+        return f"{OPAQUE}{type(value).__name__}"
 
 
 def _digest_until_complete(walk: "_WideWalk", value: Any) -> str:
@@ -103,6 +129,8 @@ class _Walk:
             parts = [*(value.items() if isinstance(value, Mapping) else value)]
         elif is_torch(value):
             parts = [type(value), repr(value), value.state_dict()]
+        elif isinstance(value, jax.Array) and jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key):
+            parts = [jax.random.key_data(value)]
         elif hasattr(value, "__array__"):
             yield self.array_bytes(value.detach().cpu().double() if hasattr(value, "detach") else value)
         else:
@@ -149,7 +177,7 @@ class _WideWalk(_Walk):
             self._visited.append(value)
             value = tuple(value.items() if isinstance(value, dict) else value)
         if isinstance(value, set | frozenset):
-            value = tuple(sorted(repr(item) for item in value if isinstance(item, _PLAIN)))
+            value = tuple(sorted(repr(item) for item in value - _LATER_TRAITS if isinstance(item, _PLAIN)))
         yield from super().describe(value)
 
     def follows(self, value: Any, module: str) -> bool:
@@ -164,7 +192,7 @@ class _WideWalk(_Walk):
             return [getattr(value, "__dict__", {}).get(name) for name in ("build", "fixed", "settings")]
         if isinstance(value, os.PathLike | enum.Enum):
             return [str(value)]
-        if type(value).__name__.endswith(("Namespace", "FlagValues", "FlagHolder", "Config", "ConfigDict")):
+        if type(value).__name__.endswith(_CONFIGURATIONS):
             parts = []
             for name in sorted(self.names):
                 with contextlib.suppress(Exception):  # of any type, for a name that the object lacks
@@ -237,6 +265,75 @@ class _ConfigurationWalk(_WideWalk):
         return [type(layer), *(item for item in options.items() if item[0][0] != "_" and _is_option(item[1]))]
 
 
+class _OpaqueError(Exception):
+    """An object does not reveal its contents; the message is the name of its type."""
+
+
+class _ContentWalk(_ConfigurationWalk):
+    """Traversal that leaves no object out: of a library's object, it follows what a pickle would store."""
+
+    def describe(self, value: Any) -> Iterator[str | bytes]:
+        self._visited.append(value)
+        parts = [] if id(value) in self.seen else self._list_overlooked(value)
+        yield "("  # so that (1, 23) differs from (12, 3)
+        if isinstance(value, types.FunctionType) and _is_library_file(value.__code__.co_filename):
+            self.seen.add(id(value))  # a wrapper, such as that of `jax.vmap`, claims to be from the user's module
+            yield value.__name__
+        else:
+            yield from super().describe(value)
+        for part in parts:
+            yield from self.describe(part)
+        yield ")"
+
+    def _list_overlooked(self, value: Any) -> list[Any]:
+        if isinstance(value, types.FunctionType) and _is_library_file(value.__code__.co_filename):
+            return [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
+        if isinstance(value, types.CodeType):  # a function may import a module that is not loaded yet
+            names = [step.argval for step in dis.get_instructions(value) if step.opname == "IMPORT_NAME"]
+            return [*map(_read_user_module, names)]
+        if isinstance(value, type):  # with their decorators, and with special methods
+            members = [item for base in value.__mro__ if not _is_library(base) for item in vars(base).items()]
+            methods = [item for item in members if callable(item[1]) and item[0] not in _UNCALLED]
+            return [*methods, *(base.__name__ for base in value.__bases__)]
+        if isinstance(value, set | frozenset):
+            return sorted(_ContentWalk().digest(item) for item in value)
+        if is_torch(value):
+            return [*value.buffers()]
+        return [str(value.dtype), tuple(value.shape)] if isinstance(value, np.ndarray | jax.Array) else []
+
+    def attributes(self, value: Any) -> list[Any]:
+        parts, kind = super().attributes(value), type(value)
+        if not _is_library(kind) or kind.__name__.endswith(_CONFIGURATIONS) or isinstance(value, _UNDERSTOOD):
+            return parts
+        if kind.__module__.partition(".")[0] in _INERT or (isinstance(value, io.IOBase) and not _is_input(value)):
+            return []
+        if isinstance(value, jax.custom_jvp | jax.custom_vjp):
+            return [vars(value)]
+        if hasattr(value, "__wrapped__"):
+            return [value.__wrapped__]
+        try:
+            reduce = copyreg.dispatch_table.get(kind)
+            recipe = reduce(value) if reduce else value.__reduce_ex__(4)
+        except Exception:  # of any type, from any library
+            raise _OpaqueError(kind.__name__) from None
+        return [recipe] if isinstance(recipe, str) else [*recipe[1:3], *(list(items or ()) for items in recipe[3:5])]
+
+
+def _is_input(stream: io.IOBase) -> bool:
+    return not (stream.closed or stream.writable())
+
+
+def _read_user_module(name: str) -> list[bytes]:
+    """Return the source files of the module or package that contains `name`; nothing for a library."""
+    with contextlib.suppress(ImportError, ValueError, OSError):
+        spec = importlib.util.find_spec(name.partition(".")[0])
+        if spec and spec.has_location and spec.origin and not _is_library_file(spec.origin):
+            file = Path(spec.origin)
+            files = sorted(file.parent.rglob("*.py")) if spec.submodule_search_locations else [file]
+            return [file.read_bytes() for file in files]
+    return []
+
+
 def _read_fields(value: Any) -> dict[str, Any]:
     """Return the attributes of an object that are in its `__dict__` or in its slots, sorted by name."""
     fields = dict(getattr(value, "__dict__", {}))
@@ -261,9 +358,11 @@ def _is_library(value: Any) -> bool:
     if module is None or module.__name__ == "__main__":
         return False
     file = getattr(module, "__file__", None)
-    return (
-        not file or file.startswith(_LIBRARIES) or not {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
-    )
+    return not file or _is_library_file(file)
+
+
+def _is_library_file(file: str) -> bool:
+    return file.startswith(_LIBRARIES) or not {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
 
 
 def _global_names(code: types.CodeType) -> Iterator[str]:

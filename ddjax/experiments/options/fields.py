@@ -6,6 +6,7 @@ import functools
 import math
 import numbers
 import sys
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ddjax.errors import InputError, check_number
@@ -148,12 +149,16 @@ class GivenSettings(NamedTuple):
       present: names of the settings that were given.
       arguments: arguments of a command that are not flags.
       inherited: names of the settings that came only from a flag file, and are therefore allowed to have no effect.
+      presets: the record for `pin_presets`, which has the presets that have been read for these settings.
+      reread: function that reads the same flags or keywords again, with other presets.
     """
 
     values: dict[str, Any]
     present: frozenset[str]
     arguments: list[str]
     inherited: frozenset[str] = frozenset()
+    presets: dict[str, Any] | None = None
+    reread: Callable[[dict[str, Any]], "GivenSettings"] | None = None
 
     def take(self, cls: Any, **overrides: Any) -> Any:
         """Make an instance of the settings class `cls` from the matching `values`; `overrides` take precedence."""

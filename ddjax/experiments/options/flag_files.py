@@ -13,6 +13,7 @@ from pathlib import Path
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.fields import stored_name
+from ddjax.experiments.options.presets import resolve_preset
 from ddjax.text_files import read_text
 
 PUBLISHED = Path(__file__).parents[2] / "cli" / "published"  # flag files of ddjax, which are found by name
@@ -123,6 +124,8 @@ def _read_flags(name: str, parents: tuple[Path, ...]) -> Iterator[str]:
             flags += _split_flags(line)
         except InputError as error:
             raise InputError(f"flag file {name!r}, line {number}: {error}") from None
+    if path.parent == PUBLISHED.resolve():
+        flags = resolve_preset(f"--flagfile={path.stem}", flags)
     yield from _expand_arguments([_resolve_include(flag, path.parent) for flag in flags], (*parents, path))
 
 

@@ -13,7 +13,13 @@ from flax import nnx
 from ddjax.data import DATASETS
 from ddjax.data.readers.memory import wrap_dataset
 from ddjax.errors import InputError
-from ddjax.experiments.options.code_digests import digest_code, fingerprint_code, fingerprint_configuration
+from ddjax.experiments.options.code_digests import (
+    OPAQUE,
+    digest_code,
+    fingerprint_code,
+    fingerprint_configuration,
+    fingerprint_contents,
+)
 from ddjax.experiments.options.extensions import INCLUDING, is_included, pin_files
 from ddjax.experiments.options.fields import setting_fields
 from ddjax.learning import OPTIMIZERS
@@ -69,8 +75,8 @@ def _bind_entry(registry: Registry, entry: Entry) -> NamedObject:
     return NamedObject(registry, entry, "", *(() if is_included(entry) else _fingerprints(entry)))
 
 
-def _fingerprints(code: Any) -> tuple[str, str]:
-    return fingerprint_code(code), fingerprint_configuration(code)
+def _fingerprints(code: Any) -> tuple[str, str, str]:
+    return fingerprint_code(code), fingerprint_configuration(code), fingerprint_contents(code)
 
 
 def object_digests(values: Mapping[str, Any]) -> str:
@@ -83,13 +89,13 @@ def object_digests(values: Mapping[str, Any]) -> str:
 def code_fingerprints(values: Mapping[str, Any]) -> dict[str, str]:
     """Return the hashes of the code of the components that are attached to the settings.
 
-    The key `model Net` has the `NamedObject.fingerprint` of that model. The key `configuration of the model Net` has
-    its `NamedObject.configuration`; runs of the revision 0 did not store this key.
+    The key `model Net` has the `NamedObject.fingerprint` of that model. Runs store its `configuration` since the
+    revision 1, and its `contents` since the revision 2.
     """
     return {
         f"{prefix}{named.registry.kind} {named.entry.name}": fingerprint
         for named in bound_objects(*values.values())
-        for prefix, fingerprint in (("", named.fingerprint), ("configuration of the ", named.configuration))
+        for prefix, fingerprint in zip(("", "configuration of the ", "content of the "), named[3:], strict=True)
         if fingerprint
     }
 
@@ -163,7 +169,8 @@ class ObjectNames:
         for place, model in enumerate(models):
             if is_torch(model) and not isinstance(model, type):  # copies of one module are one architecture
                 with torch_state():
-                    model = modules.setdefault(fingerprint_configuration(model), model)
+                    contents = fingerprint_contents(model)
+                model = model if contents.startswith(OPAQUE) else modules.setdefault(contents, model)
             name, count = self.name("models", model), devices // len(models) + (place < devices % len(models))
             if groups and groups[-1][0] == name:
                 groups[-1][1] += count

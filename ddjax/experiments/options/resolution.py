@@ -80,7 +80,10 @@ def check_entries() -> None:
     settings = setting_fields(Settings)
     for registry in _NAMING:
         for entry in registry.entries():
-            for name in (*entry.names, *getattr(entry, "refuses", ()), *getattr(entry, "defaults", ())):
+            for name in (
+                *entry.names,
+                *(name for kind in ("refuses", "defaults", "fixed") for name in getattr(entry, kind, ())),
+            ):
                 if name not in settings:
                     raise unknown_name_error(f"setting of {registry.kind} {entry.name!r}:", name, settings)
 
@@ -164,6 +167,18 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         idle.append("reference_dataset")
     used = (frozenset(builtin_fields(Settings)) - _builtin_entry_settings() | names) - {*entry.fixed, *idle}
     return ResolvedSettings(entry, effective, used)
+
+
+def apply_entry_presets(settings: Settings) -> Settings:
+    """Give the values that a user's algorithm fixes to the whole run, such as its rounds or its dataset.
+
+    A conflicting value stays, so that `check_settings` refuses it.
+    """
+    entry, fields = ALGORITHMS.parse(settings.algorithm).entry, setting_fields(Settings)
+    if entry is ALGORITHMS.own.get(entry.name) or find_revision(settings) < 2:
+        return settings
+    unset = [name for name in entry.fixed if name in fields and getattr(settings, name) == fields[name].default]
+    return dataclasses.replace(settings, **{name: entry.fixed[name] for name in unset})
 
 
 def _applies_activation(model: str) -> bool:
@@ -267,6 +282,7 @@ def used_by(field: Field) -> str:
 
 def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[str]:
     """Yield an error message for each setting that conflicts with another setting or with the algorithm."""
+    idle = {*resolved.entry.names} - resolved.used - resolved.entry.fixed.keys()
     if "asynchronous" in resolved.entry.traits and settings.participation < 1:
         remedy = "; --concurrency limits how many train at a time" * ("concurrency" in resolved.used)
         yield f"--participation does not work with {settings.algorithm}, whose devices share no rounds{remedy}"
@@ -278,13 +294,13 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
         for name in ("server_learning_rate", "server_epsilon"):
             if getattr(settings, name) != getattr(Settings, name):
                 yield f"--{name} has no effect on a complete server optimizer; pass a function such as optax.adam"
-    if settings.server_learning_rate and "server_learning_rate" in {*resolved.entry.names} - resolved.used:
+    if settings.server_learning_rate and "server_learning_rate" in idle:
         yield "--server_learning_rate needs --server_optimizer, such as sgd or adam"
     for name, reason in resolved.entry.refuses.items():
         if getattr(settings, name):
             yield f"--{name} does not work with {settings.algorithm}, because {reason}"
     yield from _find_server_conflicts(resolved)
-    if resolved.entry.sends and "mixing" in {*resolved.entry.names} - resolved.used and settings.mixing != "average":
+    if resolved.entry.sends and "mixing" in idle and settings.mixing != "average":
         rules = ", ".join(entry.usage for entry in MIXERS.entries() if entry.rule)
         yield f"--mixing={settings.mixing}: the server of {settings.algorithm} averages, or uses {rules}"
     yield from measurement_conflicts(resolved)
@@ -358,10 +374,12 @@ def check_settings(settings: Settings) -> ResolvedSettings:
     for name, field in setting_fields(Settings).items():
         value: Any = getattr(settings, name)
         shared = field.shared and name not in fixed
-        if name not in resolved.used and not shared and value != field.default:
+        if name not in resolved.used and not shared and value not in (field.default, fixed.get(name)):
             choices = describe_setting_users(name)
             if name == "server_optimizer" and name in fixed:
                 raise InputError(f"{settings.algorithm} fixes --{name}={fixed[name]}; use {choices} for another one")
+            if name in fixed and resolved.entry is not ALGORITHMS.own.get(resolved.entry.name):
+                raise InputError(f"{settings.algorithm} fixes --{name}={fixed[name]}; leave out --{name}")
             of_data = choices.startswith("--dataset=")
             without = f"--dataset={settings.dataset}" if of_data else _choice_ignoring(name, resolved)
             if without == settings.algorithm and resolved.entry is not ALGORITHMS.own.get(resolved.entry.name):

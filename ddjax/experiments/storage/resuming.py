@@ -5,6 +5,7 @@ import dataclasses
 import json
 import re
 import shlex
+import warnings
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from ddjax.experiments.construction.experiment import Experiment, current_input_
 from ddjax.experiments.construction.inputs import auxiliary_files, file_digests, weight_files
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.construction.profiles import profile_files
+from ddjax.experiments.options.code_digests import OPAQUE
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import Role, setting_fields
 from ddjax.experiments.options.objects import code_fingerprints, object_digests
@@ -168,6 +170,8 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
     for name, fingerprint in code_fingerprints(settings.values()).items():
         if config.get("code", {}).get(name, fingerprint) != fingerprint:
             raise InputError(f"cannot resume: the {name}, or a value that it reads, has changed since the run began")
+        if fingerprint.startswith(OPAQUE):
+            warnings.warn(f"the {name} may have changed: it uses {fingerprint}, which cannot be compared", stacklevel=1)
     if saved["rounds"] == settings.rounds:
         return
     for name in filter(settings.builtin, ("epsilon", "client_epsilon")):

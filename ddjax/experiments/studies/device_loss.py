@@ -12,7 +12,7 @@ from jax.flatten_util import ravel_pytree
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.data import Dataset
 from ddjax.errors import InputError
-from ddjax.experiments.options.code_digests import digest_code
+from ddjax.experiments.options.code_digests import digest_code, fingerprint_contents
 from ddjax.models import MODELS, ModelEntry
 from ddjax.registry import BoundSpec, NamedObject
 
@@ -81,7 +81,7 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
     digest = digest_code((loss.function, str(program), flat, [*map(np.asarray, program.consts)]))
     x = devices[:, None].astype(float)
     return {
-        "models": BoundSpec(name, [NamedObject(MODELS, entry, digest)]),
+        "models": BoundSpec(name, [NamedObject(MODELS, entry, digest, contents=fingerprint_contents(loss))]),
         "dataset": Dataset(x, x, x, x, 1, devices, scaled=True),
         **{"devices": len(x), "partition": "natural", "reference_dataset": "none", "batch_size": 0},
     }

@@ -16,6 +16,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.options.fields import ADDED_SETTINGS, GivenSettings
+from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import records
@@ -36,6 +37,7 @@ from ddjax.experiments.studies.settings import (
 from ddjax.experiments.sweeps import course, plan
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import Reporter
+from ddjax.experiments.sweeps.stored_presets import restore_presets
 
 _OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
 
@@ -67,7 +69,8 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     common, optional = shared_settings(request.values), request.inherited | defaults.keys() - lists.keys()
     if study.target_error and lists.get("rounds") in ("0", ["0"]):
         del lists["rounds"]
-    runs = plan.plan_runs(defaults | lists, common, request.take(plan.SweepSettings), optional, warn=warn)
+    with pin_presets(request.presets):
+        runs = plan.plan_runs(defaults | lists, common, request.take(plan.SweepSettings), optional, warn=warn)
     for run in runs:
         check_algorithm(run.settings.algorithm)
     idle = ["window"] if study.target_error else ["error"]
@@ -98,6 +101,15 @@ def _choose_defaults(lists: dict[str, Any], study: StudySettings) -> dict[str, s
     )
 
 
+def prepare_study(request: GivenSettings, folder: Path, reporter: Reporter) -> GivenSettings:
+    """Start JAX, whose backend decides the default precision; return the request with the presets of its folder."""
+    plan.check_scheduler(request.take(plan.SweepSettings), request.values["host_devices"])
+    execution.configure_jax(Settings(host_devices=request.values["host_devices"]), own_process=False)
+    return restore_presets(
+        request, [folder], lambda variant: bool(plan_study(variant, lambda text: None)), reporter.say
+    )
+
+
 def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> tuple[list[Curve], dict[str, Any], int]:
     """Execute the runs that `folder` lacks, and write the tables of all finished runs, even after an interruption.
 
@@ -108,15 +120,12 @@ def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> t
       InputError: a setting or the folder is unsuitable, or all runs have failed.
     """
     study, sweep = request.take(StudySettings), request.take(plan.SweepSettings)
-    plan.check_scheduler(sweep, request.values["host_devices"])
-    process = Settings(host_devices=request.values["host_devices"])
-    execution.configure_jax(process, own_process=reporter.own_process)  # the default precision depends on the backend
     runs = plan_study(request, reporter.warn)
     if study.target_error and "precision" not in request.present and jax.default_backend() == "tpu":
         reporter.say("note: this study uses float32, because TPUs support float64 only in part")
     if folder.is_dir() and any(folder.glob("[!.]*")) and not (folder / "sweep.json").exists():
         raise InputError(f"output_dir {str(folder)!r} is not empty, and holds no study to continue; name a new folder")
-    process = dataclasses.replace(process, precision=plan.process_precision(runs))
+    process = Settings(host_devices=request.values["host_devices"], precision=plan.process_precision(runs))
     execution.configure_jax(process, own_process=reporter.own_process)
     with waiting_for("planning the runs"):
         planned = [_name_runs(curve, study) for curve in plan_curves(runs, study)]

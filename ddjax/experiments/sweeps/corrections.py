@@ -21,8 +21,9 @@ def _shared_noise(runs: Runs) -> bool:
     return any(len(values) > 1 for values in deltas.values())
 
 
-# Whether a fault affects the runs of revision 0 in one sweep (or a single such run), and the warning about it.
-_CORRECTIONS: list[tuple[Callable[[Runs], bool], str]] = [
+# For each revision, the faults that it corrected: whether one affects the earlier runs of a sweep, and the warning.
+_CORRECTIONS: dict[int, list[tuple[Callable[[Runs], bool], str]]] = {}
+_CORRECTIONS[1] = [
     (
         _shared_noise,
         "runs with --client_epsilon shared their noise across values of --delta, so some do not have the guarantee "
@@ -53,6 +54,15 @@ _CORRECTIONS: list[tuple[Callable[[Runs], bool], str]] = [
         "the local models of apfl began the learning rate schedule anew in each round",
     ),
 ]
+_CORRECTIONS[2] = [
+    (
+        lambda runs: any(
+            run["algorithm"] in ("augmented_distillation", "dual_distillation") and run["mixing"] == "adaptive"
+            for run in runs
+        ),
+        "--mixing=adaptive did not adapt its weights in augmented and dual distillation",
+    ),
+]
 
 
 def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -63,9 +73,10 @@ def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> l
       configs: content of each run's `config.json`.
     """
     defaults = Settings().values()
-    runs = [defaults | upgrade_flags(config.get("flags", {})) for config in configs if not config.get("revision")]
+    runs = [(config.get("revision", 0), defaults | upgrade_flags(config.get("flags", {}))) for config in configs]
     return [
         f"{folder!r} has wrong results from an earlier version of ddjax: {text}; repeat these runs in a new folder"
-        for affects, text in _CORRECTIONS
-        if affects(runs)
+        for corrected, faults in _CORRECTIONS.items()
+        for affects, text in faults
+        if affects([run for revision, run in runs if revision < corrected])
     ]

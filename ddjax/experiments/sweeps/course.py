@@ -21,6 +21,7 @@ from ddjax.experiments.construction.autotuning import LONG_RUN
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.conditions import BINDING
 from ddjax.experiments.options.fields import GivenSettings, builtin_fields
+from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files
@@ -33,6 +34,7 @@ from ddjax.experiments.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings
 from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
 from ddjax.experiments.sweeps.store import Store
+from ddjax.experiments.sweeps.stored_presets import restore_presets
 from ddjax.experiments.sweeps.tables import csv_text, read_configs
 from ddjax.experiments.sweeps.worker import Job
 from ddjax.phrases import format_count
@@ -60,10 +62,13 @@ def _selection_folders(settings: SweepSettings, cells: Sequence[SweepRun]) -> tu
 
 def read_stored_runs(settings: SweepSettings, cells: Sequence[SweepRun]) -> list[dict[str, Any]]:
     """Return the `SweepRun.values` of the runs or, with `--select`, of the trials that a sweep's folder already has."""
-    path = (
-        _selection_folders(settings, cells)[1] if settings.select else resolve_sweep_folder(settings.sweep_dir, cells)
-    )
-    return legacy.read_run_values(path)
+    return legacy.read_run_values(_find_first_folder(settings, cells))
+
+
+def _find_first_folder(settings: SweepSettings, cells: Sequence[SweepRun]) -> Path:
+    if settings.select:
+        return _selection_folders(settings, cells)[1]
+    return resolve_sweep_folder(settings.sweep_dir, cells)
 
 
 def check_runs(cells: Sequence[SweepRun]) -> None:
@@ -137,7 +142,8 @@ def plan_from_command_line(
     lists = {name: command_line.values[name] for name in LISTED if name in command_line.present}
     if as_then:
         lists, settings = legacy.translate_legacy_lists(lists, settings)
-    return plan.plan_runs(lists, common, settings, command_line.inherited, **options)
+    with pin_presets(command_line.presets):
+        return plan.plan_runs(lists, common, settings, command_line.inherited, **options)
 
 
 def plan_or_continue(
@@ -178,9 +184,29 @@ def plan_or_continue(
     return dataclasses.replace(settings, sweep_dir=str(path)), runs
 
 
+def _list_candidate_folders(settings: SweepSettings) -> list[Path]:
+    """List the folders that may hold the first runs of a sweep; the name of a default folder depends on the runs."""
+    if not settings.sweep_dir:
+        return sorted(Path("runs").glob("sweep-*"))
+    return [_find_first_folder(settings, [])]
+
+
+def _continues_stored_sweep(request: GivenSettings) -> bool:
+    """Return whether the folder of a request holds a sweep; raise `InputError` if that has other runs."""
+    from ddjax.experiments.sweeps.selection import plan_trials  # slow to import
+
+    settings = request.take(SweepSettings)
+    stored = functools.partial(read_stored_runs, settings)
+    runs = plan_from_command_line(request, settings, warn=lambda text: None, stored=stored)
+    store = Store(_find_first_folder(settings, runs), plan_trials(runs, settings) if settings.select else runs)
+    return (store.path / "sweep.json").exists()
+
+
 def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
     """Run the sweep that `command_line` describes; return the exit code: 3 if a run failed or diverged, otherwise 0."""
     with waiting_for("planning the runs"):
+        folders = _list_candidate_folders(command_line.take(SweepSettings))
+        command_line = restore_presets(command_line, folders, _continues_stored_sweep, reporter.say)
         settings, runs = plan_or_continue(command_line, command_line.take(SweepSettings), reporter)
     plan.check_scheduler(settings, command_line.values["host_devices"])
     if command_line.values["tensorboard"]:
@@ -339,7 +365,7 @@ def execute(
         if todo:
             reporter.say(_describe_execution(programs, todo, pool.count(), runs_at_once))
         with waiting_for("writing the list of runs"):
-            store.create(reporter.command, environment)
+            store.create(reporter.command, {"presets": command_line.presets or {}, **environment})
         try:
             if todo:
                 works = {batch.name: program.seconds for program in programs for batch in program.cells}

@@ -23,6 +23,7 @@ from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, Role, Sweep,
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.objects import bind_components, object_digests
 from ddjax.experiments.options.resolution import (
+    apply_entry_presets,
     describe_setting_users,
     drop_unused_settings,
     pin_added_settings,
@@ -246,7 +247,7 @@ def runs_from_settings(settings_list: Iterable[Settings]) -> list[SweepRun]:
     by_name: dict[str, tuple[Settings, dict[str, Any]]] = {}
     for settings in map(pin_added_settings, settings_list):
         values = used_values(settings)
-        by_name.setdefault(hashed_run_name(values), (settings, values))
+        by_name.setdefault(hashed_run_name(values), (apply_entry_presets(settings), values))
     distinct = {name: {v[name] for _, v in by_name.values() if v[name] is not None} for name in LISTED}
     varying = [name for name, values in distinct.items() if len(values) > 1]
     return [
@@ -256,8 +257,9 @@ def runs_from_settings(settings_list: Iterable[Settings]) -> list[SweepRun]:
 
 def used_values(settings: Settings) -> dict[str, Any]:
     """Map every setting to the value that the run uses, or to `None` if the run does not use the setting."""
-    uses = resolve_settings(settings).used
+    entry, _, uses = resolve_settings(settings)
     values = {name: getattr(settings, name) if name in uses else None for name in LISTED}
+    values |= {name: entry.fixed[name] for name in ("devices", "rounds") if name in entry.fixed}  # reports need them
     code = ",".join(filter(None, [include_digests(settings.include), object_digests(settings.values())]))
     return values | ({"include": code} if code else {})
 

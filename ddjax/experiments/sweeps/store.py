@@ -17,6 +17,7 @@ import pandas as pd
 from ddjax.algorithms import ALGORITHMS
 from ddjax.data import digest_path
 from ddjax.errors import InputError
+from ddjax.experiments.options.code_digests import OPAQUE
 from ddjax.experiments.options.objects import code_fingerprints
 from ddjax.experiments.storage import files
 from ddjax.experiments.storage.scalars import Scalars
@@ -142,6 +143,11 @@ class Store:
         self.check_data({path: digest_path(path) for path in self._digests if Path(path).expanduser().exists()})
         for run in self.cells:
             for name, fingerprint in code_fingerprints(vars(run.settings)).items():
+                if fingerprint.startswith(OPAQUE) and self.holds(run):
+                    raise InputError(
+                        f"the {name} may have changed since runs of {str(self.path)!r} were executed, because its code "
+                        f"uses {fingerprint}, which cannot be compared; name a new folder"
+                    )
                 if self._digests.get(name, fingerprint) != fingerprint:
                     raise InputError(
                         f"the {name}, or a value that it reads, has changed since runs of {str(self.path)!r} were "

@@ -12,6 +12,7 @@ import numpy as np
 from flax import nnx
 from jax import lax
 
+from ddjax.backend.eager import abstract_key
 from ddjax.errors import InputError
 from ddjax.models.pytorch.layers import Tools, with_channels_last
 from ddjax.models.pytorch.start import Start
@@ -129,7 +130,7 @@ class Network:
         `draws` says whether training uses random numbers. Raise `InputError` if a graph cannot run, or if evaluation
         uses random numbers.
         """
-        state = jax.eval_shape(self.start.draw, jax.eval_shape(jax.random.key, 0))
+        state = jax.eval_shape(self.start.draw, abstract_key())
         keys: list[jax.Array] = []
 
         def key() -> jax.Array:

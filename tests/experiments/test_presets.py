@@ -1,0 +1,71 @@
+"""Presets of algorithms have an effect, and a stored sweep keeps those with which it began."""
+
+import dataclasses
+
+import pytest
+from commands import sweep
+from released_files import copied
+from variations import base_settings, find_difference
+
+import ddjax
+from ddjax.algorithms import ALGORITHMS
+from ddjax.experiments import build
+from ddjax.experiments.options import flag_files
+
+IRIS = "--devices=4 --eval_every=10 --models=linear --dataset=iris.csv --target_column=species --reference_size=24"
+
+
+@pytest.mark.parametrize("commit", ["9ea86058", "ff833ea3"])
+def test_a_released_sweep_keeps_its_recommended_values(tmp_path, monkeypatch, capsys, commit):
+    monkeypatch.chdir(tmp_path)
+    flags = f"{IRIS} --rounds=20 --algorithm=fedavg,augmented_distillation --recommended --private_test=0.3".split()
+    flags.append(f"--sweep_dir={copied(commit, 'sweeps/systems', tmp_path)}")
+    for _ in range(2):  # the first call records the presets
+        assert sweep(*flags) == 0
+        said = capsys.readouterr().out
+        assert "2 runs; 2 done already" in said
+        assert ("earlier values of --recommended for augmented_distillation" in said) == (commit == "9ea86058")
+    assert sweep(*flags, "--rounds=21") == 2
+
+
+def test_a_released_sweep_keeps_its_packaged_flag_file(tmp_path, capsys):
+    _, folder = (copied("9ea86058", f"sweeps/{name}", tmp_path) for name in ("packaged-trials", "packaged"))
+    flags = "--flagfile=soft_decisions_1024 --devices=4 --topology=ring --dataset=digits --reference_size=80 --seeds=1"
+    flags += " --validation_examples=40 --eval_examples=40 --rounds=4,1,4 --learning_rate=0.1"
+    assert sweep(*flags.split(), f"--sweep_dir={folder}") == 0
+    assert capsys.readouterr().out.count("3 runs; 3 done already") == 2
+
+
+def test_a_released_study_is_continued(tmp_path, capsys):
+    settings = {"algorithm": "fedavg", "dataset": "quadratic", "devices": 4, "learning_rate": 0.5, "rounds": 100}
+    ddjax.convergence(**settings, target_error=1e-6, output_dir=copied("ff833ea3", "sweeps/study", tmp_path))
+    assert "1 run; 1 done already" in capsys.readouterr().out
+
+
+def test_a_sweep_grows_with_its_presets_after_an_upgrade(tmp_path, monkeypatch):
+    monkeypatch.setattr(flag_files, "PUBLISHED", tmp_path)
+    settings = base_settings("fedavg", rounds=None, flagfile="short", recommended=True, output_dir=tmp_path / "sweep")
+    for version in (1, 2):
+        (tmp_path / "short.flags").write_text(f"--rounds={version}")
+        monkeypatch.setitem(ALGORITHMS["fedavg"].recommended, "local_epochs", version)
+        results = ddjax.sweep(**settings, seeds=version)
+    assert results.query("round > 0")[["seed", "round", "local_epochs"]].to_numpy().tolist() == [[0, 1, 1], [1, 1, 1]]
+
+
+def test_the_presets_of_an_entry_apply_in_a_run_and_in_a_sweep(tmp_path):
+    presets = {"learning_rate": 0.001, "rounds": 3, "devices": 3}
+    ALGORITHMS.add(ALGORITHMS["fedavg"].named("short", **presets))
+    settings = base_settings("short", **dict.fromkeys(presets))
+    expected = ddjax.train(**base_settings("fedavg", **presets)).summary["loss"]
+    for _ in range(2):
+        assert ddjax.train(**settings, output_dir=tmp_path, resume=True).summary["loss"] == expected
+    results = ddjax.sweep(**settings)
+    assert results["loss"].iloc[-1] == pytest.approx(expected)
+    assert ddjax.report(results).table().index.tolist() == ["short"]
+    with pytest.raises(ddjax.InputError, match="short fixes rounds=3"):
+        ddjax.train(**settings | {"rounds": 7})
+
+
+def test_the_default_learning_rate_of_an_entry_applies():
+    ALGORITHMS.add(dataclasses.replace(ALGORITHMS["fedavg"], name="slow", defaults={"learning_rate": 0.125}))
+    assert not find_difference(build(**base_settings("slow", learning_rate=None)), build(**base_settings("fedavg")))

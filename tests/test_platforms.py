@@ -1,0 +1,75 @@
+"""Imitations of Windows, of a TPU and of a notebook."""
+
+import asyncio
+import errno
+import os
+import subprocess
+import sys
+from pathlib import Path
+from unittest import mock
+
+import filelock
+import jax
+import pytest
+
+from ddjax import InputError
+from ddjax.cli.convergence import plan_study_runs
+from ddjax.cli.flags import parse_command_line
+from ddjax.experiments.storage.files import FolderLock
+from ddjax.experiments.studies.settings import study_fields
+from ddjax.experiments.sweeps import cluster
+
+WITHOUT_UNIX = """
+import os, signal, sys
+import filelock, psutil  # which have their own code for Windows
+for name in ("sysconf", "geteuid", "sched_getaffinity", "SIGHUP", "SIGUSR1"):
+    vars(signal if name.isupper() else os).pop(name, None)
+sys.modules.update(dict.fromkeys(("resource", "fcntl", "grp", "pwd")))
+import ddjax, ddjax.cli.benchmark
+ddjax.train(algorithm="local", models="linear", devices=2, rounds=1)
+ddjax.convergence(algorithm="fedavg", dataset="quadratic", learning_rate=0.5, rounds=50, target_error=1e-6)
+"""
+
+
+def test_a_run_and_a_study_need_neither_unix_nor_unicode():
+    environment = os.environ | {"PYTHONIOENCODING": "cp1252"}
+    done = subprocess.run([sys.executable, "-c", WITHOUT_UNIX], env=environment, capture_output=True, timeout=600)
+    assert done.returncode == 0, done.stderr.decode("cp1252")
+    assert b"zeta^2" in done.stdout
+
+
+def test_a_folder_is_released_where_an_open_file_cannot_be_removed(tmp_path, monkeypatch):
+    lock, unlink = FolderLock(str(tmp_path / "run"), ""), Path.unlink
+    refuse = mock.Mock(side_effect=PermissionError)
+    monkeypatch.setattr(Path, "unlink", lambda path: unlink(path) if lock._file.closed else refuse())
+    lock.release()
+    assert not [*tmp_path.iterdir()]
+
+
+def test_without_locks_the_file_itself_keeps_a_second_run_out(tmp_path, monkeypatch):
+    monkeypatch.setattr(filelock, "lock_descriptor", mock.Mock(side_effect=OSError(errno.ENOSYS, "no locks")))
+    lock = FolderLock(str(tmp_path), "")
+    with pytest.raises(InputError, match="may be in use"):
+        FolderLock(str(tmp_path), "")
+    lock.release()
+
+
+@pytest.mark.parametrize(("backend", "precision"), [("gpu", "float64"), ("tpu", "float32")])
+def test_a_study_takes_the_precision_that_its_backend_supports(monkeypatch, backend, precision):
+    monkeypatch.setattr(jax, "default_backend", lambda: backend)
+    (run,) = plan_study_runs(parse_command_line(study_fields(), ["", "--algorithm=dsgd", "--target_error=1e-3"]))
+    assert run.settings.precision == precision
+
+
+def test_a_scheduler_is_asked_from_a_running_event_loop():
+    pytest.importorskip("distributed")
+
+    async def cell():
+        cluster._probe_scheduler("127.0.0.1:1")
+
+    with mock.patch("distributed.core.rpc") as rpc:
+        identity = rpc.return_value.__aenter__.return_value.identity = mock.AsyncMock(
+            return_value={"type": "Scheduler"}
+        )
+        asyncio.run(cell())
+    identity.assert_awaited_once()
