@@ -1,5 +1,6 @@
 """The function `ddjax.make_run_function`."""
 
+import warnings
 from collections.abc import Callable
 from typing import Any, Unpack
 
@@ -10,6 +11,8 @@ import numpy as np
 from ddjax.api.keywords import TrainKeywords
 from ddjax.api.translation import errors_in_keywords, read_keywords
 from ddjax.backend import sharding
+from ddjax.backend.derivatives import find_jumps
+from ddjax.backend.strategies import tracing_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build
@@ -20,7 +23,7 @@ from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.resolution import drop_unused_settings, unused_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.simulation.pure import compute_run_metrics
-from ddjax.types import Problem
+from ddjax.types import Algorithm, Problem
 
 
 def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[str, jax.Array]]:
@@ -37,9 +40,14 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
     `bytes_sent_total`. The last two are floating-point numbers. A run does not stop when it diverges; the Boolean array
     `diverged` marks the evaluations that have no meaning.
 
-    An accuracy has no useful gradient, so differentiate `loss` or `mse_mean`. JAX cannot differentiate loops of unknown
-    length, which DP-SGD, `gossip` and a few other algorithms contain. The function is a pytree whose leaves are the
-    data; pass it as an argument of a jitted function to keep a large dataset out of the compiled program.
+    An accuracy has no useful gradient, so differentiate `loss` or `mse_mean`. Derivatives treat the compressors `uint8`
+    and `float16` as the identity (the straight-through estimator). A run with coarser rounding, signs or top-k choices
+    has no derivative, and differentiating it causes a warning. Jumps at thresholds, as in the gradient of ReLU or in
+    `dynamic_averaging`, are ignored without a warning. DP-SGD, `gossip` and a few other algorithms contain loops of
+    unknown length, which JAX differentiates only in forward mode.
+
+    The function is a pytree whose leaves are the data; pass it as an argument of a jitted function to keep a large
+    dataset out of the compiled program.
 
     Args:
       **settings: the keywords of `ddjax.train`, except those for files, processes and measurements after training.
@@ -55,15 +63,44 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
       >>> metrics["accuracy_mean"].shape, metrics["bytes_sent_total"][0].tolist()
       ((2, 3), [0.0, 208000.0, 416000.0])
     """
-    with errors_in_keywords():
+    with errors_in_keywords(), jax.core.eval_context():  # the caller may be tracing
         request = read_keywords(settings, sweeping=False)
         chosen = drop_unused_settings(apply_recommended(request.take(Settings), request.present), request.inherited)
         experiment = build(chosen, sharding.make_device_mesh(jax.local_devices()[:1]))
+        chosen = experiment.settings  # with the presets of the algorithm
         _check_purity(experiment, request)
+        zeros = jax.tree.map(np.asarray, experiment.simulation.zeros())
+        # Arrays that are not bound to a mesh follow the caller's other arguments to any accelerator.
+        data = jax.device_put(jax.device_get(experiment.problem))
     simulation, fields = experiment.simulation, setting_fields(Settings)
     used = experiment.resolved.used.intersection(() if simulation._compiles_values else simulation.hyperparameters)
     names = sorted(name for name in used if fields[name].role is Role.HYPERPARAMETER)
-    zeros = jax.tree.map(np.asarray, simulation.zeros())
+
+    @jax.custom_jvp
+    def watch_derivative(hyperparameters: dict[str, Any]) -> dict[str, Any]:
+        return hyperparameters
+
+    @watch_derivative.defjvp
+    def warn_of_jumps(primals: tuple, tangents: tuple) -> tuple:
+        def step(state: Any, hyperparameters: dict[str, Any]) -> Any:
+            return make_algorithm(hyperparameters).round(jax.random.key(0), state, data)[0]
+
+        with tracing_for("differentiation"):
+            jumps = find_jumps(step, simulation.shapes.state, dict.fromkeys(primals[0], 1.0))
+        if jumps:
+            warnings.warn(
+                f"this run is not differentiable, because its rounds use {' and '.join(jumps)}; the gradient ignores "
+                "these jumps and can be far off, so use finite differences",
+                stacklevel=1,
+            )
+        return primals[0], tangents[0]
+
+    def make_algorithm(hyperparameters: dict[str, Any]) -> Algorithm:
+        # A second mixer has its own copies of some hyperparameters.
+        values = jax.tree.map_with_path(
+            lambda path, value: hyperparameters.get(path[-1].key, value), simulation.hyperparameters
+        )
+        return simulation._make(values)
 
     def run(problem: Problem, key: jax.Array, **hyperparameters: Any) -> dict[str, jax.Array]:
         for name, value in hyperparameters.items():
@@ -73,19 +110,14 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
                 raise InputError(f"{name} is not a hyperparameter of this run, which has {', '.join(names) or 'none'}")
             if isinstance(value, list | tuple) or jnp.ndim(value):
                 raise InputError(f"{name} takes one number; for several values, use jax.vmap")
-        if key.shape != (() if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else (2,)):
+        if key.shape != (() if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.PRNGKey(0).shape):
             raise InputError("the first argument must be one key, such as jax.random.key(0); for several, use jax.vmap")
-        # A second mixer has its own copies of some hyperparameters.
-        values = jax.tree.map_with_path(
-            lambda path, value: hyperparameters.get(path[-1].key, value), simulation.hyperparameters
-        )
         typed = jax.random.wrap_key_data(key) if key.shape else key
         with execution.precision_scope(chosen):
-            algorithm, sizes = simulation._make(values), simulation.message_bytes
+            algorithm, sizes = make_algorithm(watch_derivative(hyperparameters)), simulation.message_bytes
             return compute_run_metrics(algorithm, problem, typed, zeros, sizes, chosen.rounds, chosen.eval_every)
 
-    # Arrays that are not bound to a mesh follow the caller's other arguments to any accelerator.
-    return jax.tree_util.Partial(jax.jit(run), jax.device_put(jax.device_get(experiment.problem)))
+    return jax.tree_util.Partial(jax.jit(run), data)
 
 
 def _check_purity(experiment: Experiment, request: GivenSettings) -> None:

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import optax
 from flax import nnx
 
+from ddjax.backend.derivatives import call_away_from_zero
 from ddjax.errors import InputError
 from ddjax.learning.dataflow import returns_probabilities
 from ddjax.learning.freezing import stop_frozen_gradients
@@ -195,7 +196,9 @@ def optimizer_steps(
         return Device(params, optimizer.init(trained(params)))
 
     def update(device: Device, gradient: PyTree) -> Device:
-        updates, state = optimizer.update(trained(gradient), device.optimizer, trained(device.params))
+        updates, state = call_away_from_zero(
+            optimizer.update, trained(gradient), device.optimizer, trained(device.params)
+        )
         changes = fill_missing(updates, jax.tree.map(jnp.negative, gradient))
         return Device(optax.apply_updates(device.params, changes), state)
 

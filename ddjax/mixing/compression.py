@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
+from ddjax.backend.derivatives import round_straight_through
 from ddjax.errors import InputError
 from ddjax.registry import Argument, Entry, Registry, integer_in_range
 from ddjax.types import working_dtype
@@ -218,6 +219,10 @@ def sign() -> Compressor:
     return Compressor(compress, lambda shape: number_bytes() + math.ceil(math.prod(shape) / 8))
 
 
+def _pass_derivatives(fine: Compressor) -> Compressor:
+    return fine._replace(compress=lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x))
+
+
 def _count_kept(part: float, shape: tuple[int, ...]) -> int:
     size = math.prod(shape)
     k = max(1, round(part * size)) if part < 1 else int(part)
@@ -247,8 +252,8 @@ def _parse_count_or_fraction(text: str) -> float:
 
 
 COMPRESSORS.add(Entry("identity", identity))
-COMPRESSORS.add(Entry("float16", float16))
-COMPRESSORS.add(Entry("uint8", uint8))
+COMPRESSORS.add(Entry("float16", lambda: _pass_derivatives(float16())))
+COMPRESSORS.add(Entry("uint8", lambda: _pass_derivatives(uint8())))
 COMPRESSORS.add(Entry("sign", sign))
 COMPRESSORS.add(Entry("top_classes", top_classes, (Argument("K", integer_in_range(1)),)))
 COMPRESSORS.add(Entry("top_k", top_k, (Argument("K", _parse_count_or_fraction),)))

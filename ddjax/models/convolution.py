@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from ddjax.backend.derivatives import allow_forward_mode
 from ddjax.errors import InputError
 
 _LAYOUT, TORCH_LAYOUT = ("NHWC", "HWIO", "NHWC"), ("NHWC", "OIHW", "NHWC")
@@ -95,11 +96,13 @@ def _multiply_patches(
     if (groups := kwargs.get("feature_group_count", 1)) > 1:
         return _convolve_groups(lhs, rhs, across, down, groups)
     if down.stride > 1 or kh * kw * c <= kw * c + kh * o:
-        return _convolve(lhs, rhs.reshape(kh * kw * c, o), (across, down), ())
+        return allow_forward_mode(_convolve)(lhs, rhs.reshape(kh * kw * c, o), (across, down), ())
     # Each input row contributes to the output rows in a window of `kh` rows, with the rows of the kernel reversed.
     reach = (kh - 1) * down.step
     onto = _Window(1, kh, 1, reach - down.low, reach - down.high, down.places, down.step)
-    return _convolve(lhs, rhs[::-1].transpose(1, 2, 0, 3).reshape(kw * c, kh * o), (across,), (onto,))
+    return allow_forward_mode(_convolve)(
+        lhs, rhs[::-1].transpose(1, 2, 0, 3).reshape(kw * c, kh * o), (across,), (onto,)
+    )
 
 
 def check_layout(lhs: jax.Array, rhs: jax.Array, options: Mapping[str, Any]) -> lax.ConvDimensionNumbers:
@@ -154,7 +157,7 @@ def _convolve_groups(x: jax.Array, kernel: jax.Array, across: _Window, down: _Wi
         return functools.reduce(jnp.add, map(jnp.multiply, parts, kernel.reshape(kh * kw, o)))
     x = x.reshape(*x.shape[:3], groups, c)
     kernel = kernel.reshape(kh * kw * c, groups, o // groups)
-    y = jax.vmap(lambda x, kernel: _convolve(x, kernel, (across, down), ()), (3, 1), 3)(x, kernel)
+    y = jax.vmap(lambda x, kernel: allow_forward_mode(_convolve)(x, kernel, (across, down), ()), (3, 1), 3)(x, kernel)
     return y.reshape(*y.shape[:3], o)
 
 

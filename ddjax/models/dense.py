@@ -9,6 +9,8 @@ import jax.numpy as jnp
 from flax import nnx
 from jax import lax
 
+from ddjax.backend.derivatives import allow_forward_mode
+
 
 @jax.custom_vjp
 def kernel_matmul(kernel: jax.Array, x: jax.Array) -> jax.Array:
@@ -69,5 +71,5 @@ class Dense(nnx.Module):
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Map `x` `[B, in]` to `[B, out]`."""
-        outputs = (kernel_matmul(self.kernel[...], x) + self.bias[...][:, None]).T
+        outputs = (allow_forward_mode(kernel_matmul)(self.kernel[...], x) + self.bias[...][:, None]).T
         return outputs if self.squares is None else _record_norms(outputs, x, self.squares)

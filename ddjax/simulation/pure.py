@@ -13,6 +13,7 @@ from ddjax.simulation.simulation import Totals
 from ddjax.types import Algorithm, Info, Problem, Traffic
 
 
+@tracing_for("differentiation")
 def compute_run_metrics(
     algorithm: Algorithm, problem: Problem, key: jax.Array, zeros: Totals, sizes: Traffic, rounds: int, eval_every: int
 ) -> dict[str, jax.Array]:
@@ -24,8 +25,7 @@ def compute_run_metrics(
 
     @jax.checkpoint  # a gradient then keeps only the state of each round
     def step(carry: tuple[Any, Totals], number: jax.Array) -> tuple[tuple[Any, Totals], None]:
-        with tracing_for("differentiation"):
-            state, info = algorithm.round(jax.random.fold_in(jax.random.fold_in(key, 1), number), carry[0], problem)
+        state, info = algorithm.round(jax.random.fold_in(jax.random.fold_in(key, 1), number), carry[0], problem)
         totals = carry[1].after(info, None, sizes)
         return (state, totals._replace(failed=totals.failed | carry[1].failed)), None
 
