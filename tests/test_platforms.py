@@ -21,7 +21,7 @@ from ddjax.experiments.sweeps import cluster
 
 WITHOUT_UNIX = """
 import os, signal, sys
-import filelock, psutil  # which have their own code for Windows
+import asyncio, filelock, psutil  # which have their own code for Windows
 for name in ("sysconf", "geteuid", "sched_getaffinity", "SIGHUP", "SIGUSR1"):
     vars(signal if name.isupper() else os).pop(name, None)
 sys.modules.update(dict.fromkeys(("resource", "fcntl", "grp", "pwd")))

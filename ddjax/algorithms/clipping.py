@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms.variants import Update, Uploads
-from ddjax.backend.derivatives import call_away_from_zero
+from ddjax.backend.derivatives import call_with_safe_roots
 from ddjax.errors import InputError, check_number
 from ddjax.stacked import add, fill_missing, norms, scale, subtract, weighted_sum, without_statistics
 from ddjax.types import PyTree
@@ -42,7 +42,7 @@ class ClippedAverage:
     noise_multiplier: float | None
 
     def _factors(self, updates: PyTree) -> jax.Array:
-        return self.norm / jnp.maximum(call_away_from_zero(norms, updates), self.norm)
+        return self.norm / jnp.maximum(call_with_safe_roots(norms, updates), self.norm)
 
     def clip(self, parameters: PyTree, model: PyTree) -> PyTree:
         """Move the stacked `parameters` toward `model`, so that no update exceeds the norm."""

@@ -1,6 +1,7 @@
 """Support for derivatives of whole runs with respect to their hyperparameters."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import jax
@@ -10,7 +11,7 @@ from jax.extend.core import Literal, jaxprs_in_params
 from ddjax.backend.strategies import is_tracing_for
 from ddjax.types import PyTree
 
-_NUDGE = 1e-12  # its square is far from underflow in float32
+_TINY = 1e-20  # below it, the slope of an inverse root can overflow in float32
 # Primitives whose results jump, with the words for them in a warning.
 _JUMPS = {
     **dict.fromkeys(("round", "floor", "ceil"), "rounding"),
@@ -39,16 +40,39 @@ def round_straight_through(round: Callable[[jax.Array], jax.Array], x: jax.Array
     return _borrow_derivative(round(jax.lax.stop_gradient(x)), x)
 
 
-def call_away_from_zero(function: Callable, x: PyTree, *arguments: PyTree) -> PyTree:
-    """Return `function(x, *arguments)`; the derivative of a run is taken slightly beside the zeros of `x`.
+def call_with_safe_roots(function: Callable, *arguments: PyTree) -> PyTree:
+    """Return `function(*arguments)`; in the derivative of a run, the function's roots have the slope 0 at 0.
 
-    Norms and adaptive optimizers take square roots. At 0, their infinite slope would make every derivative NaN.
+    Norms and adaptive optimizers take roots, whose infinite slope at 0 would make every derivative NaN.
     """
     if not is_tracing_for("differentiation"):
-        return function(x, *arguments)
-    nudged = jax.tree.map(lambda leaf: jnp.where(jnp.abs(leaf) < _NUDGE, leaf + 2 * _NUDGE, leaf), x)
-    value = jax.lax.stop_gradient(function(*jax.lax.stop_gradient((x, *arguments))))
-    return jax.tree.map(_borrow_derivative, value, function(nudged, *arguments))
+        return function(*arguments)
+    program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
+    return jax.tree.unflatten(
+        jax.tree.structure(shapes), _evaluate_with_safe_roots(program, jax.tree.leaves(arguments))
+    )
+
+
+def _evaluate_with_safe_roots(closed: Any, inputs: Sequence[Any]) -> list[Any]:
+    values = dict(zip((*closed.jaxpr.constvars, *closed.jaxpr.invars), (*closed.consts, *inputs), strict=True))
+
+    def read(atom: Any) -> Any:
+        return atom.val if isinstance(atom, Literal) else values[atom]
+
+    for equation in closed.jaxpr.eqns:
+        name, operands = equation.primitive.name, [*map(read, equation.invars)]
+        apply = partial(equation.primitive.bind, **equation.params)
+        if inner := equation.params.get("jaxpr" if name == "jit" else "call_jaxpr"):
+            results = _evaluate_with_safe_roots(inner, operands)
+        elif name in ("sqrt", "rsqrt", "pow"):
+            x, *exponent = operands
+            x = jnp.where(x < 0, 0, x) if name == "sqrt" else x  # RAdam takes such roots in a branch that it discards
+            is_zero, constant = jnp.abs(x) < _TINY, apply(*jax.lax.stop_gradient((x, *exponent)))
+            results = jnp.where(is_zero, constant, apply(jnp.where(is_zero, 1, x), *exponent))
+        else:
+            results = apply(*operands)
+        values |= zip(equation.outvars, results if equation.primitive.multiple_results else [results], strict=True)
+    return [*map(read, closed.jaxpr.outvars)]
 
 
 def find_jumps(step: Callable[[PyTree, PyTree], PyTree], state: PyTree, hyperparameters: PyTree) -> list[str]:

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import optax
 from flax import nnx
 
-from ddjax.backend.derivatives import call_away_from_zero
+from ddjax.backend.derivatives import call_with_safe_roots
 from ddjax.errors import InputError
 from ddjax.learning.dataflow import returns_probabilities
 from ddjax.learning.freezing import stop_frozen_gradients
@@ -196,7 +196,7 @@ def optimizer_steps(
         return Device(params, optimizer.init(trained(params)))
 
     def update(device: Device, gradient: PyTree) -> Device:
-        updates, state = call_away_from_zero(
+        updates, state = call_with_safe_roots(
             optimizer.update, trained(gradient), device.optimizer, trained(device.params)
         )
         changes = fill_missing(updates, jax.tree.map(jnp.negative, gradient))

@@ -10,7 +10,7 @@ import numpy as np
 from jax.scipy.special import ndtri
 from optax.projections import projection_simplex
 
-from ddjax.backend.derivatives import call_away_from_zero
+from ddjax.backend.derivatives import call_with_safe_roots
 from ddjax.errors import InputError
 from ddjax.networks import MixingMatrix, NetworkRound
 from ddjax.registry import Argument, Entry, Registry, number_in_range
@@ -217,7 +217,7 @@ def apply_attack(
             return jnp.where(expand_like(honest, values), values, 0).sum(0) / honest.sum()
 
         center = mean(leaf)
-        deviation = call_away_from_zero(jnp.sqrt, mean((leaf - center) ** 2))
+        deviation = call_with_safe_roots(jnp.sqrt, mean((leaf - center) ** 2))
         honest_values = HonestStatistics(center, deviation, round, len(liars), liars.sum())
         attack_messages = jax.vmap(
             lambda key, value, start: lie(key, honest_values._replace(value=value, start=start))

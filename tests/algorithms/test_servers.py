@@ -130,7 +130,9 @@ def test_examples_stay_on_their_accelerators_if_all_devices_take_part(make, prob
     def trace(fraction):
         algorithm = make(make_learners(), fraction=fraction)
         state = jax.eval_shape(algorithm.init, KEY, problem)
-        with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((2,), ("devices",))):
+        with jax.sharding.use_abstract_mesh(
+            jax.sharding.AbstractMesh((2,), ("devices",), (jax.sharding.AxisType.Auto,))
+        ):
             jax.eval_shape(algorithm.round, KEY, state, problem)
 
     trace(1.0)

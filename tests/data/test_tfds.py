@@ -192,8 +192,8 @@ def test_a_prepared_dataset_cannot_name_code_to_import(tmp_path, monkeypatch):
 
 def test_without_array_record_a_dataset_is_read_from_parquet(tmp_path, monkeypatch):
     pytest.importorskip("array_record")
+    small = builder("small", {"train": "train", "test": "test"}, ("vector", "label"))
     for kind in ("array_record", "parquet"):
-        small = builder("small", {"train": "train", "test": "test"}, ("vector", "label"))
         small(data_dir=tmp_path / kind, file_format=kind).download_and_prepare()
     monkeypatch.setitem(sys.modules, "array_record", None)
     assert load_dataset("tfds:small", data_dir=str(tmp_path / "parquet")).x_train.shape == (len(EXAMPLES["train"]), 3)

@@ -26,11 +26,10 @@ def test_all_lossy_compressors_of_parameters_are_tested():
 def test_only_parameters_are_compressed(spec):
     weight, variance = np.random.default_rng(0).normal(size=(2, 4, 30)).astype(np.float32)
     x = mark_statistics({"norm": {"var": variance, "weight": weight}}, {"norm": {"var": 0}})
-    sent = jax.jit(lambda x: compress_messages(compressor(spec), jax.random.key(0), jax.tree.map(jnp.negative, x)))(x)
+    send = jax.jit(lambda x: compress_messages(compressor(spec), jax.random.key(0), jax.tree.map(jnp.negative, x)))
+    sent = send(x)
     np.testing.assert_array_equal(sent["norm"]["var"], -variance)
-    np.testing.assert_allclose(
-        sent["norm"]["weight"], compress_messages(compressor(spec), jax.random.key(0), -weight), 1e-5
-    )
+    np.testing.assert_allclose(sent["norm"]["weight"], send(weight), 1e-5)
     assert compressed_bytes(compressor(spec), x) == compressor(spec).message_bytes((30,)) + 30 * 4
 
 
