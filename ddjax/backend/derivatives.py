@@ -63,7 +63,7 @@ def _evaluate_with_safe_roots(closed: Any, inputs: Sequence[Any]) -> list[Any]:
         name, operands = equation.primitive.name, [*map(read, equation.invars)]
         apply = partial(equation.primitive.bind, **equation.params)
         if inner := equation.params.get("jaxpr" if name == "jit" else "call_jaxpr"):
-            results = _evaluate_with_safe_roots(inner, operands)
+            results: Any = _evaluate_with_safe_roots(inner, operands)
         elif name in ("sqrt", "rsqrt", "pow"):
             x, *exponent = operands
             x = jnp.where(x < 0, 0, x) if name == "sqrt" else x  # RAdam takes such roots in a branch that it discards
@@ -94,7 +94,7 @@ def _follow_influence(program: Any, varying: Sequence[bool], jumps: set[str]) ->
     """Return which floating-point results of a jaxpr depend on its `varying` inputs, and collect the `jumps`."""
     influenced = {variable for variable, varies in zip(program.invars, varying, strict=True) if varies}
 
-    def varies(atom: Any, kind: type = jnp.floating) -> bool:
+    def varies(atom: Any, kind: Any = jnp.floating) -> bool:
         return not isinstance(atom, Literal) and atom in influenced and jnp.issubdtype(atom.aval.dtype, kind)
 
     for equation in program.eqns:

@@ -125,6 +125,7 @@ def test_a_sweep_notices_a_changed_slot_and_continues_released_runs(tmp_path):
         sweep(Slots(False))
     config = json.loads((path := next(tmp_path.glob("cells/*/config.json"))).read_text())
     del config["revision"], config["code"]["configuration of the model lambda"]
+    del config["code"]["content of the model lambda"]
     path.write_text(json.dumps(config))
     sweep(Slots(True))
 
