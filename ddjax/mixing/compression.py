@@ -6,6 +6,7 @@ write a function that returns a `Compressor`, and add an entry to `COMPRESSORS`.
 its compression error, and that compare its message size with a size calculated by hand.
 """
 
+import functools
 import math
 from collections.abc import Callable
 from typing import NamedTuple
@@ -219,8 +220,13 @@ def sign() -> Compressor:
     return Compressor(compress, lambda shape: number_bytes() + math.ceil(math.prod(shape) / 8))
 
 
-def _pass_derivatives(fine: Compressor) -> Compressor:
-    return fine._replace(compress=lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x))
+def _pass_derivatives(build: Callable[[], Compressor]) -> Callable[[], Compressor]:
+    @functools.wraps(build)
+    def build_straight_through() -> Compressor:
+        fine = build()
+        return fine._replace(compress=lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x))
+
+    return build_straight_through
 
 
 def _count_kept(part: float, shape: tuple[int, ...]) -> int:
@@ -252,8 +258,8 @@ def _parse_count_or_fraction(text: str) -> float:
 
 
 COMPRESSORS.add(Entry("identity", identity))
-COMPRESSORS.add(Entry("float16", lambda: _pass_derivatives(float16())))
-COMPRESSORS.add(Entry("uint8", lambda: _pass_derivatives(uint8())))
+COMPRESSORS.add(Entry("float16", _pass_derivatives(float16)))
+COMPRESSORS.add(Entry("uint8", _pass_derivatives(uint8)))
 COMPRESSORS.add(Entry("sign", sign))
 COMPRESSORS.add(Entry("top_classes", top_classes, (Argument("K", integer_in_range(1)),)))
 COMPRESSORS.add(Entry("top_k", top_k, (Argument("K", _parse_count_or_fraction),)))
