@@ -304,10 +304,10 @@ def present_files(tmp_path_factory):
     folder = tmp_path_factory.mktemp("present")
     small = ["--devices=4", "--models=linear", "--rounds=2", "--eval_every=1", "--reference_batch_size=8"]
     assert train(["train.py", *small, f"--output_dir={folder / 'run'}"]) == 0
-    assert (
-        sweep.main(["sweep.py", *small, "--algorithm=dsgd", "--private_test=0.3", f"--sweep_dir={folder / 'sweep'}"])
-        == 0
-    )
+    # `timings.csv` has a column for each setting that varies.
+    varied = ["--algorithm=dsgd,fedavg", "--local_epochs=0,1", "--optimizer=sgd,adam", "--learning_rate=0.1,0.01"]
+    varied += ["--zip=algorithm,local_epochs,optimizer,learning_rate", "--private_test=0.3"]
+    assert sweep.main(["sweep.py", *small, *varied, f"--sweep_dir={folder / 'sweep'}"]) == 0
     return {"train.py": written(folder / "run"), "sweep.py": written(folder / "sweep")}
 
 

@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Callable
+from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -37,7 +38,7 @@ def call_with_features(
             operands = [variable for variable in step.invars if id(variable) in from_inputs]
             reads_matrix = not from_matrix.isdisjoint(map(id, step.invars))
             if operands and reads_matrix:  # a tied matrix is read earlier, too, so the last reading counts
-                shape = operands[0].aval.shape
+                shape = cast(jax.core.ShapedArray, operands[0].aval).shape
                 size, classes = named[matrices[0]].size, shapes[0].shape[-1]
                 widths = (
                     (size // classes, size) if classes == 2 else (size // classes,)

@@ -70,6 +70,7 @@ def test_activations_and_norms_have_the_slopes_of_pytorch_also_at_their_kinks():
         nn.Threshold(1, 2),
         torch.abs,
         lambda x: x.clamp(0, 1),
+        lambda x: x.clamp(torch.zeros(6), torch.ones(6)),
         lambda x: x.norm(dim=1, keepdim=True) + x.norm(1, 1, True) + x.norm(3, 1, True) + x.std(1, keepdim=True) + x,
         lambda x: x.max(1, keepdim=True)[0] + x,
     ]
@@ -93,12 +94,20 @@ class StraightThrough(torch.autograd.Function):
         return context.factor * gradient, None
 
 
-binarize = StraightThrough.apply
+class Reverse(torch.autograd.Function):
+    forward = staticmethod(lambda x: 2 * x)
+    setup_context = staticmethod(lambda context, inputs, output: context.save_for_backward(output))
+    backward = staticmethod(lambda context, gradient: -gradient * context.saved_tensors[0])
+
+
+binarize, reverse = StraightThrough.apply, Reverse.apply
 
 
 def change_gradients(x):
     with torch.no_grad():
         scale = x.abs().mean(1, keepdim=True)
+        constant = reverse(x)
+    x = x + reverse(x) - Reverse.apply(x) / 2 + constant
     return torch.cat([x / scale + (x * x).data, binarize(x, -2.0), x.new_zeros(x.size(0), 1)], 1)
 
 

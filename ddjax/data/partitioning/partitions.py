@@ -138,7 +138,7 @@ def pathological(
     turns = np.concatenate([rng.permutation(np.flatnonzero(counts > turn)) for turn in range(devices)])
     vacancies = np.bincount(turns[:slots], minlength=len(classes))
     queues = [
-        np.array_split(rng.permutation(np.flatnonzero(labels == c)), max(1, holders))
+        np.array_split(rng.permutation(np.flatnonzero(labels == c)), max(1, int(holders)))
         for c, holders in zip(classes, vacancies, strict=True)
     ]
     pieces = []

@@ -31,7 +31,17 @@ def _divide(a: Any, b: Any, rounding_mode: str | None = None) -> Any:
 
 
 def _clamp(x: jax.Array, low: Any = None, high: Any = None) -> jax.Array:
-    """Clamp `x` so that the derivative is 1 at the bounds, as in PyTorch; with `jnp.clip`, it would be ½ there."""
+    """Clamp `x`, with the installed PyTorch's derivative at the bounds.
+
+    Before PyTorch 2.14, this derivative is 1. Since then, it is 0 if the bounds are numbers, and ½ if they are tensors.
+    """
+    import torch
+
+    if torch.__version__ >= "2.14":  # a `TorchVersion`, which is not compared as text
+        if any(hasattr(bound, "shape") for bound in (low, high)):
+            return jnp.clip(x, low, high)
+        x = x if low is None else jnp.where(x <= low, low, x)
+        return x if high is None else jnp.where(x >= high, high, x)
     x = x if low is None else jnp.where(x < low, low, x)
     return x if high is None else jnp.where(x > high, high, x)
 

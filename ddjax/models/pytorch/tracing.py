@@ -7,6 +7,7 @@ into operations of the graph.
 
 import contextlib
 import functools
+import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock
@@ -16,7 +17,7 @@ from torch.nn.utils.rnn import PackedSequence
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-# `Function.apply` calls `apply` of this class, also if a file has kept the method under another name.
+# Before PyTorch 2.14, `Function.apply` calls `apply` of this class, even if it was kept under another name.
 _FUNCTION_BASE: Any = torch.autograd.Function.__mro__[1]
 
 
@@ -93,10 +94,11 @@ def _trace_function(function: Any, *arguments: Any) -> Any:
     if function.__name__ == "CheckpointFunction":  # only saves memory, and its `backward` calls autograd
         return arguments[0](*arguments[2:])
     with torch.no_grad():
-        if function.setup_context is torch.autograd.Function.setup_context:
+        setup_context = vars(function).get("_ddjax_setup_context", function.setup_context)
+        if setup_context is torch.autograd.Function.setup_context:
             result = function.forward(context, *arguments)
         else:
-            function.setup_context(context, arguments, result := function.forward(*arguments))
+            setup_context(context, arguments, result := function.forward(*arguments))
     if not (torch.is_grad_enabled() and any(context.needs_input_grad)):
         return tree_map_only(torch.Tensor, torch.detach, result)
     results = [*result] if isinstance(result, tuple) else [result]
@@ -115,6 +117,45 @@ def _trace_function(function: Any, *arguments: Any) -> Any:
     for position, output in zip(positions, outputs, strict=True):
         results[position] = output
     return tuple(results) if isinstance(result, tuple) else results[0]
+
+
+def _list_subclasses(kind: type) -> set[Any]:
+    return {subclass for child in kind.__subclasses__() for subclass in (child, *_list_subclasses(child))}
+
+
+def _redirect_forward(function: Any, forward: Callable, *arguments: Any) -> Any:
+    """Stand in for `forward`, and trace the whole function if PyTorch's own `apply` is the caller."""
+    if not isinstance(context := arguments[0], torch.autograd.function.BackwardCFunction):
+        return forward(*arguments)
+    with torch.set_grad_enabled(bool(context.next_functions)):  # type: ignore[attr-defined]
+        return _trace_function(function, *arguments[1:])
+
+
+@contextlib.contextmanager
+def _tracing_functions() -> Iterator[None]:
+    """Send the calls of every `autograd.Function` to `_trace_function`.
+
+    Since PyTorch 2.14, `apply` is compiled code, and a reference such as `binarize = Sign.apply` cannot be redirected.
+    Such a call is therefore caught when it reaches `forward`.
+    """
+    base = torch.autograd.Function
+    compiled = inspect.isbuiltin(base.apply)
+    patches: list[Any] = [mock.patch.object(base if compiled else _FUNCTION_BASE, "apply", classmethod(_trace_function))]
+    patches += [
+        mock.patch.multiple(
+            function,
+            create=True,
+            forward=staticmethod(functools.partial(_redirect_forward, function, function.forward)),
+            setup_context=staticmethod(base.setup_context),  # so that `forward` always gets the context
+            _ddjax_setup_context=function.setup_context,
+        )
+        for function in _list_subclasses(base)
+        if compiled and not function.__module__.startswith("torch.")
+    ]
+    with contextlib.ExitStack() as stack:
+        for patch in patches:
+            stack.enter_context(patch)
+        yield
 
 
 class _DetachWithoutGradients(TorchFunctionMode):
@@ -217,8 +258,7 @@ def make_traceable(module: torch.nn.Module) -> None:
     forward = module.forward
 
     def traced(x: torch.Tensor) -> Any:
-        functions = mock.patch.object(_FUNCTION_BASE, "apply", classmethod(_trace_function))
-        with functions, torch.enable_grad(), _DetachWithoutGradients(), _KeepPadding():
+        with _tracing_functions(), torch.enable_grad(), _DetachWithoutGradients(), _KeepPadding():
             return forward(x)
 
     module.forward = traced
