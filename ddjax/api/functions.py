@@ -153,10 +153,12 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
 
     The keywords are those of `train`, but a list gives several values to try. An inner list counts as one value, and
     means the same as that list does in `train`. For example, `models=["mlp", ["mlp", Net]]` compares a run in which all
-    devices have `mlp` with a run in which the devices are divided between `mlp` and `Net`. Files are written only if
-    you set `output_dir`; repeating the call then resumes the sweep. After an interrupt, the function returns the
-    finished runs with a warning, or re-raises `KeyboardInterrupt` if there are no results yet. Runs that fail or
-    diverge cause a warning, too.
+    devices have `mlp` with a run in which the devices are divided between `mlp` and `Net`. To give each algorithm
+    its own settings, pass a list of dictionaries as `grid`; each dictionary overrides the other keywords.
+
+    Files are written only if you set `output_dir`; repeating the call then resumes the sweep. After an interrupt, the
+    function returns the finished runs with a warning, or re-raises `KeyboardInterrupt` if there are no results yet.
+    Runs that fail or diverge cause a warning, too.
 
     Args:
       *positional: not accepted; every setting is a keyword.

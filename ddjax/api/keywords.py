@@ -1,6 +1,6 @@
 """Types of the keywords of `ddjax.train` and `ddjax.sweep`; the defaults are in `Settings` and `SweepSettings`."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from os import PathLike
 from typing import Any, Generic, TypedDict, TypeVar
 
@@ -165,6 +165,7 @@ class SweepKeywords(
     """Keywords of `ddjax.sweep`."""
 
     seeds: int
+    grid: str | Mapping[str, Any] | Sequence[str | Mapping[str, Any]]
     zip: str | Sequence[Any]
     exclude: str | Sequence[Any]
     sweep_dir: Text

@@ -19,6 +19,7 @@ from ddjax.experiments.options.fields import (
     setting_fields,
     stored_name,
 )
+from ddjax.experiments.options.grids import Grid, blaming
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.studies.settings import StudySettings
@@ -89,12 +90,24 @@ def read_keywords(
     for name in keywords.keys() - {"flagfile"}:
         _check_name(name, accepted)
     values, inherited = convert_keywords(keywords, {name: _FIELDS[name] for name in accepted}, listed)
+    grids = () if "grid" in ADDED_SETTINGS else tuple(map(_check_grid, values.pop("grid", ())))
     for name, value in values.items():
         values[name] = [as_spec(_cast(name, item)) for item in value] if name in listed else _cast(name, value)
-    if values.get("scheduler") and any(bound_objects(*values[name]) for name in values if name in listed):
+    axes = [part[name] for part in (values, *(grid.lists for grid in grids)) for name in part if name in listed]
+    if values.get("scheduler") and any(bound_objects(*axis) for axis in axes):
         raise InputError("workers of a scheduler cannot receive Python objects; use files and include instead")
     defaults = {name: field.default for name, field in accepted.items()}
-    return GivenSettings(defaults | values, frozenset(values), [], inherited)
+    return GivenSettings(defaults | values, frozenset(values), [], inherited, grids=grids)
+
+
+def _check_grid(grid: Grid) -> Grid:
+    """Check the types of a grid's values, and turn them into texts, as flags give them."""
+    with blaming(grid.name):
+        lists = {
+            name: [item if isinstance(item, str) else as_spec(_cast(name, item)) for item in axis]
+            for name, axis in grid.lists.items()
+        }
+    return grid._replace(lists=lists)
 
 
 def _cast(name: str, value: Any) -> Any:

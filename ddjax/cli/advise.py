@@ -60,7 +60,7 @@ def advice_fields() -> dict[str, Field]:
             field, default=field.default if name in ADDED_SETTINGS else default_search_space().values[name]
         )
         for name, field in plan.sweep_fields().items()
-        if name not in _DERIVED and not name.startswith("select")
+        if name not in _DERIVED and not name.startswith("select") and (name != "grid" or name in ADDED_SETTINGS)
     }
     return setting_fields(Limits) | flags
 

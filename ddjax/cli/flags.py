@@ -19,6 +19,7 @@ from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Field, GivenSettings, Sweep
 from ddjax.experiments.options.fields import setting_fields as fields_of
 from ddjax.experiments.options.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
+from ddjax.experiments.options.grids import collect_grids, list_assignments
 from ddjax.experiments.options.presets import read_with_presets
 from ddjax.experiments.options.settings import Settings
 from ddjax.registry import describe_overridden
@@ -27,12 +28,12 @@ CommandLine = GivenSettings
 
 
 def _reword_flag_error(message: str) -> str:
-    """Make absl's error message plainer if a value has the wrong type, or if `--seeds` is used outside a sweep."""
+    """Make absl's error message plainer if a value has the wrong type, or if a sweep's flag is used elsewhere."""
     for pattern, replacement in (
         ("invalid literal for int.*", "must be a whole number"),
         ("could not convert string to float.*", "must be a number"),
         (r"\('Non-boolean argument.*", "must be true or false"),
-        (r"Unknown command line flag 'seeds'.*", f"--seeds is a flag of {command_invocation('sweep')}"),
+        (r"Unknown command line flag '(seeds|grid)'.*", rf"--\1 is a flag of {command_invocation('sweep')}"),
     ):
         message = re.sub(pattern, replacement, message)
     return message
@@ -99,8 +100,9 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
     for name, field in fields.items():
         default = list(field.default) if field.kind is tuple else field.default
         define[field.kind](name, default, field.help, flag_values=definitions)
+    expanded = _expand_switches(expand_flag_files(argv[1:]), fields)
     try:
-        arguments = definitions([*argv[:1], *_expand_switches(expand_flag_files(argv[1:]), fields)])[1:]
+        arguments = definitions([*argv[:1], *expanded])[1:]
     except flags.Error as error:
         flag = re.match(r"flag --(\w+)=(.*?): ", str(error), re.DOTALL)
         raise InputError(
@@ -113,7 +115,9 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
     present = frozenset(name for name in fields if definitions[name].present)
     if replaced := _overridden_arguments(definitions, argv[1:]):
         print(f"note: --flagfile comes after {' '.join(replaced)}, and overrides it", file=sys.stderr)
-    return CommandLine(values, present, arguments, inherited_flags(argv[1:]))
+    listed = [name for name, field in fields_of(Settings).items() if field.sweep is Sweep.LIST]
+    grids = collect_grids(list_assignments(expanded), fields, listed)
+    return CommandLine(values, present, arguments, inherited_flags(argv[1:]), grids=grids)
 
 
 def run_with_flags(
@@ -152,7 +156,12 @@ def run_with_flags(
             note = f"note: {names} of an included file replaces what ddjax has under this name"
             print(note, file=sys.stderr if arguments else sys.stdout, flush=True)  # stdout may be for results
         if command_line.arguments and not arguments:
-            raise InputError(f"unexpected argument {command_line.arguments[0]!r}; flags are written --name=value")
+            form = (
+                'a grid needs quotes, as in --grid="algorithm=dsgd rounds=50"'
+                if command_line.grids
+                else "flags are written --name=value"
+            )
+            raise InputError(f"unexpected argument {command_line.arguments[0]!r}; {form}")
         try:
             return body(command_line)
         except InputError as error:

@@ -7,7 +7,7 @@ and each table as LaTeX. The main table, table.tex, also comes as Markdown and C
 
 Below, x is the setting on the x axis. A *curve* is one combination of values of the settings that vary, apart from x
 and the seed. A figure shows the mean over the curve's seeds with its 95 % t-interval. A curve's label omits a flag if
-its value follows from x and from the flags already in the label. For example, the label omits a flag that --zip varies
+its value follows from x and from the flags already in the label. For example, the label omits a flag that grids vary
 together with x. If x has no effect on a curve's runs, the same result is drawn at each value of x. Diverged runs are
 left out of all means. For a sweep with --select, the report includes only the hyperparameters that were selected as the
 best overall, not those selected under a limit on the bytes sent.

@@ -1,6 +1,8 @@
 """Construction of models by name."""
 
+import re
 from collections.abc import Callable
+from fractions import Fraction
 from functools import partial
 from typing import Any
 
@@ -142,7 +144,8 @@ def micro_batch_for(name: str, convolution: str = "") -> int:
 def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:
     """Parse a specification such as `linear:8+mlp:4` into pairs of a model's name and its number of devices.
 
-    If there is a single name without a number, all devices have this model.
+    If there is a single name without a number, all devices have this model. Instead of numbers, a mixture may give
+    shares, as in `linear:75%+mlp:25%` or `linear:0.75+mlp:0.25`, which are rounded by the largest remainder.
 
     Raises:
       InputError: a model is unknown, a number is malformed, or the numbers do not add up to `devices`.
@@ -154,6 +157,8 @@ def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:
       >>> parse_models("cnn", devices=12)
       [('cnn', 12)]
     """
+    if re.search(r":[^+]*[.%]", spec):
+        return _divide_by_shares(spec, devices)
     groups = []
     for part in spec.split("+"):
         name, _, count = part.partition(":")
@@ -165,3 +170,23 @@ def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:
     if total != devices:
         raise InputError(f"models {spec!r} need {format_count(total, 'device')}, but the run has {devices}")
     return groups
+
+
+def _divide_by_shares(spec: str, devices: int) -> list[tuple[str, int]]:
+    names, shares = [], []
+    for part in spec.split("+"):
+        name, _, text = part.partition(":")
+        MODELS[name]  # raises for an unknown name
+        if not re.fullmatch(r"\d*\.?\d+%?", text):
+            raise InputError(f"models {spec!r}: {part!r} needs a share of the devices, as in 'linear:75%+mlp:25%'")
+        names.append(name)
+        shares.append(Fraction(text.removesuffix("%")) / (100 if "%" in text else 1))
+    if abs(sum(shares) - 1) > Fraction(1, 100):  # three times 33% will do
+        raise InputError(f"the shares of models {spec!r} add up to {float(100 * sum(shares)):g}%, not to 100%")
+    quotas = [devices * share / sum(shares) for share in shares]
+    counts = [*map(int, quotas)]
+    for place in sorted(range(len(names)), key=lambda n: counts[n] - quotas[n])[: devices - sum(counts)]:
+        counts[place] += 1
+    if 0 in counts:
+        raise InputError(f"models {spec!r} leave none of the {devices} devices for {names[counts.index(0)]}")
+    return [*zip(names, counts, strict=True)]

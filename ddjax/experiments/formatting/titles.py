@@ -13,6 +13,19 @@ _DATASETS = {
     "tiny_imagenet": "Tiny-ImageNet",
 }
 _SYMBOLS = {"dirichlet_alpha": "α", "epsilon": "ε", "client_epsilon": "ε", "devices": "N", "proximal_weight": "μ"}
+# Setting → the word for its value 0, which is only a placeholder.
+_ZERO_MEANS = {
+    **dict.fromkeys(("learning_rate", "server_learning_rate", "consensus_step_size", "choco_step_size"), "auto"),
+    **dict.fromkeys(("reference_size", "device_chunk", "micro_batch", "sample_rate"), "auto"),
+    **dict.fromkeys(
+        ("batch_size", "reference_batch_size", "eval_examples", "concurrency", "examples_per_device"), "all"
+    ),
+}
+
+
+def format_value(name: str, value: object) -> str:
+    """Format the value of the setting `name` for a label, with a word such as `auto` instead of a placeholder."""
+    return _ZERO_MEANS[name] if name in _ZERO_MEANS and str(value) in ("0", "0.0") else str(value)
 
 
 def algorithm_title(spec: str) -> str:
@@ -40,6 +53,7 @@ def value_title(name: str, value: str, flag: str = "") -> str:
     if name == "dataset":
         stem = PurePath(value).name.removesuffix(".npz").removesuffix(".csv")
         return _DATASETS.get(stem, stem)
-    if name in ("topology", "models", "consensus", "partition") and value:
+    if name in ("topology", "models", "consensus", "partition", "grid_label") and value:
         return value
+    value = format_value(name, value)
     return f"{_SYMBOLS.get(name, (flag or name).replace('_', ' '))} = {value.removesuffix('.0') or 'none'}"

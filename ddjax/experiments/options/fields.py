@@ -151,6 +151,7 @@ class GivenSettings(NamedTuple):
       inherited: names of the settings that came only from a flag file, and are therefore allowed to have no effect.
       presets: the record for `pin_presets`, which has the presets that have been read for these settings.
       reread: function that reads the same flags or keywords again, with other presets.
+      grids: the `grids.Grid`s of a sweep.
     """
 
     values: dict[str, Any]
@@ -159,6 +160,7 @@ class GivenSettings(NamedTuple):
     inherited: frozenset[str] = frozenset()
     presets: dict[str, Any] | None = None
     reread: Callable[[dict[str, Any]], "GivenSettings"] | None = None
+    grids: tuple[Any, ...] = ()
 
     def take(self, cls: Any, **overrides: Any) -> Any:
         """Make an instance of the settings class `cls` from the matching `values`; `overrides` take precedence."""

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.fields import stored_name
+from ddjax.experiments.options.grids import list_assignments, split_grid
 from ddjax.experiments.options.presets import resolve_preset
 from ddjax.text_files import read_text
 
@@ -79,9 +80,10 @@ def inherited_flags(arguments: Sequence[str]) -> frozenset[str]:
 
 
 def _count_flags(arguments: Sequence[str]) -> Counter[str]:
-    """Count how often each flag is given."""
-    flags = (argument for argument in arguments if argument.startswith("-"))
-    return Counter(stored_name(flag.lstrip("-").partition("=")[0]) for flag in flags)
+    """Count how often each setting is given, as a flag or within a grid."""
+    flags = list_assignments(arguments)
+    in_grids = [name for flag, text in flags if flag == "grid" for name, _ in split_grid(text)]
+    return Counter([name for name, _ in flags] + in_grids)
 
 
 def bundled_flag_files() -> list[str]:

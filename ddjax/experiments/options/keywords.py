@@ -11,8 +11,9 @@ import numpy as np
 from ddjax.data.readers.containers import is_per_device
 from ddjax.errors import InputError
 from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import Field, stored_name
+from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, stored_name
 from ddjax.experiments.options.flag_files import expand_flag_files, included_files
+from ddjax.experiments.options.grids import Grid, blaming, collect_grids, list_assignments, name_grid, take_label
 from ddjax.experiments.options.objects import ObjectNames
 from ddjax.learning.optimizers import has_own_learning_rate
 from ddjax.schedules import is_complete_schedule
@@ -43,7 +44,8 @@ def convert_keywords(
       listed: names of the settings for which a sweep takes a list of values; each of these gets a list.
 
     Returns:
-      A pair. The first item maps stored names to values, for the settings that are given or are implied by the objects.
+      A pair. The first item maps stored names to values, for the settings that are given or are implied by the objects;
+        the value of `grid` is a tuple of `Grid`s.
         The second item names the settings from the flag file that are allowed to have no effect (see
         `GivenSettings.inherited`).
 
@@ -51,7 +53,50 @@ def convert_keywords(
       InputError: a setting is given twice, it does not take such an object, or the flag file cannot be read.
     """
     keywords = {name: value for name, value in keywords.items() if value is not None}
-    from_file = _read_flag_file(keywords.pop("flagfile"), fields, listed) if "flagfile" in keywords else {}
+    path = keywords.pop("flagfile", None)
+    flags = [] if path is None else expand_flag_files([f"--flagfile={os.fspath(path)}"])
+    from_file = _parse_flags(flags, path, fields, listed)
+    has_grids = "grid" in fields and "grid" not in ADDED_SETTINGS
+    items = keywords.pop("grid", ()) if has_grids else ()
+    names = ObjectNames(_resumes_revision_0(from_file | keywords))
+
+    def convert(keywords: Mapping[str, Any]) -> dict[str, list[Any]]:
+        return _convert_axes(keywords, from_file, fields, listed, names)
+
+    def convert_grid(number: int, item: Any) -> Grid:
+        if not isinstance(item, Mapping):
+            raise InputError(f"grid {number} must be a dictionary of settings, got a {type(item).__name__}")
+        settings = {stored_name(name): value for name, value in item.items()}
+        with blaming(title := name_grid(number, settings)):
+            label = take_label(settings, fields, listed)
+            # Objects imply further settings, which may differ from those that the shared objects imply.
+            lists = {name: [fields[name].default] for name in axes}
+            lists |= convert({stored_name(name): value for name, value in keywords.items()} | settings)
+        lists = {name: axis for name, axis in lists.items() if name in settings or axis != axes.get(name)}
+        return Grid(lists, label, title)
+
+    axes = convert(keywords)
+    values = {name: axis if name in listed else axis[0] for name, axis in axes.items()}
+    items = items if isinstance(items, list | tuple) else [items]
+    grids = [("grid", item if isinstance(item, str) else convert_grid(n, item)) for n, item in enumerate(items, 1)]
+    in_file = [(name, text) for name, text in list_assignments(flags) if name in fields]
+    file_names, keyword_names = (
+        {*shared, *(name for grid in collect_grids(assignments, fields, listed) for name in grid.lists)}
+        for shared, assignments in ((from_file, in_file), (values, grids))
+    )
+    if has_grids:
+        values["grid"] = collect_grids([*in_file, *values.items(), *grids], fields, listed)
+    return from_file | values, frozenset(file_names - keyword_names if file_names & keyword_names else ())
+
+
+def _convert_axes(
+    keywords: Mapping[str, Any],
+    from_file: Mapping[str, Any],
+    fields: Mapping[str, Field],
+    listed: Collection[str],
+    names: ObjectNames,
+) -> dict[str, list[Any]]:
+    """Return the list of values of each setting that the keywords give or imply."""
     axes = {stored_name(name): _axis(stored_name(name), value, listed) for name, value in keywords.items()}
     if len(axes) < len(keywords):
         twice = next(name for name in keywords if stored_name(name) != name and stored_name(name) in keywords)
@@ -61,7 +106,7 @@ def convert_keywords(
             if not all(map(callable, axes[name])) or axes.get(f"{name}_schedule", ["constant"]) != ["constant"]:
                 raise InputError(f"a schedule as {name} cannot be combined with numbers, or with {name}_schedule")
             axes[f"{name}_schedule"] = axes.pop(name)
-    names, models = ObjectNames(_resumes_revision_0(from_file | keywords)), axes.pop("models", None)
+    names.implied, models = {}, axes.pop("models", None)
     axes = {name: [_convert(fields[name], item, names) for item in axis] for name, axis in axes.items()}
     if names.unclear_batch_size and "batch_size" not in {*axes, *from_file}:
         raise InputError(f"{names.unclear_batch_size}, but all devices use one batch size; set batch_size")
@@ -69,13 +114,13 @@ def convert_keywords(
     if models is not None:
         counts = axes.get("devices") or np.ravel(from_file.get("devices", fields["devices"].default)).tolist()
         if len(counts) > 1 and any(isinstance(item, list | tuple) for item in models):
-            raise InputError("a list of models divides one number of devices; give one value of devices")
+            raise InputError(
+                "a list of models divides one number of devices; give shares instead, as in {A: 0.5, B: 0.5}"
+            )
         fields["devices"].check(counts[0])
         axes["models"] = [names.name_models(item, counts[0]) for item in models]
     _check_complete_objects(axes, fields)
-    values = {name: axis if name in listed else axis[0] for name, axis in axes.items()}
-    inherited = from_file.keys() - values.keys() if from_file.keys() & values.keys() else ()
-    return from_file | values, frozenset(inherited)
+    return axes
 
 
 def _resumes_revision_0(keywords: Mapping[str, Any]) -> bool:
@@ -103,9 +148,9 @@ def _check_complete_objects(axes: Mapping[str, list[Any]], fields: Mapping[str, 
             raise InputError(f"the Optax schedule has its own values; leave out {name}")
 
 
-def _read_flag_file(path: Any, fields: Mapping[str, Field], listed: Collection[str]) -> dict[str, Any]:
+def _parse_flags(flags: list[str], path: Any, fields: Mapping[str, Field], listed: Collection[str]) -> dict[str, Any]:
     values: dict[str, Any] = {}
-    for flag in expand_flag_files([f"--flagfile={os.fspath(path)}"]):
+    for flag in flags:
         name, equals, text = flag.lstrip("-").partition("=")
         if not equals:  # a switch
             name, text = (name, "true") if name in fields else (name.removeprefix("no"), "false")

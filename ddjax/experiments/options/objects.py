@@ -117,6 +117,7 @@ class ObjectNames:
         self.objects: list[NamedObject] = []
         self.implied: dict[str, Any] = {}
         self._specs: dict[tuple[str, int], str] = {}
+        self._implications: dict[tuple[str, int], dict[str, Any]] = {}
         self._reserved: set[str] = set()
 
     def name(self, setting: str, value: Any) -> Any:
@@ -146,7 +147,10 @@ class ObjectNames:
         # One object has one name, even if it is both the dataset and the reference dataset.
         key = "" if kind in ("dataset", "reference_dataset", "extra_test") else kind, id(value)
         if key not in self._specs:
-            self._specs[key] = BoundSpec(namers[kind](value), self.objects)
+            earlier, self.implied = self.implied, self._implications.setdefault(key, {})
+            self._specs[key], self.implied = BoundSpec(namers[kind](value), self.objects), earlier
+        for implication in self._implications[key].items():  # again for each grid, which begins without any
+            self._imply(*implication)
         return self._specs[key]
 
     def name_models(self, models: Any, devices: int) -> str:

@@ -273,8 +273,9 @@ class Settings:
     devices: int = _network(32, "N: number of devices (clients or nodes).", minimum=0, positive=True)
     models: str = _network(
         "mlp",
-        "Model architecture, or several with their numbers of devices, as in linear:8+mlp:16+cnn:8. A name such as "
-        "mlp_64_32 gives the widths of an MLP's hidden layers, and a name with a slash refers to the Hugging Face Hub.",
+        "Model architecture, or several with their numbers or shares of the devices, as in linear:8+mlp:24 or "
+        "linear:25%+mlp:75%. A name such as mlp_64_32 gives the widths of an MLP's hidden layers, and a name with a "
+        "slash refers to the Hugging Face Hub.",
         registry=MODELS,
     )
     feature_views: int = _network(

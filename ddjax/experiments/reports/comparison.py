@@ -14,9 +14,16 @@ from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, escapes_condition, is_immune, is_in_force
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, setting_fields, stored_name
+from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.reports.curves import Curves, is_determined_by, must_be_stated
-from ddjax.experiments.reports.labels import LEVELS, privacy_in_force, setting_title, values_as_run
+from ddjax.experiments.reports.labels import (
+    LEVELS,
+    label_names_algorithm,
+    privacy_in_force,
+    setting_title,
+    values_as_run,
+)
 from ddjax.experiments.reports.measures import report_measures
 from ddjax.experiments.reports.read import VERSION, Sweep
 from ddjax.experiments.reports.tables import Table, escape_latex
@@ -174,7 +181,9 @@ def compare_runs(
         [[texts.get((row, column), "not run") for column in headings] for row in index],
         pd.Index(
             index,
-            name=", ".join(ESTABLISHED_NAMES.get(name, name) for name in row_names).replace("_", " ").capitalize(),
+            name=", ".join(ESTABLISHED_NAMES.get(name, name) for name in row_names if name != LABEL)
+            .replace("_", " ")
+            .capitalize(),
         ),
         pd.MultiIndex.from_tuples(headings) if len(headings[0]) > 1 else [column for (column,) in headings],
     )
@@ -238,7 +247,9 @@ def _choose_axes(
         columns += ["algorithm"] * bool(rows and "algorithm" not in rows and runs["algorithm"].nunique() > 1)
     rows = [name for name in rows or ["algorithm"] if name not in columns]
     for name in filter(None, (*curves.naming, curves.x)):
-        stated = name not in (*rows, *columns) and must_be_stated(sweep.cells, name)
+        stated = name not in (*rows, *columns) and (
+            must_be_stated(sweep.cells, name) or (name == LABEL and "algorithm" in rows)
+        )
         if stated or not is_determined_by(runs, name, [*rows, *columns]):
             rows.append(name)
     if (twins := runs.duplicated([*rows, *columns, "seed"])).any():
@@ -275,6 +286,8 @@ def _title_rows(runs: pd.DataFrame, names: list[str]) -> list[str]:
         # Without the algorithm, a row needs the value that ran.
         values = runs[name] if "algorithm" in names else values_as_run(runs, name)
         shown = values != ""
+        if name == "algorithm" and LABEL in names:
+            shown &= ~label_names_algorithm(runs)
         if name == "liars":
             shown |= ~shown.groupby(runs["algorithm"]).transform("any") | ("algorithm" not in names)
         parts.append(values.map(_title_values(runs, name)).where(shown, ""))
@@ -387,6 +400,9 @@ def _write_caption(sweep: Sweep, numbers: pd.DataFrame, quantity: str, spread: s
     ]
     if sweep.picked:
         sentences.append("Hyperparameters were selected on validation data.")
+    if len({count for _, count in sweep.trials}) > 1:
+        counts = ", ".join(f"{count} for {name}" for name, count in sweep.trials)
+        sentences.append(f"The numbers of trials differ: {counts}.")
     if numbers["best"].any():
         sentences.append("Bold marks a row that beats every other in its column (t-test paired by seed, p < 0.05).")
     if ((numbers["seeds"] > 0) & (numbers["seeds"] < attempted)).any():

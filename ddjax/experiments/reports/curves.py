@@ -11,15 +11,17 @@ import pandas as pd
 from ddjax.errors import InputError
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures.figure_style import choose_looks
+from ddjax.experiments.formatting.titles import format_value
 from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, escapes_condition, is_immune
 from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.reports.labels import describe_absence, privacy_in_force
+from ddjax.experiments.reports.labels import describe_absence, label_names_algorithm, privacy_in_force
 from ddjax.experiments.reports.read import VERSION, Sweep
 from ddjax.experiments.sweeps.statistics import confidence_interval
 
 # Flags whose values appear in a label without the flag's name.
-_PLAIN = ("algorithm", "consensus", "topology", "models", VERSION)
+_PLAIN = ("algorithm", LABEL, "consensus", "topology", "models", VERSION)
 _EXECUTION = {name for name, field in setting_fields(Settings).items() if field.section == "Execution"}
 
 
@@ -105,7 +107,9 @@ def find_curves(sweep: Sweep, x: str = "") -> Curves:
     numeric = [
         name
         for name in varying
-        if (numbers := _to_finite_numbers(runs[name])).nunique() > 1 and (numbers.notna() == (runs[name] != "")).all()
+        if name != LABEL
+        and (numbers := _to_finite_numbers(runs[name])).nunique() > 1
+        and (numbers.notna() == (runs[name] != "")).all()
     ]
     categorical = [name for name in varying if name not in numeric]
     # Flags that are blank in the same runs belong together, like `delta` and `epsilon`.
@@ -122,12 +126,15 @@ def find_curves(sweep: Sweep, x: str = "") -> Curves:
         raise InputError(f"x must be a numeric flag with several values, got {x!r}; accepted: {accepted}")
     if not x:
         free = [name for name in numeric if name not in _EXECUTION and not is_determined_by(runs, name, categorical)]
+        free = [name for name in free if all(format_value(name, value) == value for value in runs[name].unique())]
         x = "devices" if "devices" in numeric else next(iter(free), "")
     runs = runs.assign(x=_to_finite_numbers(runs[x]) if x else math.nan)
     if x in switches:
         used = (~blank[x]).groupby([runs[name] for name in independent[x]] or np.zeros(len(runs))).transform("any")
         runs["x"] = runs["x"].mask(blank[x] & used, 0.0)
     naming: list[str] = []
+    if LABEL in sweep.names and runs[LABEL].any():
+        naming += ["algorithm", LABEL]
     first = [name for name in _PLAIN if name in varying and name != VERSION]
     stated = [name for name in varying if must_be_stated(sweep.cells, name)]
     for name in dict.fromkeys((*first, *stated, *categorical, *varying)):
@@ -157,13 +164,17 @@ def _choose_curve_looks(first_runs: pd.DataFrame, naming: list[str]) -> list[int
 def _label_curves(first_runs: pd.DataFrame, naming: list[str]) -> list[str]:
     """Label each plotted curve with its values of the flags `naming`, omitting flags that its runs do not use."""
     first_runs = first_runs.replace({"algorithm": {"dsgd": "D-SGD"}})
-    for name in {*naming} - {VERSION}:
+    if LABEL in naming:
+        first_runs["algorithm"] = first_runs["algorithm"].mask(label_names_algorithm(first_runs), "")
+    for name in {*naming} - {VERSION, LABEL}:
         basenames = {value: re.sub(r"[^:+]*/", "", value) for value in first_runs[name]}  # without folders
         if len(set(basenames.values())) == len(basenames):
             first_runs[name] = first_runs[name].map(basenames)
     labels = []
     for _, run in first_runs.iterrows():
-        differences = [run[name] if name in _PLAIN else f"{name}={run[name]}" for name in naming if run[name]]
+        differences = [
+            run[name] if name in _PLAIN else f"{name}={format_value(name, run[name])}" for name in naming if run[name]
+        ]
         defaults = [f"{name}=default" for name in naming]
         labels.append(", ".join(differences or defaults or [run["algorithm"]]))
     return labels

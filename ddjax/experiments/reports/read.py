@@ -13,7 +13,9 @@ import pandas as pd
 
 from ddjax.errors import InputError
 from ddjax.experiments.figures import figure_style
+from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.options.conditions import PRIVACY, is_in_force
+from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.reports.measures import report_measures
 from ddjax.experiments.reports.sources import as_sweep_files, summarize_configs
 from ddjax.experiments.sweeps import legacy
@@ -45,6 +47,7 @@ class Sweep(NamedTuple):
       folders: run name → folder, for each run that has a `devices.csv`.
       picked: names of the flags that `--select` tuned.
       warnings: reasons to distrust some of the results.
+      trials: the title of each tuned algorithm, with its number of hyperparameter trials.
     """
 
     metric: str
@@ -56,6 +59,7 @@ class Sweep(NamedTuple):
     folders: dict[str, Path]
     picked: frozenset[str] = frozenset()
     warnings: tuple[str, ...] = ()
+    trials: tuple[tuple[str, int], ...] = ()
 
     @property
     def measured(self) -> str:
@@ -147,9 +151,13 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
         flags = pd.DataFrame.from_dict(upgraded, orient="index")
         runs, names = flags.combine_first(runs), list(dict.fromkeys([*flags, *names]))
     picked: frozenset[str] = frozenset()
+    trials = []
     if "selection.csv" in texts if texts else (folder / "selection.csv").exists():
         with _explain_read_errors(folder / "selection.csv") as path:
-            runs, picked = _keep_selected_runs(runs, _read_table(path, texts, "bytes_budget", "validation"))
+            choices = _read_table(path, texts, "bytes_budget", "validation", "trials")
+            runs, picked = _keep_selected_runs(runs, choices)
+            rows = choices[choices["algorithm"].isin(runs["algorithm"])].to_dict("records")
+            trials = [(row.get(LABEL) or algorithm_title(row["algorithm"]), int(row["trials"])) for row in rows]
     with _explain_read_errors(folder / "cells"):
         if "configs" in texts:
             configs = json.loads(texts["configs"])
@@ -161,7 +169,9 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
         inputs=[configs["inputs"].get(run, common) for run in runs.index],
         revision=[configs["revisions"].get(run, 0) for run in runs.index],
     )
-    return Sweep(metric, [about], names, runs, evaluations, list(targets), folders, picked, (*configs["warnings"],))
+    return Sweep(
+        metric, [about], names, runs, evaluations, list(targets), folders, picked, (*configs["warnings"],), (*trials,)
+    )
 
 
 def _blank_zero_epsilons(table: pd.DataFrame) -> pd.DataFrame:
@@ -260,7 +270,7 @@ def read_sweeps(folders: Sequence[Any]) -> Sweep:
     if metric == "accuracy" and "0.05" in set(runs.get("learning_rate", ())):
         runs["learning_rate"] = runs["learning_rate"].replace("0.0", "0.05")  # the default, in two notations
     runs = runs.sort_values(["lost", "revision", "order"], ascending=[True, False, True])
-    runs = runs.drop_duplicates([name for name in names if name != "target_accuracy"]).sort_values("order")
+    runs = runs.drop_duplicates([name for name in names if name not in ("target_accuracy", LABEL)]).sort_values("order")
     if not (runs["status"] == "done").any():
         raise InputError(f"no run has finished successfully; {str(sources[0][0] / 'failures.csv')!r} has the reasons")
     by_source = [runs.index[runs["source"] == number] for number in range(len(sweeps))]
@@ -283,4 +293,5 @@ def read_sweeps(folders: Sequence[Any]) -> Sweep:
     }
     picked = frozenset[str]().union(*(sweep.picked for sweep in sweeps))
     runs = runs.drop(columns=["inputs", "revision", "source", "order"])
-    return Sweep(metric, about, names, runs, evaluations, targets, run_folders, picked, (*warnings,))
+    trials = tuple(dict.fromkeys(item for sweep in sweeps for item in sweep.trials))
+    return Sweep(metric, about, names, runs, evaluations, targets, run_folders, picked, (*warnings,), trials)

@@ -13,7 +13,9 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.figures.figure_style import Figure, choose_looks
 from ddjax.experiments.figures.line_figure import Line, Panel, draw_figure, figure_bytes, format_mean
-from ddjax.experiments.formatting.titles import label_title
+from ddjax.experiments.formatting.titles import format_value, label_title
+from ddjax.experiments.options.grids import LABEL
+from ddjax.experiments.reports.labels import label_names_algorithm
 from ddjax.experiments.reports.tables import Table
 from ddjax.experiments.storage.files import write_atomically
 from ddjax.experiments.studies import page
@@ -56,6 +58,7 @@ class Study:
         self._settings = settings
         values = [cell.values for curve in curves for cell in curve.cells]
         varied = [name for name in LISTED if len({run.get(name) for run in values} - {None}) > 1]
+        varied = [LABEL] * (LABEL in values[0]) + varied
         self._varied = ["algorithm", *(name for name in varied if name not in ("algorithm", "seed"))]
         runs, tables = [], []
         for curve in curves:
@@ -72,10 +75,12 @@ class Study:
     def _label_rows(self, table: pd.DataFrame, apart: Sequence[str]) -> pd.Series:
         """Name each row by those varied settings that tell runs apart, once the settings `apart` are known."""
         names = [name for name in self._varied if name not in apart]
-        for name in sorted(names[:0:-1], key=lambda name: name != "rounds"):  # drops what is zipped with another
+        for name in sorted(names[:0:-1], key=lambda name: name != "rounds"):  # drops what follows from the others
             rest = [*apart, *(setting for setting in names if setting != name)]
-            if self.runs.groupby(rest, dropna=False)[name].nunique().max() <= 1:
+            if name != LABEL and self.runs.groupby(rest, dropna=False)[name].nunique().max() <= 1:
                 names.remove(name)
+        if LABEL in names:
+            table = table.assign(algorithm=table["algorithm"].mask(label_names_algorithm(table)))
         rows = table[names].to_dict("records")
         labels = [", ".join(_format_setting(*item) for item in row.items() if pd.notna(item[1])) for row in rows]
         return pd.Series(labels, table.index)
@@ -211,7 +216,7 @@ class Study:
 
 
 def _format_setting(name: str, value: Any) -> str:
-    return str(value) if name in ("algorithm", "dataset", "topology") else f"{name}={value}"
+    return str(value) if name in ("algorithm", "dataset", "topology", LABEL) else f"{name}={format_value(name, value)}"
 
 
 def _choose_looks(names: Sequence[str]) -> dict[str, int]:

@@ -16,6 +16,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.options.fields import ADDED_SETTINGS, GivenSettings
+from ddjax.experiments.options.grids import Grid, blaming, describe_grids, split_list
 from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
@@ -25,7 +26,7 @@ from ddjax.experiments.studies.curves import Curve, group_differing_in, reached_
 from ddjax.experiments.studies.derive import prepare_curve
 from ddjax.experiments.studies.fits import fit_dependence, fit_slopes
 from ddjax.experiments.studies.job import StudyJob, read_measured
-from ddjax.experiments.studies.measure import StudyProgress, assemble_curve, fit_window, measured_rounds, run_curve
+from ddjax.experiments.studies.measure import assemble_curve, fit_window, measured_rounds
 from ddjax.experiments.studies.settings import (
     DEFAULTS,
     StudySettings,
@@ -65,12 +66,14 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     study = request.take(StudySettings)
     study.check()
     lists = {name: request.values[name] for name in plan.LISTED if name in request.present}
-    defaults = DEFAULTS | _choose_defaults(DEFAULTS | {"algorithm": Settings.algorithm} | lists, study)
+    defaults = DEFAULTS | _choose_defaults(DEFAULTS | {"algorithm": Settings.algorithm} | lists, request.grids, study)
     common, optional = shared_settings(request.values), request.inherited | defaults.keys() - lists.keys()
     if study.target_error and lists.get("rounds") in ("0", ["0"]):
         del lists["rounds"]
     with pin_presets(request.presets):
-        runs = plan.plan_runs(defaults | lists, common, request.take(plan.SweepSettings), optional, warn=warn)
+        runs = plan.plan_runs(
+            defaults | lists, common, request.take(plan.SweepSettings), optional, warn=warn, grids=request.grids
+        )
     for run in runs:
         check_algorithm(run.settings.algorithm)
     idle = ["window"] if study.target_error else ["error"]
@@ -84,11 +87,16 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     return runs
 
 
-def _choose_defaults(lists: dict[str, Any], study: StudySettings) -> dict[str, str]:
+def _choose_defaults(lists: dict[str, Any], grids: Sequence[Grid], study: StudySettings) -> dict[str, str]:
     """Return the defaults that depend on the target, the datasets and the algorithms."""
     datasets, algorithms = (
-        lists[name].split(",") if isinstance(lists[name], str) else lists[name] for name in ("dataset", "algorithm")
+        [spec for grid in grids or [Grid({})] for spec in split_list(grid.lists.get(name, lists[name]))]
+        for name in ("dataset", "algorithm")
     )
+    for grid in grids:
+        with blaming(grid.name):
+            for spec in grid.lists.get("algorithm", ()):
+                check_algorithm(spec)
     precision = "float32" if jax.default_backend() == "tpu" else "float64"
     defaults = {"rounds": "10000", "precision": precision} if study.target_error else {}
     if all(spec.partition(":")[0] == "quadratic" for spec in datasets):
@@ -121,6 +129,8 @@ def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> t
     """
     study, sweep = request.take(StudySettings), request.take(plan.SweepSettings)
     runs = plan_study(request, reporter.warn)
+    for note in describe_grids(request.grids, request.present - request.inherited):
+        reporter.say(note)
     if study.target_error and "precision" not in request.present and jax.default_backend() == "tpu":
         reporter.say("note: this study uses float32, because TPUs support float64 only in part")
     if folder.is_dir() and any(folder.glob("[!.]*")) and not (folder / "sweep.json").exists():
@@ -203,32 +213,6 @@ def plan_curves(
                 f"fits need two measured rounds from {first} to {last}; increase --points or give another --window"
             )
     return curves
-
-
-def run_curves(
-    planned: Sequence[PlannedCurve], study: StudySettings, folder: Path, command: str, progress: StudyProgress
-) -> tuple[list[Curve], dict[str, Any]]:
-    """Run each planned configuration with all its seeds, and measure its convergence curve.
-
-    The result files are rewritten after each configuration, so that an interrupted study keeps the finished ones.
-
-    Args:
-      planned: configurations to run.
-      study: settings of the study.
-      folder: folder into which the tables are written.
-      command: command line that started the study, which the summary records.
-      progress: receiver of the progress of each run.
-
-    Returns:
-      The measured curves, and the contents of `summary.json`.
-    """
-    curves: list[Curve] = []
-    summary: dict[str, Any] = {}
-    for cells, derived, _ in planned:
-        curves.append(run_curve(cells, _label_curve(cells[0]), derived, study, progress))
-        summary = {"command": command, **_summarize_study(curves, len(planned), study)}
-        page.write_tables(folder, curves, summary)
-    return curves, summary
 
 
 def has_diverged(curve: Curve) -> bool:

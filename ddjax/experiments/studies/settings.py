@@ -135,7 +135,7 @@ def study_fields() -> dict[str, Field]:
     sweep = {
         name: field
         for name, field in setting_fields(SweepSettings).items()
-        if name in ("seeds", "zip", "exclude", "scheduler", "runs_at_once")
+        if name in ("seeds", "grid", "zip", "exclude", "scheduler", "runs_at_once")
     }
     used = {name for algorithm in measurable_algorithms() for name in ALGORITHMS[algorithm].names}
     used |= {name for entry in CONSENSUS.entries() for name in entry.names}

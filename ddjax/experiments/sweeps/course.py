@@ -21,6 +21,7 @@ from ddjax.experiments.construction.autotuning import LONG_RUN
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.conditions import BINDING
 from ddjax.experiments.options.fields import GivenSettings, builtin_fields
+from ddjax.experiments.options.grids import blaming, describe_grids
 from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
@@ -74,11 +75,9 @@ def _find_first_folder(settings: SweepSettings, cells: Sequence[SweepRun]) -> Pa
 def check_runs(cells: Sequence[SweepRun]) -> None:
     """Check the settings of every run; raise `InputError` with the label of a run whose settings are wrong."""
     for run in cells:
-        try:
+        with blaming(run.grid.name), blaming(f"run {run.label}"):
             run.settings.check()
             resolution.check_settings(run.settings)
-        except InputError as error:
-            raise InputError(f"run {run.label}: {error}") from None
 
 
 def group_programs(
@@ -143,7 +142,7 @@ def plan_from_command_line(
     if as_then:
         lists, settings = legacy.translate_legacy_lists(lists, settings)
     with pin_presets(command_line.presets):
-        return plan.plan_runs(lists, common, settings, command_line.inherited, **options)
+        return plan.plan_runs(lists, common, settings, command_line.inherited, grids=command_line.grids, **options)
 
 
 def plan_or_continue(
@@ -209,6 +208,8 @@ def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
         command_line = restore_presets(command_line, folders, _continues_stored_sweep, reporter.say)
         settings, runs = plan_or_continue(command_line, command_line.take(SweepSettings), reporter)
     plan.check_scheduler(settings, command_line.values["host_devices"])
+    for note in describe_grids(command_line.grids, command_line.present - command_line.inherited):
+        reporter.say(note)
     if command_line.values["tensorboard"]:
         check_tensorboard(settings.sweep_dir)
     if any(run.settings.algorithm == "fedmd" for run in runs):
@@ -220,7 +221,7 @@ def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
         reporter.say(f"note: {IGNORED_NO_REFERENCE}")
     if unused:
         reporter.say(f"not used: {', '.join(f'--{LISTED[name].flag}' for name in unused)}")
-    zeros = (resolution.describe_replaced_zeros(run.settings, command_line.present) for run in runs)
+    zeros = (resolution.describe_replaced_zeros(run.settings, {*command_line.present, *run.grid.lists}) for run in runs)
     with waiting_for("checking the settings"):
         warnings = dict.fromkeys(itertools.chain(*zeros))
     for warning in warnings:

@@ -84,7 +84,7 @@ def build_first_run(
         )
         capacity.check_and_describe_memory(experiment.simulation)
     except InputError as error:
-        raise InputError(f"run {cell.label}: {error}") from None
+        raise InputError(f"{cell.grid.name}: " * bool(cell.grid.name) + f"run {cell.label}: {error}") from None
     return experiment
 
 

@@ -9,10 +9,11 @@ import pandas as pd
 from ddjax.experiments.figures.figure_style import AXES, metric_label
 from ddjax.experiments.figures.line_figure import Line, Panel, draw_panel
 from ddjax.experiments.options.conditions import ABSENT, BINDING, escapes_condition
+from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.sweeps.statistics import total_traffic_bytes
 from ddjax.learning import TASKS
 
-_SYSTEM = ("algorithm", "consensus")  # settings that tell lines apart; other settings tell figures apart
+_SYSTEM = ("algorithm", LABEL, "consensus")  # settings that tell lines apart; other settings tell figures apart
 
 
 def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:

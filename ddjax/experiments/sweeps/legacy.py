@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.stored import upgrade_flags
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED, SweepSettings, hashed_run_name, used_values
@@ -26,11 +27,12 @@ def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]
     if flags["algorithm"] == "fedmd":
         flags = _run_flags(folder) or flags
     values = {name: value for name, value in upgrade_flags(flags).items() if value is not None}
-    has_added = values.keys() - Settings.__dataclass_fields__.keys() and not _is_legacy_format(flags)
+    has_added = values.keys() - Settings.__dataclass_fields__.keys() - {LABEL} and not _is_legacy_format(flags)
     if not flags["algorithm"] or "include" in flags or has_added or flags.keys() >= BUILTIN_LISTED.keys():
         return dict(flags)
     settings = {name: value for name, value in values.items() if name in BUILTIN_LISTED}
-    return used_values(Settings(**settings)) | {"target_accuracy": saved.get("target_accuracy", "")}
+    label = {LABEL: saved[LABEL]} if LABEL in saved else {}
+    return used_values(Settings(**settings)) | label | {"target_accuracy": saved.get("target_accuracy", "")}
 
 
 def _run_flags(folder: Path) -> dict[str, Any]:

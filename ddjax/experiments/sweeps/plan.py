@@ -1,4 +1,4 @@
-"""Runs of a sweep: the Cartesian product of comma-separated lists of settings, without excluded combinations."""
+"""Runs of a sweep: for each grid, the Cartesian product of its lists of settings, without excluded combinations."""
 
 import dataclasses
 import hashlib
@@ -7,7 +7,7 @@ import json
 import math
 import warnings
 from collections import ChainMap
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -18,8 +18,10 @@ from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.factory import OPTIONAL
 from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
+from ddjax.experiments.formatting.titles import format_value
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, Role, Sweep, builtin_fields, setting, stored_name
+from ddjax.experiments.options.grids import LABEL, Grid, blaming, split_list
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.objects import bind_components, object_digests
 from ddjax.experiments.options.resolution import (
@@ -45,8 +47,15 @@ class SweepSettings:
     seeds: int = _sweep(
         1, "Number of seeds per configuration, counted up from --seed. Alternatively, list the seeds in --seed."
     )
+    grid: tuple[str, ...] = _sweep(
+        (),
+        'Settings for a part of the sweep, as in "algorithm=fedavg local_steps=4,16"; repeat it for each part. A grid '
+        "overrides the flags before it, and label=TEXT names it in tables and legends. After the grids, --algorithm "
+        "selects grids, and any other flag overrides them all. An empty grid discards the grids before it.",
+        kw_only=True,
+    )
     zip: tuple[str, ...] = _sweep(
-        (), "Flags whose lists are paired value by value, like Python's zip, as in devices,rounds; may be repeated."
+        (), "Flags whose lists are paired by position, as in devices,rounds; --grid is easier to edit."
     )
     exclude: tuple[str, ...] = _sweep((), "Runs to leave out, as in algorithm=dsgd,devices=1024; may be repeated.")
     sweep_dir: str = _sweep("", "Folder of a new sweep, or of one to continue; default runs/sweep-<hash of the runs>.")
@@ -117,13 +126,16 @@ class SweepRun(NamedTuple):
       name: the algorithm and a hash of the run's settings.
       label: values of the settings that distinguish the run from the others.
       settings: settings of the run.
-      values: maps each setting to its value in this run, or to `None` if the run ignores that setting.
+      values: maps each setting to its value in this run, or to `None` if the run ignores that setting. If a
+        grid of the sweep has a label, `LABEL` is among the keys; it has no part in the name.
+      grid: the grid from which the run comes.
     """
 
     name: str
     label: str
     settings: Settings
     values: dict[str, Any]
+    grid: Grid = Grid({})
 
     @property
     def program(self) -> tuple:
@@ -143,6 +155,7 @@ def plan_runs(
     *,
     warn: Callable[[str], None] = warnings.warn,
     stored: Callable[[list[SweepRun]], Iterable[Mapping[str, Any]]] = lambda runs: (),
+    grids: Sequence[Grid] = (),
 ) -> list[SweepRun]:
     """Expand lists of setting values into the distinct runs of a sweep, ordered so that the seed changes fastest.
 
@@ -158,38 +171,32 @@ def plan_runs(
       warn: function that is told which algorithms cannot apply a condition.
       stored: function that returns the `SweepRun.values` of the runs in the sweep's folder. It receives all runs, as if
         none were left out, because their names determine the default folder.
+      grids: parts of the sweep, each of which overrides `lists`.
 
     Raises:
       InputError: a value in `lists`, `--zip` or `--exclude` is invalid, all runs are excluded or left out, or a
         setting in `lists` is used by no run.
     """
-    texts = {name: text.split(",") if isinstance(text, str) else [*text] for name, text in lists.items()}
+    texts = {name: split_list(text) for name, text in lists.items()}
     seeds = _expand_seeds(texts.pop("seed", ["0"]), sweep.seeds)
-    axes = [*_grid_axes(texts, sweep.zip), [{"seed": seed} for seed in seeds]]
+    grids = grids or [Grid({})]
     excluded = {text: _parse_exclusion(text) for text in sweep.exclude}
     matched: set[str] = set()
     candidates, applicable = [], []
     unmet: list[tuple[str, str, Any]] = []  # algorithm, setting and value
-    tasks = Memo(limit=0)  # keeps the task of each dataset, but no data
-    for point in itertools.product(*axes):
-        point_values = {name: LISTED[name].parse(text) for part in point for name, text in part.items()}
-        with share_results(tasks):
-            settings = apply_recommended(bind_components(Settings(**common, **point_values)), point_values)
-        settings = drop_unused_settings(settings, point_values)
-        if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
-            settings = dataclasses.replace(settings, **{name: LISTED[name].default for name in conditions})
-            settings = drop_unused_settings(settings, point_values)  # such as `delta`
+    for grid, settings, conditions in _expand_grids(grids, texts, seeds, common, sweep.zip, inherited):
         values = used_values(settings)
         matches = {text for text, exclusion in excluded.items() if exclusion.items() <= (values | conditions).items()}
         matched |= matches
         if not any(excluded[text].items() <= values.items() for text in matches):
-            candidates.append(settings)
+            candidates.append((settings, grid))
             if not conditions:
-                applicable.append(settings)
+                applicable.append(candidates[-1])
             elif not matches:
                 unmet += [(settings.algorithm, *condition) for condition in conditions.items()]
     # A flag file may exclude runs of algorithms that this sweep leaves out.
-    algorithms = {None, *texts.get("algorithm", [LISTED["algorithm"].default])}
+    shared = texts.get("algorithm", [LISTED["algorithm"].default])
+    algorithms = {None, *(name for grid in grids for name in grid.lists.get("algorithm", shared))}
     unmatched = [
         text for text, exclusion in excluded.items() if exclusion.get("algorithm") in algorithms and text not in matched
     ]
@@ -197,14 +204,16 @@ def plan_runs(
         raise InputError(f"--exclude={unmatched[0]} matches no run of this sweep")
     if not candidates:
         raise InputError("this sweep has no runs: all are excluded")
-    runs = runs_from_settings(candidates)
-    for name in texts.keys() - set(inherited):
-        if not LISTED[name].shared and all(run.values[name] is None for run in runs):
-            raise InputError(f"no run uses --{name}; it belongs to {describe_setting_users(name)}")
+    runs = make_runs(candidates)
+    _check_used(texts.keys() - set(inherited), [run.values for run in runs])
+    for grid in grids:
+        if grid.label and not any(run.grid.label == grid.label for run in runs):
+            warn(f"{grid.name} has no run of its own, so its label is not used")
     if len(applicable) == len(candidates):
         return runs
     varying = [name for name in LISTED if name == "algorithm" or len(texts.get(name, ())) > 1]
-    continued = _find_begun_algorithms(runs, runs_from_settings(applicable), stored(runs), varying)
+    varying += [name for grid in grids for name in grid.lists]
+    continued = _find_begun_algorithms(runs, make_runs(applicable), stored(runs), varying)
     left_out = _describe_unmet([item for item in unmet if item[0] not in continued])
     if not (applicable or continued):
         raise InputError(f"this sweep has no runs: {'; '.join(left_out) or 'all are excluded'}")
@@ -213,7 +222,47 @@ def plan_runs(
     for text in _describe_unmet([item for item in unmet if item[0] in continued]):
         warn(f"{text}; the folder keeps these runs, which are without this setting")
     chosen = {*map(id, applicable)}
-    return runs_from_settings(run for run in candidates if id(run) in chosen or run.algorithm in continued)
+    return make_runs(pair for pair in candidates if id(pair) in chosen or pair[0].algorithm in continued)
+
+
+def _expand_grids(
+    grids: Sequence[Grid],
+    shared: dict[str, list[str]],
+    seeds: list[str],
+    common: Mapping[str, Any],
+    zips: Sequence[str],
+    inherited: Collection[str],
+) -> Iterator[tuple[Grid, Settings, dict[str, Any]]]:
+    """Yield each combination's grid, its settings, and the privacy or the attack that its algorithm cannot apply."""
+    tasks = Memo(limit=0)  # keeps the task of each dataset, but no data
+    for name, texts in shared.items():  # so that no grid is blamed for a shared value
+        for text in texts:
+            LISTED[name].parse(text)
+    for grid in grids:
+        lists = shared | {name: [*texts] for name, texts in grid.lists.items()}
+        lists = {name: lists[name] for name in LISTED if name in lists} if grid.lists else lists
+        used = []
+        with blaming(grid.name):
+            for point in itertools.product(*_grid_axes(lists, zips), [{"seed": seed} for seed in seeds]):
+                values = {name: LISTED[name].parse(text) for part in point for name, text in part.items()}
+                with share_results(tasks):
+                    settings = apply_recommended(bind_components(Settings(**common, **values)), values)
+                settings = drop_unused_settings(settings, values)
+                if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
+                    settings = dataclasses.replace(settings, **{name: LISTED[name].default for name in conditions})
+                    settings = drop_unused_settings(settings, values)  # such as `delta`
+                used += [used_values(settings)] if grid.lists else []
+                yield grid, settings, conditions
+            if not grid.overridden:
+                _check_used(grid.lists.keys() - set(inherited), used, strict=True)
+
+
+def _check_used(names: Iterable[str], runs: Sequence[Mapping[str, Any]], strict: bool = False) -> None:
+    """Refuse a setting that no run uses; unless `strict`, exempt those that are meant for several algorithms."""
+    for name in sorted(names):
+        if (strict or not LISTED[name].shared) and all(values[name] is None for values in runs):
+            users = describe_setting_users(name)
+            raise InputError(f"no run uses --{name}" + f"; it belongs to {users}" * bool(users))
 
 
 def _find_begun_algorithms(
@@ -244,15 +293,27 @@ def _describe_unmet(unmet: list[tuple[str, str, Any]]) -> list[str]:
 
 def runs_from_settings(settings_list: Iterable[Settings]) -> list[SweepRun]:
     """Make one run per distinct item of `settings_list`, with labels that tell the runs apart."""
-    by_name: dict[str, tuple[Settings, dict[str, Any]]] = {}
-    for settings in map(pin_added_settings, settings_list):
-        values = used_values(settings)
-        by_name.setdefault(hashed_run_name(values), (apply_entry_presets(settings), values))
-    distinct = {name: {v[name] for _, v in by_name.values() if v[name] is not None} for name in LISTED}
-    varying = [name for name, values in distinct.items() if len(values) > 1]
-    return [
-        SweepRun(name, _run_label(values, varying), settings, values) for name, (settings, values) in by_name.items()
-    ]
+    return make_runs((settings, Grid({})) for settings in settings_list)
+
+
+def change_runs(runs: Iterable[SweepRun], **changes: Any) -> list[SweepRun]:
+    """Return the distinct runs that result from changing these settings in each run."""
+    return make_runs((dataclasses.replace(run.settings, **changes), run.grid) for run in runs)
+
+
+def make_runs(pairs: Iterable[tuple[Settings, Grid]]) -> list[SweepRun]:
+    """Make one run per distinct settings; a run that belongs to grids with different labels gets none of them."""
+    by_name: dict[str, SweepRun] = {}
+    for settings, grid in pairs:
+        values = used_values(settings := pin_added_settings(settings))
+        name = hashed_run_name(values)
+        run = by_name.setdefault(name, SweepRun(name, "", apply_entry_presets(settings), values, grid))
+        if run.grid.label != grid.label:
+            by_name[name] = run._replace(grid=run.grid._replace(label=""))
+    runs = [*by_name.values()]
+    if any(run.grid.label for run in runs):
+        runs = [run._replace(values=run.values | {LABEL: run.grid.label or None}) for run in runs]
+    return _label_runs(runs)
 
 
 def used_values(settings: Settings) -> dict[str, Any]:
@@ -427,16 +488,29 @@ def hashed_run_name(values: Mapping[str, Any]) -> str:
     changes = {
         name: value
         for name, value in values.items()
-        if value is not None and (name not in BUILTIN_LISTED or value != BUILTIN_LISTED[name].default)
+        if value is not None and name != LABEL and (name not in BUILTIN_LISTED or value != BUILTIN_LISTED[name].default)
     }
     digest = hashlib.sha256(json.dumps(changes, sort_keys=True).encode()).hexdigest()
     return f"{values['algorithm'].replace(':', '_')}-{digest[:10]}"
 
 
-def _run_label(values: dict[str, Any], varying: list[str]) -> str:
-    parts = [
-        str(values[name]) if name == "algorithm" else f"{name}={'default' if values[name] == '' else values[name]}"
-        for name in varying
-        if values[name] is not None
-    ]
-    return ", ".join(parts) or str(values["algorithm"])
+def _label_runs(runs: list[SweepRun]) -> list[SweepRun]:
+    """Label runs by the settings that vary, except for those that follow from the algorithm or the label of a grid."""
+
+    def list_varying(group: list[SweepRun]) -> list[str]:
+        return [name for name in LISTED if len({run.values[name] for run in group} - {None}) > 1]
+
+    def title(run: SweepRun) -> str:
+        return (run.grid.label or run.settings.algorithm) if run.grid.lists or run.grid.name else ""
+
+    varying = {key: list_varying([run for run in runs if title(run) == key]) for key in {*map(title, runs)}}
+
+    def label(run: SweepRun) -> str:
+        parts = [title(run)] + [
+            str(value) if name == "algorithm" else f"{name}={format_value(name, value) or 'default'}"
+            for name in varying[title(run)]
+            if (value := run.values[name]) is not None
+        ]
+        return ", ".join(filter(None, parts)) or str(run.values["algorithm"])
+
+    return [run._replace(label=label(run)) for run in runs]

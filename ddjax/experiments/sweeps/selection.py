@@ -12,15 +12,18 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
+from ddjax.experiments.formatting.titles import format_value
 from ddjax.experiments.options.conditions import BINDING, PRIVACY, escapes_condition
 from ddjax.experiments.options.fields import Role, stored_name
+from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.sweeps.plan import (
     COSTS_TO_TARGET,
     LISTED,
     SweepRun,
     SweepSettings,
+    change_runs,
+    make_runs,
     parse_byte_budgets,
-    runs_from_settings,
 )
 from ddjax.experiments.sweeps.statistics import confidence_interval, total_traffic_bytes
 from ddjax.learning import TASKS
@@ -66,9 +69,7 @@ def plan_trials(cells: Sequence[SweepRun], sweep: SweepSettings) -> list[SweepRu
         if 0 < sweep.trials < len(combinations):
             combinations = random.Random(0).sample(combinations, sweep.trials)
         trial_runs += [run for trial in combinations for run in trial if run.settings.seed in seeds]
-    return runs_from_settings(
-        dataclasses.replace(run.settings, evaluate_on="validation", audit=False) for run in trial_runs
-    )
+    return change_runs(trial_runs, evaluate_on="validation", audit=False)
 
 
 def metric_of(column: str) -> str:
@@ -102,7 +103,7 @@ def choose_best_settings(
     if column not in results:
         raise InputError(f"the trials measured no {column}; name another column with --select")
     rows = _rows_by_run(results)
-    varying = {name for name in LISTED if len({run.values[name] for run in cells} - {None}) > 1} | {"algorithm"}
+    varying = {name for name in LISTED if len({run.values[name] for run in cells} - {None}) > 1} | {"algorithm", LABEL}
     for name in BINDING:  # a column shows which algorithms ran without the privacy or the attack of the others
         without = {run.settings.algorithm for run in cells if not run.values[name]}
         imposed = {run.values[name] for run in cells}
@@ -153,15 +154,15 @@ def restore_audit(choices: list[Choice], cells: Iterable[SweepRun]) -> list[Choi
     """Re-enable `audit` in `choices` if the sweep asks for it; the trials skip this membership-inference attack."""
     if not any(run.settings.audit for run in cells):
         return choices
-    pairs = [(choice, dataclasses.replace(choice.cell.settings, audit=True)) for choice in choices]
-    return [choice._replace(cell=runs_from_settings([settings])[0]) for choice, settings in pairs]
+    return [choice._replace(cell=change_runs([choice.cell], audit=True)[0]) for choice in choices]
 
 
 def plan_test_runs(choices: Iterable[Choice], seeds: Sequence[int]) -> list[SweepRun]:
     """Make the runs that are evaluated on the test set: the selected settings, with every seed."""
-    settings = (choice.cell.settings for choice in choices)
-    return runs_from_settings(
-        dataclasses.replace(setting, evaluate_on="test", seed=seed) for setting in settings for seed in seeds
+    return make_runs(
+        (dataclasses.replace(choice.cell.settings, evaluate_on="test", seed=seed), choice.cell.grid)
+        for choice in choices
+        for seed in seeds
     )
 
 
@@ -227,6 +228,7 @@ def test_table(choices: Sequence[Choice], seeds: Sequence[int], results: pd.Data
 def format_full_run_rows(table: pd.DataFrame) -> str:
     """Format as text the rows of `table` whose `bytes_budget` is infinite, omitting columns that have no values."""
     rows = table[table["bytes_budget"] == math.inf].drop(columns="bytes_budget").dropna(axis="columns", how="all")
+    rows = rows.fillna(np.nan).replace({name: {0: word} for name in rows if (word := format_value(name, 0)) != "0"})
     return rows.to_string(index=False, na_rep="–")
 
 
@@ -248,6 +250,7 @@ def describe_edge_choices(choices: Sequence[Choice], trials: Sequence[SweepRun])
     edges = []
     for choice in (choice for choice in choices if choice.budget == math.inf):
         runs = [run for run in trials if run.settings.algorithm == choice.cell.settings.algorithm]
+        runs = [run for run in runs if run.grid.label == choice.cell.grid.label]
         for name, value in choice.picked.items():
             tried = {run.values[name] for run in runs} - {None}
             if isinstance(value, int | float) and value and len(tried) > 2 and value in (min(tried), max(tried)):
@@ -265,12 +268,12 @@ def _algorithm_key(sweep: SweepSettings) -> Key:
     Runs with the same key compete with each other in hyperparameter selection.
     """
     names = _compared_settings(sweep)
-    return lambda run: tuple((name, run.values[name]) for name in names)
+    return lambda run: tuple((name, run.values[name]) for name in (*names, LABEL) if name in run.values)
 
 
 def _tuned_settings_getter(sweep: SweepSettings) -> Key:
     """Make a function that maps a run to its tuned hyperparameters."""
-    fixed_names = {*_compared_settings(sweep), "seed"} | {
+    fixed_names = {*_compared_settings(sweep), "seed", LABEL} | {
         name for name, field in LISTED.items() if field.role is Role.EVALUATION
     }
     return lambda run: tuple((name, value) for name, value in run.values.items() if name not in fixed_names)
@@ -362,5 +365,5 @@ def _mean_at_budget(tables: Sequence[pd.DataFrame], budget: float, column: str) 
 
 def _describe_algorithm(values: Mapping[str, Any]) -> str:
     """Format an algorithm's name and the other settings in `values`, as in `dsgd topology=ring`."""
-    settings = [f"{name}={value}" for name, value in values.items() if name != "algorithm" and value not in (None, "")]
-    return " ".join([str(values["algorithm"]), *settings])
+    names = [name for name, value in values.items() if name not in ("algorithm", LABEL) and value not in (None, "")]
+    return " ".join([str(values.get(LABEL) or values["algorithm"]), *(f"{name}={values[name]}" for name in names)])

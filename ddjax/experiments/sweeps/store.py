@@ -18,6 +18,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.data import digest_path
 from ddjax.errors import InputError
 from ddjax.experiments.options.code_digests import OPAQUE
+from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.objects import code_fingerprints
 from ddjax.experiments.storage import files
 from ddjax.experiments.storage.scalars import Scalars
@@ -73,7 +74,7 @@ class Store:
         for name in (name for name in saved if name not in names and self._folder(name).is_dir()):
             then = _identifying_flags(saved[name])
             for number, run in enumerate(self.cells):
-                differing = {key for key in {*then, *run.values} if then.get(key) != run.values.get(key)}
+                differing = {key for key in {*then, *run.values} - {LABEL} if then.get(key) != run.values.get(key)}
                 differing -= {key for key in differing if key not in then and run.values[key] in (None, _default(key))}
                 ignored = {key for key in differing & {*_FOUND_IDLE} if run.values[key] is None}
                 supplied = ALGORITHMS.parse(run.settings.algorithm).entry.supplied
@@ -258,8 +259,8 @@ def _default(name: str) -> Any:
 
 
 def _identifying_flags(saved: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings of a saved run from which its name is hashed: all except `target_accuracy`."""
-    return {name: value for name, value in saved.items() if name != "target_accuracy"}
+    """Return the settings of a saved run from which its name is hashed."""
+    return {name: value for name, value in saved.items() if name not in ("target_accuracy", LABEL)}
 
 
 def _differences_from_nearest(settings: dict[str, Any], runs: Sequence[SweepRun]) -> str:

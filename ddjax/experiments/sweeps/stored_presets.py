@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import GivenSettings
+from ddjax.experiments.options.fields import GivenSettings, stored_name
+from ddjax.experiments.options.grids import split_list
 
 
 def restore_presets(
@@ -36,8 +37,9 @@ def restore_presets(
             return continues(request)
         return False
 
-    current = request.presets
-    if current is None or not request.reread or not (current or "recommended" in request.present):
+    request = _restore_zipped_lists(request, say)
+    current, names = request.presets, request.present.union(*(grid.lists for grid in request.grids))
+    if current is None or not request.reread or not (current or "recommended" in names):
         return request
     plans = [*filter(None, map(_read_plan, folders))]
     candidates = [plan["presets"] for plan in plans if "presets" in plan]
@@ -52,6 +54,33 @@ def restore_presets(
     return request
 
 
+def _restore_zipped_lists(request: GivenSettings, say: Callable[[str], None]) -> GivenSettings:
+    """Keep the meaning of a command that replaces lists which a packaged flag file paired by `--zip` until ff833ea3."""
+    earlier = _read_changes()["ff833ea3"]
+    presets = {name: earlier[name] for name in request.presets or () if name in earlier}
+    if not (presets and request.reread):
+        return request
+    try:
+        then = request.reread(presets)
+    except InputError:
+        return request
+    groups = [[*map(stored_name, text.split(","))] for text in then.values["zip"]]
+    lists = {name: split_list(then.values[name]) for group in groups for name in group if name in then.present}
+    if then.grids or any(len({len(lists.get(name, ())) for name in group}) > 1 for group in groups):
+        return request
+    # Today's files have no such lists, so one that both readings share is the user's.
+    replaced = [name for name in lists if len(lists[name]) > 1 and then.values[name] == request.values[name]]
+    if not {*replaced} - {"algorithm", "devices"}:
+        return request
+    paired = "; ".join(", ".join(group) for group in groups if {*group} & {*replaced})
+    say(f"note: as in earlier versions of this flag file, these lists are paired by position: {paired}")
+    return then
+
+
+def _read_changes() -> dict[str, dict[str, Any]]:
+    return json.loads(Path(__file__).with_name("earlier_presets.json").read_text("utf-8"))
+
+
 def _read_plan(folder: Path) -> dict[str, Any]:
     try:
         return dict(json.loads((folder / "sweep.json").read_text("utf-8")))
@@ -61,6 +90,5 @@ def _read_plan(folder: Path) -> dict[str, Any]:
 
 def _list_earlier_presets(plan: dict[str, Any]) -> list[dict[str, Any]]:
     """List the presets of the releases that may have written a `sweep.json`, the newest first."""
-    changes = json.loads(Path(__file__).with_name("earlier_presets.json").read_text("utf-8"))
-    releases = [*itertools.accumulate(changes.values(), operator.or_)]
+    releases = [*itertools.accumulate(_read_changes().values(), operator.or_)]
     return releases[:1] if "gradient_noise" in str(plan.get("cells")) else releases  # a setting that ff833ea3 added

@@ -140,7 +140,9 @@ def _tracing_functions() -> Iterator[None]:
     """
     base = torch.autograd.Function
     compiled = inspect.isbuiltin(base.apply)
-    patches: list[Any] = [mock.patch.object(base if compiled else _FUNCTION_BASE, "apply", classmethod(_trace_function))]
+    patches: list[Any] = [
+        mock.patch.object(base if compiled else _FUNCTION_BASE, "apply", classmethod(_trace_function))
+    ]
     patches += [
         mock.patch.multiple(
             function,

@@ -1,0 +1,152 @@
+"""Grids: parts of a sweep that override its shared settings, as in scikit-learn's `ParameterGrid`."""
+
+import contextlib
+import itertools
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from ddjax.errors import InputError, unknown_name_error
+from ddjax.experiments.options.fields import ADDED_SETTINGS, stored_name
+
+LABEL = "grid_label"  # the column that holds the label of a run's grid
+_WORD = re.compile(r"""(?:(?<==)"[^"]*"|(?<==)'[^']*'|,\s+(?![\w-]+=)|\S)+""")
+
+
+class Grid(NamedTuple):
+    """Part of a sweep.
+
+    Attributes:
+      lists: setting → the values that replace its shared values.
+      label: title in tables and legends; may be empty.
+      name: how messages refer to the grid; empty if the user did not write this grid.
+      overridden: settings that the grid has lost to later flags; `algorithm` if such a flag has selected the grid.
+    """
+
+    lists: Mapping[str, Sequence[Any]]
+    label: str = ""
+    name: str = ""
+    overridden: tuple[str, ...] = ()
+
+
+def split_list(values: str | Sequence[Any]) -> list[Any]:
+    """Return the values of a setting in a sweep, which flags give as one text and keywords as a list."""
+    return values.split(",") if isinstance(values, str) else [*values]
+
+
+def name_grid(number: int, settings: Mapping[str, Any]) -> str:
+    """Return a name such as `grid 2 (fedavg)`."""
+    hint = settings.get("label") or settings.get("algorithm")
+    return f"grid {number}" + f" ({hint})" * isinstance(hint, str)
+
+
+@contextlib.contextmanager
+def blaming(name: str) -> Iterator[None]:
+    """Begin the message of an `InputError` with the name of a grid, unless that is empty."""
+    try:
+        yield
+    except InputError as error:
+        error.args = (f"{name}: " * bool(name) + str(error),)
+        raise
+
+
+def _unquote(text: str) -> str:
+    return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"" else text
+
+
+def split_grid(text: str) -> list[tuple[str, str | None]]:
+    """Split the text of a grid into names and values; a word without `=` has the value `None`."""
+    pairs: list[tuple[str, str | None]] = []
+    for word in _WORD.findall(_unquote(text.strip())):  # absl leaves the quotes of a flag file in place
+        name, equals, value = word.partition("=")
+        if not equals and pairs and pairs[-1][0] == "label":
+            pairs[-1] = "label", f"{pairs[-1][1]} {word}"
+        else:
+            pairs.append((stored_name(name.removeprefix("--")), _unquote(value) if equals else None))
+    return pairs
+
+
+def take_label(settings: dict[str, Any], accepted: Collection[str], listed: Collection[str]) -> str:
+    """Remove the label from the settings of a grid, and check that all others are among those that can be `listed`."""
+    label = "" if "label" in ADDED_SETTINGS else settings.pop("label", None) or ""
+    for name in settings:
+        if name not in accepted:
+            raise unknown_name_error("setting", name, ["label", *(name for name in listed if name in accepted)])
+        if name not in listed or name == "seed":
+            raise InputError(f"{name} is the same for the whole sweep; give it outside of the grids")
+    return " ".join(str(label).split())
+
+
+def parse_grid(text: str, number: int, accepted: Collection[str], listed: Collection[str]) -> Grid:
+    """Parse a text such as `algorithm=dsgd learning_rate=0.1,0.3`; raise `InputError` if it is malformed."""
+    pairs = split_grid(text)
+    settings: dict[str, Any] = dict(pairs)
+    with blaming(title := name_grid(number, settings)):
+        for place, (name, value) in enumerate(pairs):
+            if name in dict(pairs[:place]):
+                raise InputError(f"{name} is given twice")
+            if value is None or (name != "label" and {*re.findall(r"[,;](\w+)=", value)} & {*accepted}):
+                word = name if value is None else f"{name}={value}"
+                raise InputError(f"write settings as NAME=VALUE, with spaces between them; got {word!r}")
+        label = take_label(settings, accepted, listed)
+    lists = {name: [*map(str.strip, value.removesuffix(",").split(","))] for name, value in settings.items()}
+    return Grid(lists, label, title)
+
+
+def list_assignments(arguments: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the names and values of the flags in a command line, in their order."""
+    arguments = [*itertools.takewhile("--".__ne__, arguments)]
+    parts = [
+        (flag.lstrip("-").partition("="), following)
+        for flag, following in itertools.pairwise([*arguments, ""])
+        if flag.startswith("-")
+    ]
+    return [(stored_name(name), value if equals else following) for (name, equals, value), following in parts]
+
+
+def collect_grids(
+    assignments: Iterable[tuple[str, Any]], accepted: Collection[str], listed: Collection[str]
+) -> tuple[Grid, ...]:
+    """Return the grids among the flags or keywords `assignments`, after applying the settings that follow each.
+
+    A later `algorithm` selects grids, and an algorithm without a grid gets the shared settings. Any other later setting
+    replaces the values of the grids. An empty text as a grid discards the grids before it.
+    """
+    if "grid" not in accepted or "grid" in ADDED_SETTINGS:
+        return ()
+    written: list[tuple[Grid, dict[str, Any]]] = []
+    for name, value in assignments:
+        if name != "grid":
+            for _, later in written:
+                later[name] = value
+        elif isinstance(value, Grid):
+            written.append((value, {}))
+        elif value.strip():
+            written.append((parse_grid(value, len(written) + 1, accepted, listed), {}))
+        else:
+            written.clear()
+    grids = []
+    for grid, later in written:
+        lists = {name: values for name, values in grid.lists.items() if name not in later}
+        overridden = tuple(name for name in grid.lists if name in later)
+        if "algorithm" in overridden:
+            lists["algorithm"] = [name for name in split_list(later["algorithm"]) if name in grid.lists["algorithm"]]
+        if all(lists.values()):
+            grids.append(grid._replace(lists=lists, overridden=overridden))
+    selection = split_list(written[0][1].get("algorithm", [])) if written else []
+    covered = {name for grid in grids for name in grid.lists.get("algorithm", selection)}
+    grids += [Grid({"algorithm": [name]}, overridden=("algorithm",)) for name in selection if name not in covered]
+    order = {name: place for place, name in enumerate(selection)}
+    return tuple(sorted(grids, key=lambda grid: order.get(grid.lists.get("algorithm", [""])[0], len(order))))
+
+
+def describe_grids(grids: Sequence[Grid], shared: Collection[str]) -> Iterator[str]:
+    """Yield notes on how the grids and the `shared` settings that the user gave have overridden each other."""
+    overridden = dict.fromkeys(name for grid in grids for name in grid.overridden)
+    if names := [f"--{name}" for name in overridden if name != "algorithm"]:
+        yield f"note: these settings come after the grids, and replace their values: {', '.join(names)}"
+    if names := [grid.lists["algorithm"][0] for grid in grids if not grid.name]:
+        yield f"note: these algorithms have no grid, and run with the shared settings: {', '.join(names)}"
+    idle = [name for name in sorted(shared) if name not in overridden and all(name in grid.lists for grid in grids)]
+    if grids and idle:
+        yield f"not used, because every grid has its own value: {', '.join(f'--{name}' for name in idle)}"
