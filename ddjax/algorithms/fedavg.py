@@ -1,5 +1,6 @@
 """Federated averaging: a server averages the parameters of the devices (clients) that it samples."""
 
+import dataclasses
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -184,7 +185,7 @@ def build_fedavg(
     group = single_group(population, name)
     if not isinstance(variant, Variant):
         raise InputError(f"build_fedavg takes a Variant, as in Variant(aggregate=function), got {variant!r}")
-    supplied = population._server or ServerOptions()
+    supplied = population.server_options if isinstance(population, ServedPopulation) else ServerOptions()
     clipping = supplied.clipping
     if isinstance(variant.aggregate, ClippedAverage):
         clipping, variant = variant.aggregate, variant._replace(aggregate=None)
@@ -206,15 +207,19 @@ def build_fedavg(
 
 
 class ServerOptions(NamedTuple):
-    """Features that every variant of `fedavg` supports.
-
-    A run passes them in `Population._server` to a user's function that has no parameters for them.
-    """
+    """Features that every variant of `fedavg` supports."""
 
     fraction: float = 1.0
     compressor: Compressor | None = None
     server_optimizer: optax.GradientTransformation | None = None
     clipping: ClippedAverage | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class ServedPopulation(Population):
+    """Devices together with their server's options, for a user's function that has no parameters for these."""
+
+    server_options: ServerOptions = dataclasses.field(default=ServerOptions(), kw_only=True)
 
 
 def find_server_options(algorithm: Algorithm) -> ServerOptions:

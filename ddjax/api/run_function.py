@@ -23,6 +23,7 @@ from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.resolution import drop_unused_settings, unused_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.simulation.pure import compute_run_metrics
+from ddjax.simulation.simulation import open_core
 from ddjax.types import Algorithm, Problem
 
 
@@ -73,7 +74,9 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         # Arrays that are not bound to a mesh follow the caller's other arguments to any accelerator.
         data = jax.device_put(jax.device_get(experiment.problem))
     simulation, fields = experiment.simulation, setting_fields(Settings)
-    used = experiment.resolved.used.intersection(() if simulation._compiles_values else simulation.hyperparameters)
+    used = experiment.resolved.used.intersection(
+        () if open_core(simulation).compiles_values else simulation.hyperparameters
+    )
     names = sorted(name for name in used if fields[name].role is Role.HYPERPARAMETER)
 
     @jax.custom_jvp
@@ -100,7 +103,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         values = jax.tree.map_with_path(
             lambda path, value: hyperparameters.get(path[-1].key, value), simulation.hyperparameters
         )
-        return simulation._make(values)
+        return open_core(simulation).make(values)
 
     def run(problem: Problem, key: jax.Array, **hyperparameters: Any) -> dict[str, jax.Array]:
         for name, value in hyperparameters.items():

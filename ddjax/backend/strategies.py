@@ -211,6 +211,19 @@ def quick_compiler_options(platform: str, operations: int) -> dict[str, Any]:
     return one_shot_compiler_options(platform) | drop_unsupported_options(older)
 
 
+def evaluation_compiler_options(platform: str, operations: int) -> dict[str, Any]:
+    """Return compiler options for an evaluation, given the number of primitive operations in a round.
+
+    An evaluation already adds its numbers in blocks, so a CPU need not compile each sum as a tree of several kernels.
+    """
+    flat = (
+        {"xla_disable_hlo_passes": "tree_reduction_rewriter"}
+        if platform == "cpu" and operations <= _LONG_PROGRAM
+        else {}
+    )
+    return quick_compiler_options(platform, operations) | drop_unsupported_options(flat)
+
+
 def matmul_precision(platform: str, precision: str) -> str:
     """Return JAX's name for the precision of matrix multiplications.
 

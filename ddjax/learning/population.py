@@ -145,7 +145,6 @@ class Population:
     local_steps: int = 1
     local_epochs: int = 0
     heard: Callable[..., PyTree] = lambda key, round, x, reached, senders=None: x
-    _server: Any = dataclasses.field(default=None, kw_only=True, repr=False)  # see `fedavg.ServerOptions`
     # Whether a run of revision 0 is resumed, which keeps the computations that were corrected since.
     _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     # Shapes that tracing has found. Populations that differ only in hyperparameters may share them.

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend.strategies import is_tracing_for
 from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
 from ddjax.learning import losses
@@ -51,6 +52,16 @@ class Task(NamedTuple):
     targets: Callable[[np.ndarray, int], np.ndarray]
 
 
+def _softmax(f: jax.Array, temperature: Any) -> jax.Array:
+    if is_tracing_for("evaluation") and f.ndim == 2:  # with few classes, only the examples fill a CPU's vector units
+        return jax.nn.softmax(f.T / temperature, axis=0).T
+    return jax.nn.softmax(f / temperature)
+
+
+def _is_correct(s: jax.Array, y: jax.Array) -> jax.Array:
+    return (s.swapaxes(-1, -2).argmax(-2) if s.ndim > 2 else s.argmax(-1)) == y
+
+
 def _log_softmax(f: jax.Array, temperature: Any) -> tuple[jax.Array, jax.Array]:
     log_s = jax.nn.log_softmax(f / temperature)
     return log_s, jnp.exp(log_s)
@@ -63,12 +74,12 @@ CLASSIFICATION = Task(
     worst="min",
     partition="dirichlet",
     loss=losses.softmax_cross_entropy,
-    decision=lambda f, temperature: jax.nn.softmax(f / temperature),
+    decision=_softmax,
     compared=_log_softmax,
     divergence=lambda spec: losses.DIVERGENCES.parse(spec).build(),
     start=lambda classes: 1 / classes,
     bounds=(0, 1),
-    measure=lambda s, y: s.argmax(-1) == y,
+    measure=_is_correct,
     targets=lambda y, classes: np.eye(classes)[y],
 )
 

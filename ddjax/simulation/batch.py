@@ -15,7 +15,7 @@ from ddjax.backend.footprint import operation_count
 from ddjax.errors import DivergedError
 from ddjax.simulation.programs import Program
 from ddjax.simulation.runner import Evaluation, Progress, adapt_pace, close_interval, iterate
-from ddjax.simulation.simulation import Simulation, Snapshot, Totals
+from ddjax.simulation.simulation import Simulation, Snapshot, Totals, open_core
 
 
 class _Programs(NamedTuple):
@@ -48,10 +48,13 @@ class Batch:
         ]
         structure = jax.tree.structure(inputs[0])
         leaves, axes = zip(*map(_stack_unless_equal, *map(jax.tree.leaves, inputs)), strict=True)
-        self._inputs, programs = (self._first._place(leaves), jax.device_put(constants)), self._first._derived
+        self._inputs, programs = (self._replicate(leaves), jax.device_put(constants)), open_core(self._first).derived
         if (axes, observe) not in programs:
             programs[axes, observe] = _compile_batch(self._first, structure, axes, observe)
         self._programs: _Programs = programs[axes, observe]
+
+    def _replicate(self, tree: Any) -> Any:
+        return sharding.place_on_mesh(tree, sharding.replicated_sharding(self._first.mesh))
 
     def stack(self, states: Sequence[Any]) -> Any:
         """Stack the states of all runs."""
@@ -82,7 +85,7 @@ class Batch:
             (first.shapes.state, first.shapes.totals),
         )
         with jax.set_mesh(first.mesh):
-            return self._programs.advance.lower(*first._place((*stacked, number, number)), self._inputs)
+            return self._programs.advance.lower(*self._replicate((*stacked, number, number)), self._inputs)
 
 
 def _stack_unless_equal(*leaves: Any) -> tuple[Any, int | None]:
@@ -96,7 +99,7 @@ def _stack_unless_equal(*leaves: Any) -> tuple[Any, int | None]:
 def _compile_batch(
     simulation: Simulation, structure: Any, axes: tuple[int | None, ...], observe: Callable | None
 ) -> _Programs:
-    step, (shapes, layout) = simulation._step, jax.tree.flatten(simulation.shapes.state)
+    step, (shapes, layout) = open_core(simulation).step, jax.tree.flatten(simulation.shapes.state)
     counter = jax.tree.unflatten(layout, range(len(shapes))).round
 
     def step_run(round: jax.Array, state: Any, totals: Totals, end: jax.Array, inputs: tuple) -> tuple:
@@ -125,7 +128,7 @@ def _compile_batch(
     quick = strategies.quick_compiler_options(platform, operations)
     compiled = partial(Program, mesh=mesh, out_shardings=sharding.replicated_sharding(mesh), compiler_options=quick)
     return _Programs(
-        compiled(advance, donate_argnums=(0,), compiler_options=simulation._loop_options | quick),
+        compiled(advance, donate_argnums=(0,), compiler_options=open_core(simulation).loop_options | quick),
         compiled(lambda states: jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)),
         compiled(lambda states, run: jax.tree.map(operator.itemgetter(run), states), out_shardings=simulation.layout),
     )

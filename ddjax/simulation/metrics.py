@@ -17,9 +17,10 @@ from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Problem, working_dtype
 
 # Number of soft decisions (examples times devices) that a CPU evaluates at a time; this many fit in cache.
-_BLOCK = 16_384
+_BLOCK = 32_768
 _CLASSES = 256  # a soft decision counts once per this many classes, and at least once
 _IMAGES = 64  # examples at a time in the CPU kernels, whose activations take up to a megabyte per example
+_MANY = 64  # devices from which a shortcut for equal models saves more time than its compilation takes
 _SAMPLE = 8  # examples from which the memory of an evaluation is estimated
 
 
@@ -36,7 +37,7 @@ class Measures(NamedTuple):
         decision, averaged over scored devices and reference examples. Without a reference set, the test examples are
         used.
       finite: `[N]` whether a device has finite scores on all test sets, and finite squared soft decisions on the
-        reference set.
+        test set and the reference set.
       private_score: `[N]` metric of each device on its local test set (`Problem.private_test`), NaN for a Byzantine
         device and for a device without such examples; `None` if no device has any.
       average_score: `[]` test metric of the model with the devices' averaged parameters; `None` if there is no such
@@ -67,7 +68,27 @@ def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weigh
     """Apply `evaluate_devices` to the state of an algorithm."""
     average, scored = algorithm.extras.get("average"), algorithm.extras.get("scored")
     with strategies.tracing_for("evaluation"):
-        return evaluate_devices(partial(algorithm.predict, state), problem, average and average(state), scored, weights)
+        predict = partial(algorithm.predict, state)
+        if average and len(problem.private_counts) >= _MANY and not strategies.is_tracing_for("differentiation"):
+            predict = _predict_equal_models_once(algorithm, state, problem.x_test[:1])
+        return evaluate_devices(predict, problem, average and average(state), scored, weights)
+
+
+def _predict_equal_models_once(
+    algorithm: Algorithm, state: Any, example: jax.Array
+) -> Callable[[jax.Array], jax.Array]:
+    """Return a `predict` that computes only one model if all are equal, as at the start or after an all-reduce."""
+    predict_all = partial(algorithm.predict, state)
+    try:
+        predict_first = partial(algorithm.predict, state._replace(devices=jax.tree.map(lambda x: x[:1], state.devices)))
+        if len(jax.eval_shape(predict_first, example)) != 1:
+            return predict_all
+    except (AttributeError, TypeError, ValueError):  # the prediction needs further state of each device
+        return predict_all
+    leaves = jax.tree.leaves(state.devices[0].params)
+    equal = jnp.stack([(leaf == leaf[:1]).all() for leaf in leaves]).all()
+    branches = lambda x: predict_first(x).mT.repeat(len(leaves[0]), 0), lambda x: predict_all(x).mT
+    return lambda x: jax.lax.cond(equal, *branches, x).mT
 
 
 def evaluate_devices(
@@ -88,31 +109,29 @@ def evaluate_devices(
     """
     devices, measure = problem.private_counts.shape[0], infer_task(problem.y).measure
 
-    def mean(x):
+    def mean(x: jax.Array) -> jax.Array:
         return x.mean(0) if scored is None else x.mean(0, where=expand_like(scored, x))
 
-    def test(x, y):
-        s = predict(x)
-        return measure(s, y), measure(mean(s), y)
+    def examine(x: jax.Array, rows: jax.Array, is_test: jax.Array, is_shared: jax.Array) -> Measures:
+        s, y = predict(x).mT, problem.y_test[rows]  # `[N, K, B]`, because only the examples fill a CPU's vector units
+        centre, scores = mean(s), jnp.where(is_test, measure(s.mT, y), 0)
+        return Measures(
+            score=scores.sum(-1),
+            ensemble_score=jnp.where(is_test, measure(centre.T, y), 0).sum(),
+            disagreement=jnp.where(is_shared, mean(jnp.sum((s - centre) ** 2, axis=1)), 0).sum(),
+            finite=jnp.sum(s**2, axis=(1, 2)),
+            balanced_score=None if weights is None else (scores * weights[rows]).sum(-1),
+        )
 
-    def disagreement(x):
-        s = predict(x)
-        return mean(jnp.sum((s - mean(s)) ** 2, axis=-1)), jnp.isfinite(s**2).all(-1)
-
-    load = decisions_per_example(predict, problem.x_test)
-    scores, ensemble_scores = map_in_blocks(test, load, problem.x_test, problem.y_test)
-    shared = problem.reference if problem.reference.shape[0] else problem.x_test
-    tests, references = problem.x_test.shape[0], shared.shape[0]
-    variances, finite = map_in_blocks(disagreement, load, shared)
-    score = scores.sum(-1) / tests
+    load, tests = decisions_per_example(predict, problem.x_test), problem.x_test.shape[0]
+    sums = _sum_over_examples(examine, problem, _choose_block_size(predict, load, problem.x_test))
     measures = Measures(
-        score=mask_unscored(score, scored),
-        ensemble_score=ensemble_scores.sum() / tests,
-        disagreement=variances.sum() / references,
-        finite=finite.all(-1) & jnp.isfinite(score),
+        score=mask_unscored(sums.score / tests, scored),
+        ensemble_score=sums.ensemble_score / tests,
+        disagreement=sums.disagreement / (problem.reference.shape[0] or tests),
+        finite=jnp.isfinite(sums.finite + sums.score),
+        balanced_score=None if sums.balanced_score is None else mask_unscored(sums.balanced_score, scored),
     )
-    if weights is not None:
-        measures = measures._replace(balanced_score=mask_unscored((scores * weights).sum(-1), scored))
     if average:
         scores = map_in_blocks(lambda x, y: measure(average(x), y), 1, problem.x_test, problem.y_test)
         measures = measures._replace(average_score=scores.sum() / tests)
@@ -132,6 +151,33 @@ def evaluate_devices(
         private_score=mask_unscored(total / count, scored),
         private_measures=scores,
     )
+
+
+def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block: int) -> Measures:
+    """Add up `examine(x, rows, is_test, is_shared)` over the blocks of the test set and of the reference set.
+
+    One loop covers both sets, so the models are compiled once. The masks `[B]` say which examples count for the scores
+    and for the disagreement, and `rows` are the examples' positions in the test set.
+    """
+    test, reference = problem.x_test, problem.reference
+    tests, references = test.shape[0], reference.shape[0]
+    first = math.ceil(tests / block) * block  # position at which the reference set begins
+
+    def examine_block(take: Callable[[jax.Array], jax.Array], start: jax.Array) -> Measures:
+        places = start + jnp.arange(block)
+        is_shared = (first <= places) & (places < first + references) if references else places < tests
+        return examine(take(places), places % tests, places < tests, is_shared)
+
+    def add_up(take: Callable[[jax.Array], jax.Array], start: int, stop: int) -> Measures:
+        blocks = jax.lax.map(partial(examine_block, take), np.arange(start, stop, block))
+        return jax.tree.map(lambda leaf: leaf.sum(0), blocks)
+
+    takes = lambda places: test[places % tests], lambda places: reference[(places - first) % references]
+    if not references:
+        return add_up(takes[0], 0, tests)
+    if (test.shape[1:], test.dtype) != (reference.shape[1:], reference.dtype):  # such as texts of another length
+        return jax.tree.map(jnp.add, add_up(takes[0], 0, tests), add_up(takes[1], first, first + references))
+    return add_up(lambda places: jnp.where(places[0] < first, *(take(places) for take in takes)), 0, first + references)
 
 
 def class_weights(y: Any) -> Any:
@@ -195,6 +241,16 @@ def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
       devices: number of soft decisions that `function` computes per example; see `decisions_per_example`.
       examples: arrays `[M, …]`.
     """
+    size, block = examples[0].shape[0], _choose_block_size(function, devices, *examples)
+    rows = jnp.arange(math.ceil(size / block) * block).reshape(-1, block) % size
+
+    def join(parts: jax.Array) -> jax.Array:
+        return jnp.moveaxis(parts, 0, -2).reshape(*parts.shape[1:-1], -1)[..., :size]
+
+    return jax.tree.map(join, jax.lax.map(lambda r: function(*(e[r] for e in examples)), rows))
+
+
+def _choose_block_size(function: Callable, devices: int, *examples: jax.Array) -> int:
     size = examples[0].shape[0]
     block = min(size, max(16, _BLOCK // devices))
     if (platform := sharding.mesh_platform()) != "cpu":
@@ -205,12 +261,7 @@ def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
     elif block > _IMAGES:
         sample = [jax.ShapeDtypeStruct((_IMAGES, *example.shape[1:]), example.dtype) for example in examples]
         block = _IMAGES if _convolves(jax.make_jaxpr(function)(*sample).jaxpr) else block
-    rows = jnp.arange(math.ceil(size / block) * block).reshape(-1, block) % size
-
-    def join(parts: jax.Array) -> jax.Array:
-        return jnp.moveaxis(parts, 0, -2).reshape(*parts.shape[1:-1], -1)[..., :size]
-
-    return jax.tree.map(join, jax.lax.map(lambda r: function(*(e[r] for e in examples)), rows))
+    return block
 
 
 def _convolves(program: Jaxpr) -> bool:

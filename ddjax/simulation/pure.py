@@ -9,7 +9,7 @@ from ddjax.backend.strategies import tracing_for
 from ddjax.learning import infer_task
 from ddjax.simulation.divergence import init_divergence_monitor
 from ddjax.simulation.metrics import Measures, evaluate_algorithm
-from ddjax.simulation.simulation import Totals
+from ddjax.simulation.simulation import Totals, make_step
 from ddjax.types import Algorithm, Info, Problem, Traffic
 
 
@@ -23,10 +23,11 @@ def compute_run_metrics(
     """
     metric = infer_task(problem.y).metric
 
+    run_round = make_step(lambda key, state, problem, values: algorithm.round(key, state, problem), sizes)
+
     @jax.checkpoint  # a gradient then keeps only the state of each round
     def step(carry: tuple[Any, Totals], number: jax.Array) -> tuple[tuple[Any, Totals], None]:
-        state, info = algorithm.round(jax.random.fold_in(jax.random.fold_in(key, 1), number), carry[0], problem)
-        totals = carry[1].after(info, None, sizes)
+        state, totals = run_round(jax.random.fold_in(key, 1), *carry, problem, None, None)
         return (state, totals._replace(failed=totals.failed | carry[1].failed)), None
 
     def evaluate(state: Any, totals: Totals) -> dict[str, jax.Array]:

@@ -19,7 +19,7 @@ from ddjax.learning import infer_task
 from ddjax.simulation import accounting
 from ddjax.simulation.accounting import Bytes
 from ddjax.simulation.metrics import additional_scores
-from ddjax.simulation.simulation import Simulation, Snapshot, Totals
+from ddjax.simulation.simulation import Simulation, Snapshot, Totals, place_key
 from ddjax.simulation.timing import add_activity
 from ddjax.types import Algorithm, Problem, Traffic
 
@@ -139,7 +139,7 @@ def iterate(
     """
     if rounds < 0 or eval_every < 1:
         raise InputError(f"rounds must be at least 0 and eval_every at least 1, got {rounds} and {eval_every}")
-    key, seconds_evaluate, seconds_compile = simulation._place_key(key), 0.0, 0.0
+    key, seconds_evaluate, seconds_compile = place_key(key, simulation.mesh), 0.0, 0.0
     # XLA's autotuner for GPUs is reported to time out if programs are compiled in parallel.
     has_idle_core = simulation.mesh.size > 1 and sharding.mesh_platform(simulation.mesh) == "cpu"
     if resume is None:

@@ -83,6 +83,39 @@ class Snapshot(NamedTuple):
     seconds_train: float
 
 
+def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) -> Callable[..., tuple[Any, Totals]]:
+    """Make the body of every loop over rounds, from the function `round(key, state, problem, hyperparameters)`."""
+
+    def step(
+        key: jax.Array, state: Any, totals: Totals, problem: Problem, values: Any, timing: Timing | None
+    ) -> tuple[Any, Totals]:
+        key = jax.random.fold_in(key, state.round)
+        state, info = round(key, state, problem, values)
+        return state, totals.after(info, timing and timing.with_jitter(key), message_bytes)
+
+    return step
+
+
+class Core(NamedTuple):
+    """Parts of a `Simulation` from which ddjax builds further programs; they are not public.
+
+    Attributes:
+      source: the argument `algorithm` of the simulation.
+      make: function that builds the algorithm from hyperparameters, which may be traced.
+      compiles_values: whether the hyperparameters are constants of the programs.
+      step: one round; see `make_step`.
+      loop_options: compiler options for a loop over rounds.
+      derived: cache for the further programs, shared by all simulations with the same compiled code.
+    """
+
+    source: Any
+    make: Callable[[Any], Algorithm]
+    compiles_values: bool
+    step: Callable[..., tuple[Any, Totals]]
+    loop_options: dict[str, Any]
+    derived: dict[Any, Any]
+
+
 @with_legacy_fields(numbers="hyperparameters")
 class Simulation:
     """Algorithm compiled for a problem; one compilation serves any number of rounds and runs.
@@ -205,7 +238,6 @@ class Simulation:
 
     def _compile(self, traced: jax.stages.Traced) -> None:
         make, layout, replicated = self._make, self.layout, sharding.replicated_sharding(self.mesh)
-        message_bytes = self.message_bytes
         program, structure = jaxpr_as_fun(traced.jaxpr), jax.tree.structure(traced.out_info)
 
         def round(*arguments):  # reuses the trace, because tracing again would take as long as the first time
@@ -220,10 +252,7 @@ class Simulation:
         def apply(function, state, problem, hyperparameters, *arguments):
             return function(make(hyperparameters), state, problem, *arguments)
 
-        def step(key, state, totals, problem, hyperparameters, timing):
-            key = jax.random.fold_in(key, state.round)
-            state, info = round(key, state, problem, hyperparameters)
-            return state, totals.after(info, timing and timing.with_jitter(key), message_bytes)
+        step = make_step(round, self.message_bytes)
 
         def advance(key, state, totals, problem, hyperparameters, until, timing):
             key = jax.random.fold_in(key, 1)
@@ -233,39 +262,16 @@ class Simulation:
                 (state, totals),
             )
 
-        def record(key, state, problem, hyperparameters, rounds, measure):
-            key = jax.random.fold_in(key, 1)
-
-            def next_round(carry):
-                state, watch, _ = carry
-                state, info = round(jax.random.fold_in(key, state.round), state, problem, hyperparameters)
-                watch = watch.follow(info)
-                healthy = jnp.isfinite(info.loss + info.distillation_loss).all() & ~watch.diverged.any()
-                return state, watch, healthy
-
-            def until(carry, last):
-                carry = jax.lax.while_loop(lambda carry: (carry[0].round < last) & carry[2], next_round, carry)
-                state, _, healthy = carry
-                measures = jax.tree.map(
-                    lambda leaf: jnp.where(healthy, leaf, jnp.nan) if jnp.issubdtype(leaf.dtype, jnp.inexact) else leaf,
-                    measure(state, problem),
-                )
-                return carry, measures
-
-            carry = state, init_divergence_monitor(make(hyperparameters), state, problem), jnp.bool_(True)
-            (state, _, _), measures = jax.lax.scan(until, carry, rounds)
-            return state, measures
-
         platform, operations = sharding.mesh_platform(self.mesh), operation_count(traced.jaxpr.jaxpr)
         once = strategies.one_shot_compiler_options(platform)
-        quick = strategies.quick_compiler_options(platform, operations)
+        quick = strategies.evaluation_compiler_options(platform, operations)
         devices = traced.out_info[1].loss.size
-        self._step, self._loop_options = step, strategies.loop_compiler_options(platform, operations, devices)
-        self._derived: dict[Any, Any] = {}  # programs that others build from these, such as those of a batch
+        loop = strategies.loop_compiler_options(platform, operations, devices)
+        self._core = Core(self._source, make, self._compiles_values, step, loop, {})
         compiled = partial(Program, mesh=self.mesh)
         self._init = compiled(init, out_shardings=layout, compiler_options=once)
         self._watch = compiled(
-            partial(apply, init_divergence_monitor), out_shardings=replicated, compiler_options=quick or once
+            partial(apply, init_divergence_monitor), out_shardings=replicated, compiler_options=once | quick
         )
         self._measure = compiled(measure, out_shardings=replicated, compiler_options=quick)
         self._apply = compiled(apply, static_argnums=(0,), out_shardings=replicated)
@@ -275,9 +281,9 @@ class Simulation:
             advance,
             donate_argnums=(1, 2),
             out_shardings=(layout, replicated),
-            compiler_options=self._loop_options,
+            compiler_options=loop,
         )
-        self._record = compiled(record, static_argnums=(5,))
+        self._record = compiled(lambda state, problem, measure: measure(state, problem), static_argnums=(2,))
 
     def fits(self, problem: Problem) -> bool:
         """Decide whether a problem, once placed on the mesh, has the shapes for which this simulation was compiled."""
@@ -313,12 +319,6 @@ class Simulation:
         clone.problem, clone.hyperparameters, clone.timing = placed, hyperparameters, timing and self._place(timing)
         return clone
 
-    def _vary(self, hyperparameters: Any) -> "Simulation":
-        """Return a simulation whose programs get other hyperparameters, without the checks of `with_problem`."""
-        clone = copy.copy(self)
-        clone.hyperparameters = hyperparameters
-        return clone
-
     def with_algorithm(self, algorithm: Algorithm, state: Any) -> "Simulation":
         """Return a simulation of another algorithm on the same problem.
 
@@ -334,13 +334,6 @@ class Simulation:
     def _place(self, tree: Any, layout: Any = None) -> Any:
         """Place arrays on the mesh; every process must pass the same values."""
         return sharding.place_on_mesh(tree, layout or sharding.replicated_sharding(self.mesh))
-
-    def _place_key(self, key: jax.Array) -> jax.Array:
-        """Place a PRNG key on the mesh."""
-        if getattr(key, "sharding", None) == sharding.replicated_sharding(self.mesh) and not key.shape:
-            return key
-        bits = self._place(np.asarray(jax.random.key_data(key)))
-        return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(key))
 
     @renamed_parameters(what="program")
     def lower(self, program: str = "advance") -> jax.stages.Lowered:
@@ -362,7 +355,7 @@ class Simulation:
     def init(self, key: jax.Array) -> Any:
         """Compute the state before the first round."""
         with jax.set_mesh(self.mesh):
-            state = self._init(self._place_key(key), self.problem, self.hyperparameters)
+            state = self._init(place_key(key, self.mesh), self.problem, self.hyperparameters)
         if start := self.algorithm.extras.get("start"):
             state = start(state, self.problem)
         return self._place(state, self.layout)
@@ -416,18 +409,21 @@ class Simulation:
           DivergedError: if a loss is NaN or infinite, or a private loss is far above its value at the start; the error
             is raised after the round in which the run diverges.
         """
-        state = self._place(state, self.layout)
-        with jax.set_mesh(self.mesh):
-            key = self._place_key(key)
-            inputs = self.problem, self.hyperparameters, self._place(np.int32(until)), self.timing
-            state, totals = self._advance(key, state, totals, *inputs)
+        state, totals = self._run_until(key, state, totals, until)
         totals.check(state.round)
         return state, totals
+
+    def _run_until(self, key: jax.Array, state: Any, totals: Totals, until: int) -> tuple[Any, Totals]:
+        state = self._place(state, self.layout)
+        with jax.set_mesh(self.mesh):
+            key = place_key(key, self.mesh)
+            inputs = self.problem, self.hyperparameters, self._place(np.int32(until)), self.timing
+            return self._advance(key, state, totals, *inputs)
 
     def record(
         self, key: jax.Array, state: Any, rounds: Any, measure: Callable[[Any, Problem], Any]
     ) -> tuple[Any, Any]:
-        """Train, and call `measure` after each of the given `rounds`, all in one compiled loop.
+        """Train, and call `measure` after each of the given `rounds`.
 
         Each round uses the same PRNG key as in `advance`. If a device diverges, training stops, and all later
         floating-point results are NaN.
@@ -441,16 +437,37 @@ class Simulation:
         Returns:
           The state in the last round, and the results of `measure` in all `rounds`, stacked `[T, …]`.
         """
-        with jax.set_mesh(self.mesh):
-            return self._record(*self._to_record(key, state, rounds), measure)
+        state, totals, rows = jax.tree.map(jnp.copy, state), self.begin(state), []
+        for until in np.asarray(rounds):
+            state, totals = self._run_until(key, state, totals, until)
+            with jax.set_mesh(self.mesh):
+                row = self._record(state, self.problem, measure)
+            if np.asarray(totals.failed).any():
+                row = jax.tree.map(lambda x: x * jnp.nan if jnp.issubdtype(x.dtype, jnp.inexact) else x, row)
+            rows.append(row)
+        return state, jax.tree.map(lambda *leaves: jnp.stack(leaves), *rows)
 
     def compile_record(self, key: jax.Array, state: Any, rounds: Any, measure: Callable[[Any, Problem], Any]) -> None:
-        """Compile the loop of `record` for these arguments, so that `record` itself only runs the loop."""
-        with jax.set_mesh(self.mesh):
-            self._record.lower(*self._to_record(key, state, rounds), measure).compile()
+        """Compile the programs of `record` for these arguments, so that `record` itself only runs them."""
+        self.record(key, state, np.zeros_like(rounds), measure)
 
-    def _to_record(self, key: jax.Array, state: Any, rounds: Any) -> tuple:
-        """Return the arguments for the compiled loop behind `record`, placed on the mesh."""
-        placed = self._place(state, self.layout)
-        rounds = self._place(np.asarray(rounds, np.int32))
-        return self._place_key(key), placed, self.problem, self.hyperparameters, rounds
+
+def open_core(simulation: Simulation) -> Core:
+    """Return the parts of a simulation that batches, studies and `make_run_function` need."""
+    return simulation._core
+
+
+def vary_hyperparameters(simulation: Simulation, hyperparameters: Any) -> Simulation:
+    """Return a simulation whose programs get other hyperparameters, without the checks of `with_problem`."""
+    clone = copy.copy(simulation)
+    clone.hyperparameters = hyperparameters
+    return clone
+
+
+def place_key(key: jax.Array, mesh: jax.sharding.Mesh) -> jax.Array:
+    """Put a PRNG key on every accelerator of a mesh."""
+    replicated = sharding.replicated_sharding(mesh)
+    if getattr(key, "sharding", None) == replicated and not key.shape:
+        return key
+    bits = sharding.place_on_mesh(np.asarray(jax.random.key_data(key)), replicated)
+    return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(key))

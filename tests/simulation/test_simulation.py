@@ -235,7 +235,7 @@ def test_a_program_that_was_compiled_is_not_compiled_again(problem, caplog):
         return state.round
 
     programs = {
-        "record": (
+        "advance": (
             lambda: simulation.compile_record(KEY, state, [1, 2], measure),
             lambda: simulation.record(KEY, state, [1, 2], measure),
         ),

@@ -61,7 +61,9 @@ class Scaling(NamedTuple):
                 if self.how == "none":
                     scaled[part] = block
                 elif self.how != "columns":
-                    scaled[part] = (block.astype(dtype) - self.offset.astype(dtype)) / self.scale.astype(dtype)
+                    scaled[part] = block
+                    scaled[part] -= self.offset.astype(dtype)
+                    scaled[part] /= self.scale.astype(dtype)
                 else:  # in float64, because a column may be far from 0
                     scaled[part] = (block.astype(float) - self.offset) / self.scale
         if not np.isfinite(scaled).all():

@@ -21,6 +21,7 @@ from ddjax.models import MODELS, build_model, micro_batch_for, parse_models
 from ddjax.networks import Topology, as_network, build_topology
 from ddjax.simulation import Simulation
 from ddjax.simulation.batch import Batch
+from ddjax.simulation.simulation import vary_hyperparameters
 from ddjax.types import Algorithm, Device, DevicesState, Info, Learner, Problem, StepInfo, Traffic
 
 WORK = ("local_sgd", "distillation", "dsgd", "fedavg", "evaluation")
@@ -200,7 +201,7 @@ def build_batch(case: Case, problem: Problem, mesh: jax.sharding.Mesh) -> tuple[
         return build_algorithm(case.work, case, rate)._replace(check=lambda problem: None)  # it may be only shapes
 
     first = Simulation(make, problem, mesh, LEARNING_RATE)
-    runs = [first._vary(LEARNING_RATE / (1 + number)) for number in range(case.runs_at_once or 1)]
+    runs = [vary_hyperparameters(first, LEARNING_RATE / (1 + number)) for number in range(case.runs_at_once or 1)]
     return first, Batch(runs, [jax.random.key(0)] * len(runs))
 
 

@@ -36,6 +36,7 @@ from ddjax.networks import Topology
 from ddjax.registry import BoundSpec, Registry, bound_objects
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
 from ddjax.simulation.debugging import EagerSimulation
+from ddjax.simulation.simulation import open_core
 from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Problem
 
@@ -268,7 +269,7 @@ def _build_experiment(
         debug, precision = settings.builtin("debug"), settings.precision
         context = mesh, tree_shapes(speeds), resolved.settings.cuda_graph, debug, precision, pretrained.is_legacy()
         make = Blueprint(resolved, data_shapes, outputs, groups, black, context)
-        source = like and like._source
+        source = like and open_core(like).source
         reused = source if isinstance(source, Blueprint) and source.serves(make) and not settings.autotune else None
         if is_sharing() and not (
             settings.autotune or any(enabled_measurements(settings)) or _runs_users_code(effective)

@@ -25,6 +25,7 @@ from ddjax.experiments.sweeps.cells import Outcome, Report
 from ddjax.experiments.sweeps.estimates import Estimate
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.simulation import Simulation
+from ddjax.simulation.simulation import open_core
 
 
 class StudyJob(NamedTuple):
@@ -35,7 +36,7 @@ class StudyJob(NamedTuple):
 
     def describe(self, run: SweepRun, experiment: Experiment, estimate: Estimate) -> Estimate:
         """Check that the study can measure a run, and add the formula and the constants of its objective."""
-        if is_tuned(run, self.study) and experiment.simulation._compiles_values:
+        if is_tuned(run, self.study) and open_core(experiment.simulation).compiles_values:
             raise InputError("the algorithm branches on a hyperparameter, so it cannot be tuned; give --learning_rate")
         uses_reference = learns_from_reference(experiment.resolved.entry)
         is_loss = run.settings.models in (LOSS, CONVEX_LOSS)

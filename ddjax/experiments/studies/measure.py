@@ -35,6 +35,7 @@ from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.server import server
 from ddjax.simulation.programs import Program
+from ddjax.simulation.simulation import open_core
 from ddjax.theory import least_squares, least_squares_rates, rates
 from ddjax.theory.convergence import (
     linear_coefficients,
@@ -244,7 +245,7 @@ def _compile_measure(cell: SweepRun, experiment: Experiment, objective: Objectiv
         kind = partial(kind, mixer=mixer)
 
     def measure(width: int, state: Any, problem: Problem, values: Any, objective: Objective | None) -> tuple:
-        population = simulation._make(values).extras["population"]
+        population = open_core(simulation).make(values).extras["population"]
         models = view_as_devices(state, population.size) if kind is measure_averaging else state
         quantities, errors = (
             kind(population, models, problem._replace(private_indices=problem.private_indices[:, :width])),
@@ -262,7 +263,7 @@ def _compile_measure(cell: SweepRun, experiment: Experiment, objective: Objectiv
         np.asarray(simulation.problem.private_counts).max(),
     )
     options = strategies.quick_compiler_options(sharding.mesh_platform(simulation.mesh), operations)
-    program = simulation._derived.setdefault(
+    program = open_core(simulation).derived.setdefault(
         _compile_measure, Program(measure, simulation.mesh, (0,), compiler_options=options)
     )
     inputs = simulation.problem, simulation.hyperparameters, objective

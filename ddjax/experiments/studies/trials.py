@@ -20,7 +20,7 @@ from ddjax.experiments.studies.settings import StudySettings
 from ddjax.simulation import Evaluation, accounting
 from ddjax.simulation.batch import Batch, stack_totals
 from ddjax.simulation.runner import adapt_pace, add_simulated_time
-from ddjax.simulation.simulation import Totals
+from ddjax.simulation.simulation import Totals, open_core, vary_hyperparameters
 from ddjax.types import Info, Learner, working_dtype
 
 _DIVERGED = 1e6  # factor by which the error must grow for a run to count as diverged
@@ -92,7 +92,7 @@ class Trials:
         rates: Sequence[float],
     ):
         first, key, rounds = experiment.simulation, jax.random.key(experiment.settings.seed), experiment.settings.rounds
-        runs = [first._vary(first.hyperparameters | {"learning_rate": float(rate)}) for rate in rates]
+        runs = [vary_hyperparameters(first, first.hyperparameters | {"learning_rate": float(rate)}) for rate in rates]
         states, observer = [run.init(key) for run in runs], None
         totals: Totals = jax.device_get(first.zeros())
         if solved and (target := study.target_error):
@@ -100,7 +100,7 @@ class Trials:
             watch: Any = _TargetMonitor(errors[0], errors[1], np.int32(0 if initial_error < target else -1))
             check = partial(_check_error, experiment.population.groups[0].learner, study.error)
             constants = solved.objective, target, count_rounds_between_checks(experiment), rounds
-            observer = first._derived.setdefault((_check_error, study.error), check), constants
+            observer = open_core(first).derived.setdefault((_check_error, study.error), check), constants
             totals = totals._replace(watch=watch)
         elif experiment.settings.models not in (LOSS, CONVEX_LOSS):  # which may be negative
             totals = first.begin(states[0])

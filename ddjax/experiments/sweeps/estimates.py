@@ -18,6 +18,7 @@ from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.overview import data_lines
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.simulation import Simulation, memory
+from ddjax.simulation.simulation import open_core
 
 # These rough constants matter only in their ratios, because a sweep scales them by the times that it measures.
 _COMPILE, _EQUATION = 0.005, 5e-7  # seconds to compile and to run an equation of the traced round
@@ -107,7 +108,7 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         parameters=max(experiment.population.parameter_counts()),
         free_memory=memory.available_run_memory(),
         accelerator_memory=capacity,
-        takes_hyperparameters=not simulation._compiles_values,
+        takes_hyperparameters=not open_core(simulation).compiles_values,
         overhead=rounds * per_round + _EVALUATION * (rounds // experiment.settings.eval_every + _PREPARATION),
     )
 
