@@ -50,9 +50,27 @@ hypothesis.settings.register_profile("full", max_examples=2500, **_SHARED)
 hypothesis.settings.load_profile("ci")
 
 
-# With this variable, a second call of pytest leaves out the tests that have passed in the first.
+# With this variable, a call of pytest leaves out the tests that have passed in earlier calls.
 _PASSED = Path(os.environ["DDJAX_PASSED_TESTS"]) if "DDJAX_PASSED_TESTS" in os.environ else None
 _passed = []
+
+
+_TESTS = Path(__file__).parent
+_QUICK = {_TESTS / line for line in (_TESTS / "quick.txt").read_text().splitlines() if not line.startswith("#")}
+
+
+def _is_quick(config):
+    """Return whether the command chooses no tests itself, by a path, by -k or by -m."""
+    is_default = config.option.markexpr == "not slow and not release" and not config.option.keyword
+    return is_default and config.args_source is pytest.Config.ArgsSource.TESTPATHS
+
+
+def pytest_report_header(config):
+    return 'only the files in tests/quick.txt; pytest -m "" runs all tests' if _is_quick(config) else []
+
+
+def pytest_ignore_collect(collection_path, config):
+    return (_is_quick(config) and collection_path.match("test_*.py") and collection_path not in _QUICK) or None
 
 
 def pytest_collection_modifyitems(items):
@@ -68,7 +86,8 @@ def pytest_runtest_logreport(report):
 
 def pytest_sessionfinish():
     if _PASSED and "PYTEST_XDIST_WORKER" not in os.environ:
-        _PASSED.write_text("\n".join(_passed))
+        with _PASSED.open("a") as file:
+            print(*_passed, sep="\n", file=file)
 
 
 @pytest.fixture(autouse=True)

@@ -173,3 +173,10 @@ def test_variables_are_named_after_what_they_hold():
             name = node.id if stored else node.arg if isinstance(node, ast.arg) else ""
             vague = VAGUE.fullmatch(name.strip("_")) and name not in FIELDS.get(path.name, ())
             assert not vague, f"{path}:{node.lineno}: {name}"
+
+
+def test_the_quick_tests_exist_and_come_from_every_folder_of_tests():
+    tests = Path(__file__).parent
+    quick = {tests / line for line in (tests / "quick.txt").read_text().splitlines()[1:]}
+    assert all(path.exists() for path in quick)
+    assert {path.parent for path in quick} == {path.parent for path in tests.rglob("test_*.py")}

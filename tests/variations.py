@@ -16,6 +16,7 @@ import pytest
 from flax import nnx
 from jax.extend.core import Jaxpr, Literal, jaxprs_in_params
 from jax.interpreters import partial_eval
+from refusals import check_refusal
 
 from ddjax import InputError
 from ddjax.algorithms import ALGORITHMS
@@ -38,6 +39,13 @@ def _write_files():
     np.savez(FILES / "other.npz", x=x[::-1] + 1, y=y)
     rows = [f"{a:.3f},{b:.3f},{n % 2},{label}" for n, (a, b, label) in enumerate(zip(*x[:, 0, :2].T, y, strict=True))]
     (FILES / "table.csv").write_text("\n".join(["a,b,odd,y", *rows]))
+    # The order of the labels depends on the encoding, and every fifth line begins with a minus sign.
+    marked = [f"{'-++++'[n % 5]}{n / 7:.3f},{n % 5 / 3:.3f},{'zéā'[label]}" for n, label in enumerate(y)]
+    (FILES / "marked.csv").write_text("\n".join(["a,b,y", *marked]), encoding="utf-8")
+    np.savez(FILES / "clips.npz", x=rng.normal(size=(240, 800)).astype(np.float32) / 8, y=y)
+    for folder in ("first", "second"):
+        (FILES / folder).mkdir()
+        np.savez(FILES / folder / "mnist.npz", x=rng.integers(256, size=(240, 4, 4), dtype=np.uint8), y=y)
 
 
 _write_files()
@@ -76,6 +84,11 @@ VARIATIONS = {
     "target_column": ("odd", _TABLE),
     "ignore_columns": ("a", _TABLE),
     "input_key": ("a", _TABLE),
+    "encoding": ("koi8_r", _TABLE | {"dataset": str(FILES / "marked.csv")}),
+    "comment": ("-", _TABLE | {"dataset": str(FILES / "marked.csv")}),
+    "sample_rate": (16000, {"dataset": str(FILES / "clips.npz"), "sample_rate": 8000}),
+    "data_dir": (str(FILES / "second"), {"dataset": "mnist", "data_dir": str(FILES / "first")}),
+    "target_key": ("odd", {"dataset": "tfds:two_labels", "data_dir": str(FILES), "input_key": "x", "target_key": "y"}),
     "task": ("regression", _TABLE),
     "standardize": ("whole", {}),
     "feature_shift": ("noise:0.5", {}),
@@ -131,7 +144,6 @@ VARIATIONS = {
 UNCHECKED = {
     "algorithm": "every check is repeated for each algorithm",
     **dict.fromkeys(("include", "recommended"), "it changes a run only through other settings"),
-    **dict.fromkeys(("target_key", "data_dir", "encoding", "comment", "sample_rate"), "only a reader gets it"),
     "adapters": "it needs PyTorch",
     **dict.fromkeys(("eval_every", "target_accuracy"), "it acts on the host, in the same way for all algorithms"),
     **dict.fromkeys(
@@ -177,6 +189,8 @@ def vary(algorithm, name, **context):
     first = base_settings(algorithm, **beside | context)
     if name == "weights":
         _write_weights()
+    if name == "target_key":
+        _write_tfds()
     return first, first | {name: value or _guess_value(FIELDS[name], first.get(name, FIELDS[name].default))}
 
 
@@ -188,26 +202,52 @@ def _write_weights():
     save_file(jax.tree.map(np.array, by_name(start)), FILES / "linear.safetensors")
 
 
+@functools.cache
+def _write_tfds():
+    import tensorflow_datasets as tfds
+
+    kinds = tfds.features
+    features = {"x": kinds.Tensor(shape=(2,), dtype=np.float32), "y": kinds.ClassLabel(num_classes=3)}
+    features = kinds.FeaturesDict(features | {"odd": kinds.ClassLabel(num_classes=2)})
+    examples = [(n, {"x": np.float32([n / 7, n % 5]), "y": n % 3, "odd": n % 2}) for n in range(240)]
+
+    class TwoLabels(tfds.core.GeneratorBasedBuilder):
+        VERSION = tfds.core.Version("1.0.0")
+
+        def _info(self):
+            return tfds.core.DatasetInfo(builder=self, features=features)
+
+        def _split_generators(self, manager):
+            return {"train": self._generate_examples()}
+
+        def _generate_examples(self):
+            yield from examples
+
+    TwoLabels(data_dir=FILES, file_format="parquet").download_and_prepare()
+
+
 def is_used(keywords, name):
     """Return whether a run accepts its settings, and does not list `name` as not used."""
     try:
         return name in check_settings(Settings(**keywords)).used
-    except InputError:
+    except InputError as error:
+        check_refusal(keywords["algorithm"], error)
         return False
 
 
 def try_build(keywords, like=None):
-    """Build an experiment, or return `None` if the run refuses its settings."""
+    """Build an experiment, or return `None` if the run refuses its settings as `refusals.py` expects."""
     if keywords.get("epsilon") or keywords.get("client_epsilon") or keywords.get("audit"):
         pytest.importorskip("dp_accounting")
     try:
         return build(like=like and like.simulation, **keywords)
-    except InputError:
+    except InputError as error:
+        check_refusal(keywords["algorithm"], error)
         return None
 
 
 def sample(cases, count):
-    """Mark all but a seeded sample of the cases as slow, so that README's `pytest` runs only the sample."""
+    """Mark all but a seeded sample of the cases as slow, so that `pytest FILE` runs only the sample."""
     quick = random.Random(0).sample(range(len(cases)), count)
     cases = [case if isinstance(case, tuple) else (case,) for case in cases]
     return [pytest.param(*case, marks=() if n in quick else pytest.mark.slow) for n, case in enumerate(cases)]
@@ -245,9 +285,9 @@ def _describe_equations(jaxpr):
     yield [*map(name, jaxpr.outvars)]
 
 
-def _describe_program(closed, inputs):
-    """Describe the operations that reach a result, and the values of the inputs that they read."""
-    whole = closed.jaxpr
+@functools.lru_cache(maxsize=8)
+def _describe_operations(whole):
+    """Return a digest of the operations that reach a result, and which constants and inputs they read."""
     jaxpr = Jaxpr(
         [],
         [*whole.constvars, *whole.invars],
@@ -257,9 +297,14 @@ def _describe_program(closed, inputs):
         whole.debug_info.with_unknown_names(),
     )
     jaxpr, live = partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+    return hashlib.sha1(repr([*_describe_equations(jaxpr)]).encode()).hexdigest(), live
+
+
+def _describe_program(closed, inputs):
+    operations, live = _describe_operations(closed.jaxpr)
     values = [value for value, read in zip([*closed.consts, *jax.tree.leaves(inputs)], live, strict=True) if read]
     arrays = [_describe_array(value) for value in values if not isinstance(value, jax.ShapeDtypeStruct)]
-    return hashlib.sha1(repr([*_describe_equations(jaxpr), *arrays]).encode()).hexdigest()
+    return operations, arrays
 
 
 def describe_run(experiment):

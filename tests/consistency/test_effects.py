@@ -68,7 +68,6 @@ CASES = dict(list_cases())
 @pytest.mark.release
 @pytest.mark.parametrize("algorithm", CASES)
 def test_every_setting_of_an_algorithm_has_an_effect(algorithm):
-    build(**base_settings(algorithm))  # otherwise, every setting would count as refused
     assert not [name for name in CASES[algorithm] if is_ignored(algorithm, name)]
 
 
@@ -113,7 +112,7 @@ def test_the_settings_of_a_component_have_an_effect(algorithm, chooser, choice, 
 def test_every_attack_and_aggregation_rule_changes_the_program(algorithm):
     choices = [("liars", spec) for spec in _name_entries(ATTACKS)]
     choices += [("mixing", spec) for spec in _name_entries(MIXERS) if spec != "average"]
-    assert not [spec for name, spec in choices if is_ignored(algorithm, name, spec, devices=8)]
+    assert not [spec for name, spec in choices if is_ignored(algorithm, name, spec, devices=8, examples_per_device=16)]
 
 
 def find_idle_attacks(algorithm):
@@ -160,3 +159,8 @@ def test_the_check_finds_a_setting_that_an_entry_lists_in_vain():
     entry = ALGORITHMS["fedavg"]
     with ALGORITHMS.lend(dataclasses.replace(entry, uses=(*entry.uses, "proximal_weight"))):
         assert is_ignored("fedavg", "proximal_weight")
+
+
+def test_an_unexpected_refusal_does_not_count_as_an_effect():
+    with pytest.raises(AssertionError, match="need 192 private examples"):
+        is_ignored("dsgd", "learning_rate", devices=8)

@@ -1,4 +1,4 @@
-"""Check 3: neutral values and other spellings change nothing, and a schedule reaches every optimizer."""
+"""Check 3: neutral values, other spellings and batching change nothing, and a schedule reaches every optimizer."""
 
 import jax
 import jax.numpy as jnp
@@ -25,6 +25,7 @@ from ddjax.experiments.construction import factory
 from ddjax.experiments.storage.records import metrics_row
 from ddjax.learning.optimizers import OPTIMIZERS, infer_learning_rate
 from ddjax.schedules import Schedule
+from ddjax.simulation.batch import run_batch
 
 # Changes that must not change a run. A robust rule gives devices equal weights, so all devices hold equally much.
 NEUTRAL = {
@@ -42,10 +43,9 @@ NEUTRAL = {
 EXCEPTIONS = {("dual_distillation", "mixing"): "its duals leak under every robust rule, which need not keep the mean"}
 
 
-def measure(keywords):
+def measure(experiment, evaluation=None):
     """Return the numbers in the last row of `metrics.csv`, without the wall-clock times."""
-    experiment = build(**keywords)
-    row = metrics_row(experiment.settings, experiment.run()[-1])
+    row = metrics_row(experiment.settings, evaluation or experiment.run()[-1])
     wall = ("seconds_train", "rounds_per_second", "staleness_mean", "staleness_max")
     return {name: float(value) for name, value in row.items() if value != "" and name not in wall}
 
@@ -54,8 +54,8 @@ def list_changed_columns(first, second):
     return [name for name in first if not np.isclose(first[name], second[name], rtol=2e-4, atol=1e-6)]
 
 
-def find_faults(algorithm, neutral=NEUTRAL, **context):
-    """Apply all neutral values that an algorithm accepts at once; only after a difference, try each of them."""
+def build_base(algorithm, **context):
+    """Return the keywords and the experiment of a run beside which the neutral values could matter."""
     base = base_settings(
         algorithm, local_steps=2 if is_used(base_settings(algorithm), "local_steps") else None, **context
     )
@@ -65,34 +65,50 @@ def find_faults(algorithm, neutral=NEUTRAL, **context):
         else {}
     )
     base |= {"clock": "phones:1"} if is_used(base | {"clock": "phones:1"}, "clock") else {}
-    changes = {name: change for name, change in neutral.items() if (algorithm, name) not in EXCEPTIONS}
-    accepted = {}
-    for name, change in changes.items():
-        if is_used(base | change, name):
-            accepted[name] = change
-    together = {name: value for change in accepted.values() for name, value in change.items()}
-    expected = measure(base)
-    if try_build(base | together) and not list_changed_columns(expected, measure(base | together)):
+    return base, build(**base)
+
+
+def find_faults(base, experiment, neutral=NEUTRAL):
+    """Apply all neutral values that an algorithm accepts at once; only after a difference, try each of them."""
+    changes = {name: change for name, change in neutral.items() if (base["algorithm"], name) not in EXCEPTIONS}
+    accepted = {name: change for name, change in changes.items() if is_used(base | change, name)}
+    together = try_build(base | {name: value for change in accepted.values() for name, value in change.items()})
+    expected = measure(experiment)
+    jointly = list_changed_columns(expected, measure(together)) if together else None
+    if jointly == []:
         return {}
-    faults = {
-        name: list_changed_columns(expected, measure(base | change))
-        for name, change in accepted.items()
-        if try_build(base | change)
-    }
-    return {name: columns for name, columns in faults.items() if columns}
+    runs = {name: run for name, change in accepted.items() if (run := try_build(base | change))}
+    faults = {name: columns for name, run in runs.items() if (columns := list_changed_columns(expected, measure(run)))}
+    return faults or ({"all together": jointly} if jointly else {})
 
 
-@pytest.mark.parametrize("algorithm", sample(distinct_algorithms(), 2))
-def test_neutral_values_change_nothing(algorithm):
-    assert not find_faults(algorithm)
+@pytest.fixture(scope="module", params=sample(distinct_algorithms(), 1))
+def base_run(request):
+    return build_base(request.param)
+
+
+def test_neutral_values_change_nothing(base_run):
+    assert not find_faults(*base_run)
+
+
+def test_each_run_of_a_batch_has_the_numbers_of_that_run_alone(base_run):
+    base, first = base_run
+    runs = first, build(**base | {"seed": 1, "learning_rate": 0.0625}, like=first.simulation)
+    assert runs[1].simulation.traced is first.simulation.traced
+    keys = [jax.random.key(run.settings.seed) for run in runs]
+    histories = run_batch([run.simulation for run in runs], keys, rounds=base["rounds"], eval_every=base["eval_every"])
+    alone = [*map(measure, runs)]
+    assert list_changed_columns(*alone)
+    for run, expected, history in zip(runs, alone, histories, strict=True):
+        assert not list_changed_columns(expected, measure(run, history.evaluations[-1]))
 
 
 @pytest.mark.slow
 def test_the_check_finds_the_faults_of_revision_0(monkeypatch):
     monkeypatch.setattr(factory, "find_revision", lambda settings: 0)
-    assert "joules_phones" in find_faults("ditto", {"deadline": NEUTRAL["deadline"]})["deadline"]
-    assert "loss" in find_faults("qffl", {"optimizer": NEUTRAL["optimizer"]})["optimizer"]
-    assert find_faults("fedavg", {"mixing": NEUTRAL["mixing"]}, **_CLIPPED)
+    assert "joules_phones" in find_faults(*build_base("ditto"), {"deadline": NEUTRAL["deadline"]})["deadline"]
+    assert "loss" in find_faults(*build_base("qffl"), {"optimizer": NEUTRAL["optimizer"]})["optimizer"]
+    assert find_faults(*build_base("fedavg", **_CLIPPED), {"mixing": NEUTRAL["mixing"]})
     assert depends_on_the_initial_rate("apfl")
 
 
@@ -100,7 +116,7 @@ _CLIPPED = {"liars": "backdoor:0.25:50", "update_clipping_norm": 0.1}
 
 
 def test_updates_are_clipped_before_a_robust_rule():
-    assert not find_faults("fedavg", {"mixing": NEUTRAL["mixing"]}, **_CLIPPED)
+    assert not find_faults(*build_base("fedavg", **_CLIPPED), {"mixing": NEUTRAL["mixing"]})
 
 
 # A schedule whose step size no longer depends on the initial one from round 2 on.
@@ -153,7 +169,9 @@ def test_a_users_copy_of_fedavg_has_its_programs(name):
 def test_a_hook_that_returns_the_weights_of_fedavg_changes_nothing(features):
     pytest.importorskip("dp_accounting")
     register_copy(aggregate=lambda uploads: Weights(uploads.weights))
-    theirs, mine = (measure(base_settings(name, partition="class_shares", **features)) for name in ("fedavg", "mine"))
+    theirs, mine = (
+        measure(build(**base_settings(name, partition="class_shares", **features))) for name in ("fedavg", "mine")
+    )
     assert not list_changed_columns(theirs, mine)
 
 

@@ -1,4 +1,4 @@
-"""Runs of a sweep that are trained together, and what they share."""
+"""Runs of a sweep that are trained together, and what they share; `consistency/` batches every algorithm."""
 
 import json
 import shutil
@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 from commands import cells, one_line
 from commands import sweep as call
-from variations import base_settings, distinct_algorithms, find_difference, sample
+from variations import base_settings, find_difference
 
 import ddjax
 from ddjax.backend.memo import Identity, Memo, share_results
@@ -92,18 +92,9 @@ def test_the_size_of_a_batch_follows_the_hardware():
         seeds(12, free_memory=10**9)
 
 
-def lower_batch(**settings):
-    simulation = build(**settings).simulation
-    return Batch([simulation] * 2, [jax.random.key(0), jax.random.key(1)]).lower().as_text()
-
-
 def test_a_condition_on_the_round_stays_a_branch():
-    assert "stablehlo.case" in lower_batch(**base_settings("distillation", parameters_every=2))
-
-
-@pytest.mark.parametrize("algorithm", sample(distinct_algorithms(), 1))
-def test_every_algorithm_can_be_batched(algorithm):
-    assert "stablehlo.while" in lower_batch(**base_settings(algorithm))
+    simulation = build(**base_settings("distillation", parameters_every=2)).simulation
+    assert "stablehlo.case" in Batch([simulation] * 2, [jax.random.key(0), jax.random.key(1)]).lower().as_text()
 
 
 def test_a_file_with_a_test_set_is_read_once_and_divided_once_per_seed():
