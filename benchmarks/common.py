@@ -13,6 +13,7 @@ from typing import Any
 import pandas as pd
 
 import ddjax
+from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.sweeps.statistics import confidence_interval, total_traffic_bytes
 
 DOCS, RUNS = Path(__file__).resolve().parents[1] / "docs", Path("runs")
@@ -48,6 +49,11 @@ def run_sweep(flagfile: str, *flags: str, name: str = "") -> pd.DataFrame:
     if (results.status != "done").any():
         sys.exit(f"runs of {flagfile} with the selected settings did not finish; see {folder / 'failures.csv'}")
     return results.assign(MB=total_traffic_bytes(results) / 1e6)
+
+
+def name_rows(results: pd.DataFrame) -> pd.DataFrame:
+    """Add the column `row`, with the label of each run's grid or else the title of its algorithm."""
+    return results.assign(row=results.grid_label.fillna(results.algorithm.map(algorithm_title)))
 
 
 def final_by_seed(results: pd.DataFrame, column: str = "accuracy_mean", by: str = "algorithm") -> pd.DataFrame:

@@ -65,7 +65,7 @@ def train_cnns(epochs: int = 50, **settings: Any) -> pd.DataFrame:
         x, y, x_test, y_test = ddjax.load_dataset("cifar10")[:4]
         small = [part.reshape(-1, 16, 2, 16, 2, 3).mean((2, 4)).round().astype(np.uint8) for part in (x, x_test)]
         np.savez("cifar10_16.npz", x_train=small[0], y_train=y, x_test=small[1], y_test=y_test)
-    rounds = epochs * 1000 // 32
+    rounds = epochs * 1000 // 32 // settings.get("local_steps", 1)
     return run_once(**CNNS | settings, rounds=rounds, learning_rate_schedule=f"cosine:{rounds // 10}", seeds=3)
 
 

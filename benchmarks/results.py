@@ -25,7 +25,8 @@ from common import (
     write_table,
 )
 from distillation import against_local_training, different_architectures, gap_to_dsgd, recommended_against_feddf
-from scaling import scaling
+from scaling import scaling, scaling_mixed
+from students import own_architectures, students_on_cnns, students_on_speech, students_varied
 from studies import convergence_studies
 
 from ddjax.algorithms.dual_distillation import INGREDIENTS
@@ -186,6 +187,7 @@ RESULTS = {
     function.__name__: function
     for function in (
         *(against_local_training, gap_to_dsgd, different_architectures, logits_against_dsgd, ablation, convergence),
+        *(scaling_mixed, own_architectures, students_on_cnns, students_on_speech, students_varied),
         *(scaling, one_bit_logits, recommended_against_feddf),
         *(asynchronous_server, asynchronous_stragglers, convergence_studies),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial),

@@ -50,6 +50,7 @@ from ddjax.algorithms.qffl import qffl
 from ddjax.algorithms.quasi_global_momentum import quasi_global_momentum
 from ddjax.algorithms.relaysgd import relaysgd
 from ddjax.algorithms.scaffold import scaffold
+from ddjax.algorithms.student_distillation import student_distillation
 from ddjax.data import load_dataset, make_problem, pool
 from ddjax.errors import DivergedError, InputError
 from ddjax.learning import Group, Population, supervised_learner
@@ -197,6 +198,7 @@ __all__ = [
     "scaffold",
     "server",
     "simulation",
+    "student_distillation",
     "supervised_learner",
     "sweep",
     "theory",

@@ -2,7 +2,10 @@
 
 # Words of an error message → the algorithms that may give this message.
 EXPECTED = {
+    "sends each neighbour a different value": "fedavg fedmd",
+    "the same exact mean": "student_distillation",
     "--audit does not work": """
+        student_distillation
         apfl async_distillation augmented_distillation deprl ditto ditto_neighbors dual_distillation fed_distill
         fedbn fedgh fedper fedproto fedrep fedsa_lora fedtgp fml ifca lg_fedavg pfedme
     """,
@@ -50,6 +53,7 @@ EXPECTED = {
     "use a denser graph": "distillation dsgd",
     "needs a running value": "augmented_distillation dual_distillation",
     "leave out training_rates": """
+        compressed_feddf fedavg_per_architecture
         cmfd def_kt ditto ds_fl fed_distill fedct fedct_neighbors feddf feddyn fedgh fedmd fedproto fedprox fedtgp
         fml gossip gradient_tracking idkd kt_pfl lg_fedavg quasi_global_momentum scaffold
     """,

@@ -48,6 +48,7 @@ from ddjax.algorithms import (
     quasi_global_momentum,
     relaysgd,
     scaffold,
+    student_distillation,
 )
 from ddjax.algorithms.fedavg import build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS, CONSENSUS, DETECTORS, AlgorithmEntry
@@ -108,4 +109,5 @@ __all__ = [
     "quasi_global_momentum",
     "relaysgd",
     "scaffold",
+    "student_distillation",
 ]

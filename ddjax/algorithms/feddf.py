@@ -6,11 +6,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.fedavg import average_clients, replicate_tree
-from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
-from ddjax.algorithms.parameter_exchange import concatenate_params, group_by_architecture
+from ddjax.algorithms.fedavg import replicate_tree
+from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn
+from ddjax.algorithms.parameter_exchange import group_by_architecture
+from ddjax.algorithms.per_architecture import average_per_architecture
 from ddjax.algorithms.registry import ALGORITHMS
-from ddjax.learning import Group, Phase, Population
+from ddjax.learning import Group, Population
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.learning.reference_phase import (
     check_reference_training,
@@ -18,13 +19,18 @@ from ddjax.learning.reference_phase import (
     draw_reference,
     soft_cross_entropy,
 )
+from ddjax.mixing.compression import Compressor
 from ddjax.mixing.server import server_mean
-from ddjax.stacked import stacked_bytes
-from ddjax.types import Algorithm, Problem, PyTree, Traffic
+from ddjax.types import Algorithm, Problem, PyTree
 
 
 def feddf(
-    population: Population, *, reference_batch_size: int, server_epochs: int = 1, server_learning_rate: float = 1e-3
+    population: Population,
+    *,
+    reference_batch_size: int,
+    server_epochs: int = 1,
+    server_learning_rate: float = 1e-3,
+    compressor: Compressor | None = None,
 ) -> Algorithm:
     """FedDF (Lin, Kong, Stich, Jaggi, NeurIPS 2020, algorithms 1 and 3).
 
@@ -43,6 +49,8 @@ def feddf(
       reference_batch_size: `b`, number of reference examples drawn without replacement in each round.
       server_epochs: number of epochs for which the server distills on these examples in each round.
       server_learning_rate: initial step size of Adam.
+      compressor: compression of the changes of the parameters in both directions, with error feedback. The paper has
+        none; `--algorithm=compressed_feddf` applies it.
 
     Raises:
       InputError: `Algorithm.check` raises this error if the task is regression.
@@ -52,7 +60,6 @@ def feddf(
       {'parameters': 2600}
     """
     architectures = group_by_architecture(population)
-    kinds = ["parameters" + f" of model {n + 1}" * (len(architectures) > 1) for n in range(len(architectures))]
     steps = server_epochs * -(-reference_batch_size // (population.batch_size or reference_batch_size))
     adam = _annealed_adam(server_learning_rate, steps)
     groups = []
@@ -61,49 +68,26 @@ def feddf(
         groups.append(Group(learner._replace(restart=restart, update=update), 1))
     students = dataclasses.replace(population, groups=groups)
 
-    def install(devices: Devices, models: list[PyTree]) -> Devices:
-        params = {
-            number: model for (numbers, _), model in zip(architectures, models, strict=True) for number in numbers
-        }
-        return tuple(
-            stacked._replace(params=replicate_tree(params[number], population.groups[number].size))
-            for number, stacked in enumerate(devices)
-        )
-
-    def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, PyTree]:
-        models = [jax.tree.map(lambda leaf: leaf[0], devices[numbers[0]].params) for numbers, _ in architectures]
-        return install(devices, models), models
-
-    def step(turn: Turn, devices: Devices, models: list[PyTree]) -> tuple[Devices, PyTree, Phase, Traffic]:
+    def fuse(turn: Turn, devices: Devices, models: list[PyTree]) -> list[PyTree]:
         keys, _, problem, reached = turn
-        devices, phase = turn.train(population, devices)
         reference = draw_reference(keys.reference, problem, reference_batch_size)
         targets = jax.nn.softmax(server_mean(population.outputs(devices, reference), reached))
         averages = tuple(
-            jax.vmap(group.learner.restart)(
-                replicate_tree(average_clients(concatenate_params(devices, numbers), former, ids, problem, reached), 1)
-            )
-            for group, (numbers, ids), former in zip(groups, architectures, models, strict=True)
+            jax.vmap(group.learner.restart)(replicate_tree(model, 1))
+            for group, model in zip(groups, models, strict=True)
         )
         targets, active = replicate_tree((targets, turn.answers.any()), len(groups))
         lesson = reference, targets, soft_cross_entropy, server_epochs, active
         trained, _ = distill_on_reference(students, keys.mix, turn.round, averages, problem, *lesson)
-        models = [jax.tree.map(lambda leaf: leaf[0], student.params) for student in trained]
-        counts = {
-            kind: turn.answers * jnp.isin(jnp.arange(population.size), ids)
-            for kind, (_, ids) in zip(kinds, architectures, strict=True)
-        }
-        return install(devices, models), models, phase, Traffic(up=counts, down=counts)
+        return [jax.tree.map(lambda leaf: leaf[0], student.params) for student in trained]
 
-    def message_bytes(problem: Problem) -> Traffic:
-        sizes = {kind: stacked_bytes(device.params) for kind, device in zip(kinds, students.shapes, strict=True)}
-        return Traffic(up=sizes, down=sizes)
+    averaging = average_per_architecture(population, compressor, fuse)
 
     def check(problem: Problem) -> None:
-        population.check(problem)
+        averaging.check(problem)
         check_reference_training(problem, "feddf", reference_batch_size)
 
-    return build_heterogeneous(population, init, step, message_bytes)._replace(check=check)
+    return averaging._replace(check=check)
 
 
 def _annealed_adam(learning_rate: float, steps: int) -> optax.GradientTransformation:
@@ -126,5 +110,14 @@ ALGORITHMS.add(
         defaults={"server_learning_rate": 1e-3},
         title="FedDF",
         recommended={"local_epochs": 20},
+    )
+)
+# A separate name, because stored sweeps that give a compressor to their other algorithms ran `feddf` without it.
+ALGORITHMS.add(
+    dataclasses.replace(
+        ALGORITHMS["feddf"],
+        name="compressed_feddf",
+        settings={**ALGORITHMS["feddf"].settings, "compressor": "compressor"},
+        title="Compressed FedDF",
     )
 )

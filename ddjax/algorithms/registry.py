@@ -54,9 +54,12 @@ TRAITS = {
     "labels": "Devices label the whole reference set in every round, and add as many of these examples to each "
     "minibatch as it has private ones.",
     "reference_at_server": "Only the server uses the reference set, so devices do not receive it.",
+    "server_first": "A round begins when the server sends its models.",
     "asynchronous": "Simulated time decides what is learned, so a run has exactly one hardware profile.",
     "teaches_first": "Devices compute and exchange their predictions before their local steps.",
     "digests": "After the exchange, devices make one pass over the round's reference examples, apart from their steps.",
+    "fits": "After the exchange, devices fit the message by `fit_iterations` iterations of conjugate gradients.",
+    "exact_mean": "The algorithm needs the mean of all devices, so the default mixer `average` stands for `tree`.",
     "head": "The last layer of a model has a role of its own, so a run prints the parameters of this layer.",
     "personal": "Each device keeps a personalized model, which is not meant for other devices. If the algorithm offers "
     "`parameters`, they are those of a complete global model, in the field `common` of the state.",

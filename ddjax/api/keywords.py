@@ -104,6 +104,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     proxy: Any
     ablate: str
     views: Texts
+    fit_iterations: Integers
     distillation_epochs: Integers
     pretraining_steps: Integers
     warmup_steps: Integers

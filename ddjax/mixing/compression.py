@@ -70,6 +70,17 @@ def uint8() -> Compressor:
     return Compressor(compress, lambda shape: math.prod(shape) + 2 * number_bytes())
 
 
+def round_to_bits(bits: int) -> Compressor:
+    """Round each entry randomly and without bias to `2 ** bits` evenly spaced levels, as `uint8` has 256."""
+
+    def compress(key: jax.Array, x: jax.Array) -> jax.Array:
+        low, top = x.min(), 2**bits - 1
+        step = jnp.maximum((x.max() - low) / top, jnp.finfo(x.dtype).tiny)
+        return low + jnp.minimum(jnp.floor((x - low) / step + jax.random.uniform(key, x.shape, x.dtype)), top) * step
+
+    return Compressor(compress, lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes())
+
+
 def top_classes(k: int) -> Compressor:
     """Keep the `k` most probable classes of each soft decision; the other classes share the remaining mass equally."""
 
@@ -260,6 +271,7 @@ def _parse_count_or_fraction(text: str) -> float:
 COMPRESSORS.add(Entry("identity", identity))
 COMPRESSORS.add(Entry("float16", _pass_derivatives(float16)))
 COMPRESSORS.add(Entry("uint8", _pass_derivatives(uint8)))
+COMPRESSORS.add(Entry("bits", round_to_bits, (Argument("BITS", integer_in_range(1, 16)),)))
 COMPRESSORS.add(Entry("sign", sign))
 COMPRESSORS.add(Entry("top_classes", top_classes, (Argument("K", integer_in_range(1)),)))
 COMPRESSORS.add(Entry("top_k", top_k, (Argument("K", _parse_count_or_fraction),)))

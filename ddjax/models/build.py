@@ -181,7 +181,7 @@ def _divide_by_shares(spec: str, devices: int) -> list[tuple[str, int]]:
             raise InputError(f"models {spec!r}: {part!r} needs a share of the devices, as in 'linear:75%+mlp:25%'")
         names.append(name)
         shares.append(Fraction(text.removesuffix("%")) / (100 if "%" in text else 1))
-    if abs(sum(shares) - 1) > Fraction(1, 100):  # three times 33% will do
+    if not 99 <= 100 * sum(shares, Fraction()) <= 101:  # three times 33% will do
         raise InputError(f"the shares of models {spec!r} add up to {float(100 * sum(shares)):g}%, not to 100%")
     quotas = [devices * share / sum(shares) for share in shares]
     counts = [*map(int, quotas)]

@@ -68,7 +68,7 @@ def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weigh
     """Apply `evaluate_devices` to the state of an algorithm."""
     average, scored = algorithm.extras.get("average"), algorithm.extras.get("scored")
     with strategies.tracing_for("evaluation"):
-        predict = partial(algorithm.predict, state)
+        predict: Callable = partial(algorithm.predict, state)
         if average and len(problem.private_counts) >= _MANY and not strategies.is_tracing_for("differentiation"):
             predict = _predict_equal_models_once(algorithm, state, problem.x_test[:1])
         return evaluate_devices(predict, problem, average and average(state), scored, weights)
@@ -177,7 +177,9 @@ def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block
         return add_up(takes[0], 0, tests)
     if (test.shape[1:], test.dtype) != (reference.shape[1:], reference.dtype):  # such as texts of another length
         return jax.tree.map(jnp.add, add_up(takes[0], 0, tests), add_up(takes[1], first, first + references))
-    return add_up(lambda places: jnp.where(places[0] < first, *(take(places) for take in takes)), 0, first + references)
+    return add_up(
+        lambda places: jnp.where(places[0] < first, takes[0](places), takes[1](places)), 0, first + references
+    )
 
 
 def class_weights(y: Any) -> Any:

@@ -111,7 +111,8 @@ def test_the_settings_of_a_component_have_an_effect(algorithm, chooser, choice, 
 @pytest.mark.parametrize("algorithm", ["dsgd", "distillation", "fedavg", "fedmd"])
 def test_every_attack_and_aggregation_rule_changes_the_program(algorithm):
     choices = [("liars", spec) for spec in _name_entries(ATTACKS)]
-    choices += [("mixing", spec) for spec in _name_entries(MIXERS) if spec != "average"]
+    # `row_average` differs from `average` only in the matrices that it accepts.
+    choices += [("mixing", spec) for spec in _name_entries(MIXERS) if spec not in ("average", "row_average")]
     assert not [spec for name, spec in choices if is_ignored(algorithm, name, spec, devices=8, examples_per_device=16)]
 
 

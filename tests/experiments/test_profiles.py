@@ -37,6 +37,8 @@ def test_operations_are_those_of_the_matrix_products(tmp_path, monkeypatch):
     assert step_of(reference, "--algorithm=augmented_distillation") == (36 * 2 * linear, 20 * linear)
     for name in ("cmfd", "dual_distillation"):
         assert step_of(reference, f"--algorithm={name}") == (16 * 2 * linear, 20 * linear + 20 * 2 * linear)
+    # Outputs and message, the probe, two products in each of 20 iterations, and four step lengths.
+    assert step_of(reference, "--algorithm=student_distillation") == (16 * 2 * linear, (2 + 1 + 40 + 4) * 20 * linear)
     assert step_of(reference, "--algorithm=feddf") == (16 * 2 * linear, 0)  # the server distills
     assert step_of(reference, "--proxy=linear") == (2 * 36 * 2 * linear, 0)
     fedmd = step_of(reference, "--algorithm=fedmd", "--distillation_epochs=3")

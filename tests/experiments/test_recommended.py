@@ -27,6 +27,5 @@ def test_regression_gets_no_loss_for_classes():
     assert recommended("divergence", *flags) == ["kl", "squared_euclidean"]
 
 
-@pytest.mark.parametrize(("models", "variant"), [("linear", "dual"), ("linear:2+mlp_4:2", "augmented")])
-def test_distillation_names_the_variant_for_its_models(models, variant):
-    assert f"--algorithm={variant}_distillation" in suggest_variant(build(Settings(devices=4, models=models)))
+def test_distillation_names_the_recommended_variant():
+    assert "--algorithm=student_distillation" in suggest_variant(build(Settings(devices=4, models="linear")))

@@ -159,3 +159,11 @@ def test_more_than_the_payload_is_refused():
         compressor("top_classes:6").message_bytes((4, 5))
     with pytest.raises(InputError, match="use top_k for parameters"):
         compressor("top_classes:2").message_bytes((100,))
+
+
+def test_rounding_to_two_bits_has_four_levels_and_no_bias():
+    rounding, x = compressor("bits:2"), np.linspace(-1, 2, 11, dtype=np.float32)
+    sent = jax.vmap(rounding.compress, (0, None))(jax.random.split(jax.random.key(0), 4000), x)
+    assert np.unique(sent).tolist() == [-1, 0, 1, 2]
+    np.testing.assert_allclose(sent.mean(0), x, atol=4 * 0.5 / 4000**0.5)
+    assert rounding.message_bytes(x.shape) == 3 + 2 * 4

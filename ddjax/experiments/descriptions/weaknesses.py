@@ -1,6 +1,5 @@
 """Warnings about settings that handicap the chosen algorithm, so that users do not unknowingly run a weak baseline."""
 
-import math
 from collections.abc import Iterator
 
 from ddjax.experiments.construction.experiment import Experiment
@@ -13,11 +12,7 @@ def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
 
 
 def suggest_variant(experiment: Experiment) -> str:
-    """Say which variant suits the models of a run of `distillation` better; empty for other algorithms."""
+    """Name the recommended variant in a run of `distillation`; empty for other algorithms."""
     if experiment.settings.algorithm != "distillation" or experiment.resolved.settings.proxy:
         return ""
-    inputs, outputs = math.prod(experiment.problem.reference.shape[1:]), experiment.facts["outputs"]
-    linear_sizes = {(inputs + bias) * logits for bias in (0, 1) for logits in (1, outputs)}
-    if linear_sizes.issuperset(experiment.population.parameter_counts()):
-        return "for linear models, --algorithm=dual_distillation is usually more accurate"
-    return "for these models, --algorithm=augmented_distillation is usually more accurate"
+    return "--algorithm=student_distillation with --recommended is usually more accurate"

@@ -67,7 +67,7 @@ STYLES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (3, 1, 1, 1, 1, 1)), (0, (8
 MARKERS = "osD^vPX"  # one per colour, for print without colours
 _USUAL_COLORS = {
     **{"augmented_distillation": 0, "distillation": 0, "dsgd": 1, "fedavg": 2, "dual_distillation": 3},
-    **{"choco": 4, "server_distillation": 5, "local": 6},
+    **{"choco": 4, "server_distillation": 5, "local": 6, "student_distillation": 0},
 }
 AXES = {"accuracy": ("accuracy", "linear"), "mse": ("MSE", "log")}  # metric → name and scale
 # Fonts of Linux, macOS and Windows with Chinese, Japanese and Korean characters, which Matplotlib's own font lacks.

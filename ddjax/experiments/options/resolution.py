@@ -122,6 +122,8 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
     for name, default in entry.defaults.items():
         if not getattr(effective, name):
             effective = dataclasses.replace(effective, **{name: default(effective) if callable(default) else default})
+    if "exact_mean" in entry.traits and effective.mixing == "average":
+        effective = dataclasses.replace(effective, mixing="tree")
     if "server_optimizer" in entry.supplied and not effective.server_learning_rate:
         effective = dataclasses.replace(effective, server_learning_rate=default_server_learning_rate(effective))
     if (

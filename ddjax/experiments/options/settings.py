@@ -618,6 +618,14 @@ class Settings:
         yields=True,
         registry=VIEWS,
     )
+    fit_iterations: int = _distillation(
+        20,
+        "Iterations of conjugate gradients with which a student fits the mean message of a round.",
+        kw_only=True,
+        yields=True,
+        minimum=0,
+        positive=True,
+    )
     distillation_epochs: int = _distillation(
         1, "Epochs of distillation on the reference examples of each round.", minimum=0, positive=True
     )

@@ -82,6 +82,7 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
         name: getattr(effective, name)
         for name in (
             "views",
+            *["mixing"] * ("exact_mean" in entry.traits),
             "clock",
             "update_clipping_norm",
             *["server_learning_rate"] * bool(effective.server_optimizer),

@@ -119,7 +119,7 @@ def _trace_function(function: Any, *arguments: Any) -> Any:
     return tuple(results) if isinstance(result, tuple) else results[0]
 
 
-def _list_subclasses(kind: type) -> set[Any]:
+def _list_subclasses(kind: Any) -> set[Any]:
     return {subclass for child in kind.__subclasses__() for subclass in (child, *_list_subclasses(child))}
 
 
@@ -127,7 +127,7 @@ def _redirect_forward(function: Any, forward: Callable, *arguments: Any) -> Any:
     """Stand in for `forward`, and trace the whole function if PyTorch's own `apply` is the caller."""
     if not isinstance(context := arguments[0], torch.autograd.function.BackwardCFunction):
         return forward(*arguments)
-    with torch.set_grad_enabled(bool(context.next_functions)):  # type: ignore[attr-defined]
+    with torch.set_grad_enabled(bool(context.next_functions)):
         return _trace_function(function, *arguments[1:])
 
 
