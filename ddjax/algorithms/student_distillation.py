@@ -2,7 +2,7 @@
 
 import operator
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -162,7 +162,8 @@ def student_distillation(
         check_reference_batch(problem, "student_distillation", reference_batch_size)
         if isinstance(problem.network, Faulty):
             raise InputError(
-                f"in student_distillation, {_SAME_MEAN}; leave out the faults, or use augmented_distillation"
+                f"in student_distillation, {_SAME_MEAN}; with partial participation, churn or lost messages, use "
+                "augmented_distillation"
             )
         check_mixing(mixer, problem.network)
 
@@ -203,16 +204,26 @@ def _calibrate_statistics(learner: Learner, params: PyTree, x: jax.Array, key: j
     return fill_missing(trained, jax.tree.map(move, params, *map(compute_changes, range(3))))
 
 
+def _warn_of_bias(run: Any) -> str:
+    name = run.settings.compressor.partition(":")[0]
+    advice = "student_distillation cannot correct that, because its views are new in each round; use uint8 or bits:4"
+    return f"the compressor {name} shrinks messages, and {advice}" * (name in ("sign", "top_k", "random_k", "qsgd"))
+
+
 ALGORITHMS.add(
     AlgorithmEntry(
         "student_distillation",
         student_distillation,
         settings={name: name for name in ("reference_batch_size", "fit_iterations", "views")},
         uses=(*TRAINING, "mixing", "compressor"),
-        refuses={"audit": "its attacker does not model messages that are projections of updates"},
+        refuses={
+            "audit": "its attacker does not model messages that are projections of updates",
+            "message_delay": _SAME_MEAN,
+        },
         mixes="logits",
-        contents={"value": "{batch} changes of {logits}"},
+        contents={"value": "{batch} {logits}"},
         traits={"exact_mean", "fits"},
+        warnings=(_warn_of_bias,),
         title="Student distillation",
         recommended={
             "local_steps": 4,

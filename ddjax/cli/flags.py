@@ -33,6 +33,7 @@ def _reword_flag_error(message: str) -> str:
         ("invalid literal for int.*", "must be a whole number"),
         ("could not convert string to float.*", "must be a number"),
         (r"\('Non-boolean argument.*", "must be true or false"),
+        ("Unknown command line flag 'label'.*", 'a label belongs in a grid, as in --grid="algorithm=dsgd label=Ours"'),
         (r"Unknown command line flag '(seeds|grid)'.*", rf"--\1 is a flag of {command_invocation('sweep')}"),
     ):
         message = re.sub(pattern, replacement, message)
@@ -69,7 +70,7 @@ def _expand_switches(arguments: Sequence[str], fields: Mapping[str, Field]) -> l
 
 def _overridden_arguments(definitions: flags.FlagValues, arguments: Sequence[str]) -> list[str]:
     """List the command-line arguments whose values a later `--flagfile` overrides."""
-    last = dict(argument.lstrip("-").partition("=")[::2] for argument in arguments if "=" in argument)
+    last = dict(argument.lstrip("-").partition("=")[::2] for argument in arguments if re.match("-.*=", argument))
     return [
         f"--{name}={text}"
         for name, text in last.items()

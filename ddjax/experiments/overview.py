@@ -81,7 +81,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         if graph.note:
             yield (f"  edge file  {graph.note}")
     if "mixing" in experiment.resolved.used:
-        yield (f"  mixing     {settings.mixing}")
+        yield f"  mixing     {experiment.resolved.settings.mixing}"
     if experiment.problem.timing is not None:
         yield f"  clock      {_describe_clock(experiment)}"
     for line in fault_lines(experiment):

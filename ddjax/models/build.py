@@ -177,8 +177,8 @@ def _divide_by_shares(spec: str, devices: int) -> list[tuple[str, int]]:
     for part in spec.split("+"):
         name, _, text = part.partition(":")
         MODELS[name]  # raises for an unknown name
-        if not re.fullmatch(r"\d*\.?\d+%?", text):
-            raise InputError(f"models {spec!r}: {part!r} needs a share of the devices, as in 'linear:75%+mlp:25%'")
+        if not re.fullmatch(r"\d*\.\d+%?|\d+%", text):
+            raise InputError(f"models {spec!r}: {part!r} needs a share like the others, as in 'linear:75%+mlp:25%'")
         names.append(name)
         shares.append(Fraction(text.removesuffix("%")) / (100 if "%" in text else 1))
     if not 99 <= 100 * sum(shares, Fraction()) <= 101:  # three times 33% will do

@@ -106,6 +106,8 @@ def watts_strogatz(n: int, seed: int, k: int, p: float) -> nx.Graph:
 
 def random_regular(n: int, seed: int, d: int) -> nx.Graph:
     """Draw a graph in which each device has `d` neighbours."""
+    if d >= n:
+        raise nx.NetworkXError(f"{d} neighbours need at least {d + 1} devices")
     return nx.random_regular_graph(d, n, seed=seed)
 
 

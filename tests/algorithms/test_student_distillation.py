@@ -131,3 +131,10 @@ def test_all_messages_of_a_round_hold_the_same_random_parameters():
     changed = all_parameters(state) != all_parameters(start)
     assert changed.sum(1).tolist() == [5] * DEVICES
     close(all_parameters(state)[changed], all_parameters(dense)[changed])
+
+
+@pytest.mark.slow
+def test_equal_students_are_the_average_model_and_a_biased_compressor_gets_a_warning():
+    with pytest.warns(UserWarning, match="sign shrinks messages"):
+        run = ddjax.train(algorithm="student_distillation", devices=4, models="linear", rounds=2, compressor="sign")
+    np.testing.assert_equal(run.models.weights("average"), run.models.weights(3))

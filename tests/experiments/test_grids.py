@@ -149,3 +149,8 @@ def test_a_study_takes_grids():
         grid=grid, dataset="quadratic:1:2:1:1", learning_rate=0.5, target_error=1e-6, verbose=False
     )
     assert study.table()["rounds"].to_dict() == {"2 steps": "5", "5 steps": "2"}  # the error is ½ · 4⁻ᵗ after t steps
+
+
+def test_grids_with_their_own_learning_rates_get_rows_instead_of_empty_columns():
+    grid = [{"learning_rate": [0.01, 0.1], "label": "slow"}, {"learning_rate": 0.5, "label": "fast"}]
+    assert ddjax.report(ddjax.sweep(**TINY, algorithm="local", grid=grid)).table().shape == (3, 1)

@@ -1,12 +1,13 @@
 """Grids: parts of a sweep that override its shared settings, as in scikit-learn's `ParameterGrid`."""
 
 import contextlib
+import difflib
 import itertools
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ddjax.errors import InputError, unknown_name_error
+from ddjax.errors import InputError
 from ddjax.experiments.options.fields import ADDED_SETTINGS, stored_name
 
 LABEL = "grid_label"  # the column that holds the label of a run's grid
@@ -59,7 +60,8 @@ def split_grid(text: str) -> list[tuple[str, str | None]]:
     pairs: list[tuple[str, str | None]] = []
     for word in _WORD.findall(_unquote(text.strip())):  # absl leaves the quotes of a flag file in place
         name, equals, value = word.partition("=")
-        if not equals and pairs and pairs[-1][0] == "label":
+        # A flag file removes the quotes of a label, so further words belong to it, unless they look like settings.
+        if not equals and pairs and pairs[-1][0] == "label" and "_" not in word:
             pairs[-1] = "label", f"{pairs[-1][1]} {word}"
         else:
             pairs.append((stored_name(name.removeprefix("--")), _unquote(value) if equals else None))
@@ -71,9 +73,12 @@ def take_label(settings: dict[str, Any], accepted: Collection[str], listed: Coll
     label = "" if "label" in ADDED_SETTINGS else settings.pop("label", None) or ""
     for name in settings:
         if name not in accepted:
-            raise unknown_name_error("setting", name, ["label", *(name for name in listed if name in accepted)])
+            similar = difflib.get_close_matches(str(name), ["label", *accepted], n=1)
+            raise InputError(f"unknown setting {name!r}" + "".join(f"; did you mean {match!r}?" for match in similar))
         if name not in listed or name == "seed":
             raise InputError(f"{name} is the same for the whole sweep; give it outside of the grids")
+    if isinstance(label, list | tuple) or str(label)[:1] in ("'", '"'):
+        raise InputError(f"a label must be one text, whose quotes are closed; got {label!r}")
     return " ".join(str(label).split())
 
 
@@ -144,7 +149,7 @@ def describe_grids(grids: Sequence[Grid], shared: Collection[str]) -> Iterator[s
     """Yield notes on how the grids and the `shared` settings that the user gave have overridden each other."""
     overridden = dict.fromkeys(name for grid in grids for name in grid.overridden)
     if names := [f"--{name}" for name in overridden if name != "algorithm"]:
-        yield f"note: these settings come after the grids, and replace their values: {', '.join(names)}"
+        yield f"note: these settings override the values in the grids, because they come later: {', '.join(names)}"
     if names := [grid.lists["algorithm"][0] for grid in grids if not grid.name]:
         yield f"note: these algorithms have no grid, and run with the shared settings: {', '.join(names)}"
     idle = [name for name in sorted(shared) if name not in overridden and all(name in grid.lists for grid in grids)]

@@ -54,6 +54,11 @@ def is_determined_by(runs: pd.DataFrame, name: str, by: list[str]) -> bool:
     return len(runs.drop_duplicates([*by, name])) == (len(runs.drop_duplicates(by)) if by else 1)
 
 
+def _has_common_values(runs: pd.DataFrame, name: str, by: list[str]) -> bool:
+    """Return whether the groups of runs with equal flags `by` that use the flag `name` all share one of its values."""
+    return bool(set.intersection(*runs[runs[name] != ""].groupby(by)[name].agg(set)))
+
+
 def must_be_stated(runs: pd.DataFrame, name: str) -> bool:
     """Return whether runs differ in privacy, attack or version of an input, which even the algorithm must not imply."""
     if name not in (VERSION, *BINDING):
@@ -127,6 +132,9 @@ def find_curves(sweep: Sweep, x: str = "") -> Curves:
     if not x:
         free = [name for name in numeric if name not in _EXECUTION and not is_determined_by(runs, name, categorical)]
         free = [name for name in free if all(format_value(name, value) == value for value in runs[name].unique())]
+        # If each grid has its own values of a setting, columns by that setting would be mostly empty.
+        grids = [name for name in ("algorithm", LABEL) if name in sweep.names]
+        free = [name for name in free if _has_common_values(runs, name, grids)]
         x = "devices" if "devices" in numeric else next(iter(free), "")
     runs = runs.assign(x=_to_finite_numbers(runs[x]) if x else math.nan)
     if x in switches:

@@ -235,7 +235,11 @@ def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], 
         write_atomically(folder / "exponents.csv", csv_text(exponents := study.exponents(cost)))
         write_atomically(folder / "table.tex", study.latex(cost))
         figures |= {f"{cost}_vs_{x}": study.scaling_figure(x, cost) for x in exponents["against"].unique()}
-        runs = study.runs.drop(columns="note").dropna(axis=1, how="all").to_string(index=False, na_rep="–")
+        runs = (
+            study.runs.drop(columns=["note", "learning_rate"], errors="ignore")
+            .dropna(axis=1, how="all")
+            .to_string(index=False, na_rep="–")
+        )
         quoted = textwrap.indent(f"{summary['command']}\n\n{study}\n\n{runs}", "    ")
         images = "".join(f"\n![{name}]({name}.png)\n" for name in figures)
         write_atomically(folder / "summary.md", f"# Convergence study\n\n{quoted}\n{images}")

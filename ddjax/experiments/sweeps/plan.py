@@ -208,7 +208,7 @@ def plan_runs(
     _check_used(texts.keys() - set(inherited), [run.values for run in runs])
     for grid in grids:
         if grid.label and not any(run.grid.label == grid.label for run in runs):
-            warn(f"{grid.name} has no run of its own, so its label is not used")
+            warn(f"{grid.name} has only runs that are excluded or that other grids have too, so its label is not used")
     if len(applicable) == len(candidates):
         return runs
     varying = [name for name in LISTED if name == "algorithm" or len(texts.get(name, ())) > 1]
@@ -318,9 +318,10 @@ def make_runs(pairs: Iterable[tuple[Settings, Grid]]) -> list[SweepRun]:
 
 def used_values(settings: Settings) -> dict[str, Any]:
     """Map every setting to the value that the run uses, or to `None` if the run does not use the setting."""
-    entry, _, uses = resolve_settings(settings)
+    entry, effective, uses = resolve_settings(settings)
     values = {name: getattr(settings, name) if name in uses else None for name in LISTED}
     values |= {name: entry.fixed[name] for name in ("devices", "rounds") if name in entry.fixed}  # reports need them
+    values |= {"mixing": effective.mixing} if "exact_mean" in entry.traits else {}
     code = ",".join(filter(None, [include_digests(settings.include), object_digests(settings.values())]))
     return values | ({"include": code} if code else {})
 

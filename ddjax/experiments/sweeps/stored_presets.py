@@ -38,8 +38,8 @@ def restore_presets(
         return False
 
     request = _restore_zipped_lists(request, say)
-    current, names = request.presets, request.present.union(*(grid.lists for grid in request.grids))
-    if current is None or not request.reread or not (current or "recommended" in names):
+    current = request.presets
+    if current is None or not request.reread or not (current or "recommended" in request.present):
         return request
     plans = [*filter(None, map(_read_plan, folders))]
     candidates = [plan["presets"] for plan in plans if "presets" in plan]

@@ -242,6 +242,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         else:
             head = (self._folder / "metrics.csv").read_text("utf-8").partition("\n")[0]
         if trained.devices and "_average_model" not in head:
+            if len(self._models) == 1 and all((array == array[0]).all() for array in trained.params.values()):
+                return trained._replace(params={name: array[:1] for name, array in trained.params.items()})
             raise InputError("this run has no average model, because its devices did not average their parameters")
         return trained._replace(
             params={name: array.mean(0, dtype=array.dtype, keepdims=True) for name, array in trained.params.items()}
