@@ -6,13 +6,11 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from common import DOCS, final_by_seed, format_against, format_cells, format_megabytes, run_once, write_table
+from common import final_by_seed, format_against, format_cells, run_once, write_table
 from models import TinyCNN
 
 import ddjax
-from ddjax.experiments.figures.line_figure import Line, Panel, draw_panel
 from ddjax.experiments.formatting.titles import algorithm_title
-from ddjax.experiments.sweeps.statistics import confidence_interval
 
 AUGMENTED = "augmented_distillation"
 RING = {"devices": 16, "rounds": 800, "learning_rate_schedule": "cosine", "eval_every": 10**6}
@@ -59,13 +57,13 @@ RIVALS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
 NOISE = 0.002  # gain in validation accuracy that does not count as one
 
 
-def train_cnns(epochs: int = 50, **settings: Any) -> pd.DataFrame:
-    """Train eight small CNNs on CIFAR-10 at 16×16 pixels, with three seeds."""
+def train_cnns(**settings: Any) -> pd.DataFrame:
+    """Train eight small CNNs on CIFAR-10 at 16×16 pixels for 50 epochs, with three seeds."""
     if not Path("cifar10_16.npz").exists():
         x, y, x_test, y_test = ddjax.load_dataset("cifar10")[:4]
         small = [part.reshape(-1, 16, 2, 16, 2, 3).mean((2, 4)).round().astype(np.uint8) for part in (x, x_test)]
         np.savez("cifar10_16.npz", x_train=small[0], y_train=y, x_test=small[1], y_test=y_test)
-    rounds = epochs * 1000 // 32 // settings.get("local_steps", 1)
+    rounds = 50 * 1000 // 32 // settings.get("local_steps", 1)
     return run_once(**CNNS | settings, rounds=rounds, learning_rate_schedule=f"cosine:{rounds // 10}", seeds=3)
 
 
@@ -87,36 +85,6 @@ def against_local_training() -> None:
         accuracy = final_by_seed(pd.concat([train(**settings, algorithm=name) for name in ("local", AUGMENTED)]))
         rows.append([problem, *(format_against(accuracy, name, "local") for name in ("local", AUGMENTED))])
     write_table("local", ["models and data", "local training", "augmented distillation"], rows)
-
-
-def gap_to_dsgd() -> None:
-    """Vary augmented distillation on small CNNs, and draw it between local training and D-SGD."""
-    variants: dict[str, dict[str, Any]] = {
-        "the defaults": {},
-        "`--views=plain`": {"views": "plain"},
-        "`--topology=complete`": {"topology": "complete"},
-        "`--parameters_every=50`": {"parameters_every": 50},
-    }
-    runs = [train_cnns(**IID, **change, algorithm=AUGMENTED).assign(row=name) for name, change in variants.items()]
-    runs = pd.concat([*runs, train_cnns(**IID, algorithm="dsgd").assign(row="D-SGD instead")])
-    accuracy, traffic = final_by_seed(runs, by="row"), final_by_seed(runs, "MB", "row").mean()
-    rows = [
-        [row, format_against(accuracy, row, "the defaults"), format_megabytes(traffic[row])]
-        for row in runs.row.unique()
-    ]
-    write_table("views", ["augmented distillation with", "accuracy", "MB"], rows)
-    curves = {
-        "local": ("local", "accuracy_mean"),
-        "Ensemble of the local models": ("local", "ensemble_accuracy"),
-        AUGMENTED: (AUGMENTED, "accuracy_mean"),
-        "dsgd": ("dsgd", "accuracy_mean"),
-    }
-    epochs, lines = np.array([25, 50, 100]), []
-    for number, (name, column) in enumerate(curves.values()):
-        scores = [final_by_seed(train_cnns(int(count), **IID, algorithm=name), column)[name] for count in epochs]
-        lines.append(Line(number, epochs, *confidence_interval(np.transpose(scores))))
-    panel = Panel("ceiling", ("length of the run (epochs)", "mean test accuracy"), lines, "", "x", epochs)
-    (DOCS / "ceiling.png").write_bytes(draw_panel(panel, [*curves], width=4.5).files["png"])
 
 
 def _list_neighbors(point: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -156,20 +124,6 @@ def run_tuned(name: str, problem: str) -> pd.DataFrame:
     best = tune(settings, start)
     print(f"selected for {name} on {problem}: {best}", flush=True)
     return run_once(**settings | best, seeds=3)
-
-
-def recommended_against_feddf() -> None:
-    """Compare tuned FedDF with augmented distillation that has the same recommended settings on both problems."""
-    variants = {"`--recommended`": {}, "`--recommended --parameters_every=25`": {"parameters_every": 25}}
-    names, columns = ["FedDF, tuned", *variants], []
-    for problem, common in MIXED.items():
-        untuned = {name: value for name, value in common.items() if name not in ("learning_rate", "topology")}
-        runs = [
-            run_once(**untuned, **more, algorithm=AUGMENTED, recommended=True, seeds=3) for more in variants.values()
-        ]
-        results = pd.concat([run_tuned("feddf", problem), *runs], keys=names, names=["row"]).reset_index("row")
-        columns.append(format_cells(results, names, names[0], "row"))
-    write_table("recommended", ["run", *MIXED], zip(names, *columns, strict=True))
 
 
 def different_architectures() -> None:

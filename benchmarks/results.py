@@ -24,7 +24,7 @@ from common import (
     run_sweep,
     write_table,
 )
-from distillation import against_local_training, different_architectures, gap_to_dsgd, recommended_against_feddf
+from distillation import against_local_training, different_architectures
 from scaling import scaling, scaling_mixed
 from students import own_architectures, students_on_cnns, students_on_speech, students_varied
 from studies import convergence_studies
@@ -72,7 +72,11 @@ def logits_against_dsgd() -> None:
     names, rows = ("dsgd", "dual_distillation", "tree_dsgd"), []
     for flagfile, problem in problems.items():
         rows.append([f"{problem}<br>`{flagfile}`", *format_cells(run_sweep(flagfile), names, "dsgd")])
-    write_table("logits", ["models, data and flag file", "D-SGD", "dual distillation", "1-bit all-reduce"], rows)
+    write_table(
+        "logits",
+        ["models, data and flag file", "D-SGD", "dual distillation", "1-bit all-reduce, 16 steps per message"],
+        rows,
+    )
 
 
 def one_bit_logits() -> None:
@@ -186,9 +190,9 @@ def tutorial() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(against_local_training, gap_to_dsgd, different_architectures, logits_against_dsgd, ablation, convergence),
+        *(against_local_training, different_architectures, logits_against_dsgd, ablation, convergence),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_speech, students_varied),
-        *(scaling, one_bit_logits, recommended_against_feddf),
+        *(scaling, one_bit_logits),
         *(asynchronous_server, asynchronous_stragglers, convergence_studies),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial),
     )

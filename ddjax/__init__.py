@@ -45,6 +45,7 @@ from ddjax.algorithms.kt_pfl import kt_pfl
 from ddjax.algorithms.lg_fedavg import lg_fedavg
 from ddjax.algorithms.local import local
 from ddjax.algorithms.moon import moon
+from ddjax.algorithms.per_architecture import fedavg_per_architecture
 from ddjax.algorithms.pfedme import pfedme
 from ddjax.algorithms.qffl import qffl
 from ddjax.algorithms.quasi_global_momentum import quasi_global_momentum
@@ -153,6 +154,7 @@ __all__ = [
     "fed_distill",
     "fedasync",
     "fedavg",
+    "fedavg_per_architecture",
     "fedbn",
     "fedbuff",
     "fedct",

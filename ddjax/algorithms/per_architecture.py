@@ -20,17 +20,28 @@ from ddjax.types import Algorithm, Problem, PyTree, Traffic
 Fuse = Callable[[Turn, Devices, list[PyTree]], list[PyTree]]
 
 
-def average_per_architecture(
-    population: Population, compressor: Compressor | None = None, fuse: Fuse | None = None
-) -> Algorithm:
+def fedavg_per_architecture(population: Population, *, compressor: Compressor | None = None) -> Algorithm:
     """FedAvg with one model for each architecture; devices of different architectures learn nothing from each other.
 
     Args:
-      population: the devices.
+      population: the devices; their architectures may differ.
       compressor: compression of the changes of the parameters in both directions, with error feedback. All messages of
         a round share one key, so with `random_k`, all devices and the server send the same entries.
-      fuse: `(turn, the received devices, the averaged models) → models`, a further step of the server.
+
+    Raises:
+      InputError: `Algorithm.check` raises this error for a compressor on a network with faults.
+
+    Examples:
+      >>> ddjax.fedavg_per_architecture(population).message_bytes(problem).up
+      {'parameters': 2600}
     """
+    return average_per_architecture(population, compressor)
+
+
+def average_per_architecture(
+    population: Population, compressor: Compressor | None = None, fuse: Fuse | None = None
+) -> Algorithm:
+    """Make `fedavg_per_architecture`; `fuse(turn, received devices, averaged models)` may change the averages."""
     architectures = group_by_architecture(population)
     kinds = ["parameters" + f" of model {n + 1}" * (len(architectures) > 1) for n in range(len(architectures))]
 
@@ -43,13 +54,15 @@ def average_per_architecture(
             for number, stacked in enumerate(devices)
         )
 
-    def transmit(turn: Turn, values: list[PyTree], known: list[PyTree], residuals: list[PyTree]) -> tuple[list, list]:
-        """Return what receivers decode of the stacked `values`, given the `known` ones, and the new residuals."""
+    def transmit(
+        turn: Turn, values: list[PyTree], previous: list[PyTree], residuals: list[PyTree]
+    ) -> tuple[list, list]:
+        """Return what receivers decode of the stacked `values`, given the `previous` ones, and the new residuals."""
         assert compressor
         shared = compressor._replace(compress=lambda _, x: compressor.compress(turn.keys.mix, x))
-        changes = zip(optax.tree.sub(values, known), residuals, strict=True)
+        changes = zip(optax.tree.sub(values, previous), residuals, strict=True)
         pairs = [compress_with_error_feedback(shared, turn.keys.mix, *change) for change in changes]
-        return optax.tree.add(known, [sent for sent, _ in pairs]), [residual for _, residual in pairs]
+        return optax.tree.add(previous, [sent for sent, _ in pairs]), [residual for _, residual in pairs]
 
     def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, PyTree]:
         models = [jax.tree.map(lambda leaf: leaf[0], devices[numbers[0]].params) for numbers, _ in architectures]
@@ -95,7 +108,7 @@ def average_per_architecture(
 ALGORITHMS.add(
     HETEROGENEOUS(
         "fedavg_per_architecture",
-        average_per_architecture,
+        fedavg_per_architecture,
         settings={"compressor": "compressor"},
         traits={"server_first"},
         refuses={},

@@ -73,7 +73,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
     summary = (
         "Run a grid of configurations; flags take comma-separated lists, and every combination is run:\n\n"
-        f"  {command_invocation('sweep')} --algorithm=local,dsgd,distillation --devices=8,16 --seeds=3"
+        f"  {command_invocation('sweep')} --algorithm=local,dsgd,distillation --devices=8,16 --seeds=3\n\n"
+        'Give each algorithm its own settings with --grid="algorithm=fedavg local_steps=4"; see --help=grid.'
     )
     hint = "finished runs are kept, and the same command continues the sweep"
     began = time.monotonic() - (process_age() if argv is None else 0)
