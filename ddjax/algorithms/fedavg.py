@@ -1,6 +1,5 @@
 """Federated averaging: a server averages the parameters of the devices (clients) that it samples."""
 
-import dataclasses
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -185,7 +184,7 @@ def build_fedavg(
     group = single_group(population, name)
     if not isinstance(variant, Variant):
         raise InputError(f"build_fedavg takes a Variant, as in Variant(aggregate=function), got {variant!r}")
-    supplied = population.server_options if isinstance(population, ServedPopulation) else ServerOptions()
+    supplied = population.server_options or ServerOptions()
     clipping = supplied.clipping
     if isinstance(variant.aggregate, ClippedAverage):
         clipping, variant = variant.aggregate, variant._replace(aggregate=None)
@@ -213,13 +212,6 @@ class ServerOptions(NamedTuple):
     compressor: Compressor | None = None
     server_optimizer: optax.GradientTransformation | None = None
     clipping: ClippedAverage | None = None
-
-
-@dataclasses.dataclass(frozen=True)
-class ServedPopulation(Population):
-    """Devices together with their server's options, for a user's function that has no parameters for these."""
-
-    server_options: ServerOptions = dataclasses.field(default=ServerOptions(), kw_only=True)
 
 
 def find_server_options(algorithm: Algorithm) -> ServerOptions:

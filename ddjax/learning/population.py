@@ -16,7 +16,7 @@ from ddjax.backend.eager import abstract_key, call_on_values_first
 from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
 from ddjax.backend.strategies import is_tracing_for
-from ddjax.deprecated.calls import renamed_parameters
+from ddjax.deprecated.calls import renamed_parameters, with_legacy_fields
 from ddjax.errors import InputError, check_number
 from ddjax.learning.dp_sgd import make_poisson_sampler
 from ddjax.learning.draws import make_minibatch_sampler, take_steps
@@ -115,6 +115,7 @@ class _DeviceInputs(NamedTuple):
     carried: PyTree
 
 
+@with_legacy_fields(_server="server_options")
 @dataclasses.dataclass(frozen=True)
 class Population:
     """All devices (clients, or nodes), grouped by architecture; each group is stacked along a leading device axis.
@@ -130,6 +131,8 @@ class Population:
         with more examples therefore take more steps.
       heard: function that applies Byzantine attacks and robust aggregation to the messages that a server receives (see
         `mixing.server.make_server_receiver`). By default, the messages stay unchanged.
+      server_options: the participation, compression, server optimizer and clipping of a run, which `build_fedavg`
+        applies. A run sets them for an algorithm that is registered with `FEDERATED`; treat the value as opaque.
 
     Examples:
       >>> population = ddjax.Population([ddjax.Group(learner, 8)], batch_size=16, local_epochs=2)
@@ -145,6 +148,7 @@ class Population:
     local_steps: int = 1
     local_epochs: int = 0
     heard: Callable[..., PyTree] = lambda key, round, x, reached, senders=None: x
+    server_options: Any = dataclasses.field(default=None, kw_only=True, repr=False)
     # Whether a run of revision 0 is resumed, which keeps the computations that were corrected since.
     _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     # Shapes that tracing has found. Populations that differ only in hyperparameters may share them.

@@ -47,6 +47,8 @@ def test_algorithms_that_learn_from_a_reference_set_keep_it(tmp_path, capsys):
     assert keeping == {
         *learning.split(),
         "feddf",
+        "compressed_feddf",
+        "student_distillation",
         "cmfd",
         "dual_distillation",
         "augmented_distillation",

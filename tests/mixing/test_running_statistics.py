@@ -14,7 +14,7 @@ from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.models import MODELS, ModelEntry, by_name
 from ddjax.stacked import mark_statistics
 
-LOSSY = ["float16", "uint8", "sign", "top_k:0.1", "random_k:0.1", "qsgd:2"]
+LOSSY = ["float16", "uint8", "sign", "top_k:0.1", "random_k:0.1", "qsgd:2", "bits:2"]
 SMALL = {"dataset": "synthetic_classification:3:5", "devices": 4, "examples_per_device": 20, "models": "normalized"}
 
 
@@ -42,6 +42,7 @@ REFUSING = {"exact_diffusion", "gradient_tracking"}
 REFUSING |= {"ffa_lora", "fedsa_lora"}  # these refuse a model without adapters
 CASES = [{"algorithm": e.name} for e in ALGORITHMS.entries() if compresses_parameters(e) and e.name not in REFUSING]
 CASES += [
+    {"algorithm": "fedavg_per_architecture"},
     {"algorithm": "gradient_tracking", "mixing": "choco"},
     {"algorithm": "dsgd", "mixing": "server"},
     {"algorithm": "fedavg", "participation": 0.5},

@@ -13,7 +13,7 @@ import optax
 
 from ddjax import schedules
 from ddjax.algorithms import ALGORITHMS
-from ddjax.algorithms.fedavg import ServedPopulation, ServerOptions, find_server_options
+from ddjax.algorithms.fedavg import ServerOptions, find_server_options
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.mistakes import locate_function
@@ -319,8 +319,7 @@ def build_population(
         )
     heard = senders.heard(entry.sends == "soft_decisions", rule)
     members = tuple(group(*spec) for spec in groups)
-    kind = functools.partial(ServedPopulation, server_options=server) if server and entry.supplied else Population
-    population = kind(members, *phase, heard, _legacy=not find_revision(settings))
+    population = Population(members, *phase, heard, server_options=server, _legacy=not find_revision(settings))
     object.__setattr__(population, "_traced", compute_once(architectures, dict))
     return population
 
