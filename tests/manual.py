@@ -93,12 +93,13 @@ def shrink(command, arguments):
         return [argument for argument in arguments if not argument.startswith("--x=")]
     if command not in SMALL or "--resume" in arguments:
         return arguments
-    flags = dict(argument[2:].partition("=")[::2] for argument in arguments)
+    grids = [argument for argument in arguments if argument.startswith("--grid=")]  # first, so that SMALL overrides
+    flags = dict(argument[2:].partition("=")[::2] for argument in arguments if argument not in grids)
     if command != "train":
         flags = {name: value.rpartition(",")[2] for name, value in flags.items()}
     if int(flags.get("devices", 0)) > MOST_DEVICES:
         flags["devices"] = 20
-    return [f"--{name}={value}".removesuffix("=") for name, value in (flags | SMALL[command]).items()]
+    return grids + [f"--{name}={value}".removesuffix("=") for name, value in (flags | SMALL[command]).items()]
 
 
 def shrink_keywords(keywords, sweeping):

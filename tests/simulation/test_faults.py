@@ -77,6 +77,7 @@ REFUSED = {
     "corlsr": "predictions of all devices",
     "exact_diffusion": "can grow without bound",
     "relaysgd": "needs every sum",
+    "student_distillation": "the same exact mean",
     **dict.fromkeys(("fedbuff", "fedasync", "ad_psgd", "async_distillation"), "does not work with faults"),
 }
 
