@@ -1,4 +1,4 @@
-"""Experiments on devices of different speeds: with a server, and with distillation on a graph."""
+"""Experiments on devices of different speeds that train with a server."""
 
 from pathlib import Path
 from typing import Any
@@ -8,7 +8,6 @@ import pandas as pd
 from common import format_megabytes, run_once, write_table
 
 import ddjax
-from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.sweeps.statistics import confidence_interval
 
 TARGET, BUDGET = 0.8, 60.0  # accuracy, and simulated seconds
@@ -78,22 +77,3 @@ def asynchronous_server() -> None:
         rows.append([title, format_interval(first.seconds_phones, 1), format_megabytes(first.MB.mean()), *scores])
     head = ["algorithm", "seconds to 80 %", "MB to 80 %", "accuracy on all classes", "on the classes of slow devices"]
     write_table("asynchronous", head, rows)
-
-
-def asynchronous_stragglers() -> None:
-    """Measure the simulated time to 88 % on the digits, if 4 of 32 devices compute and send ten times as slowly."""
-    write_phones("stragglers.csv", np.where(np.arange(32) % 8, 1, 0.1))
-    common = {"devices": 32, "local_steps": 4, "clock": "stragglers.csv", "eval_every": 10, "rounds": 1500, "seeds": 3}
-    recommended = ALGORITHMS["async_distillation"].recommended
-    same_loss = {name: value for name, value in recommended.items() if name != "consensus_step_size"}
-    variants = {
-        "synchronous, defaults": {"algorithm": "distillation"},
-        "synchronous, with the recommended loss and `b`": {"algorithm": "distillation", **same_loss, "rounds": 750},
-        "asynchronous, `--recommended`": {"algorithm": "async_distillation", "recommended": True},
-    }
-    rows = []
-    for name, settings in variants.items():
-        first = run_once(**common | settings).query("accuracy_mean >= 0.88").groupby("seed").first().reindex(range(3))
-        seconds = ", ".join(f"{value:.0f}" for value in first.seconds_stragglers).replace("nan", "not reached")
-        rows.append([name, seconds, format_megabytes(first.MB.mean())])
-    write_table("stragglers", ["distillation", "seconds to 88 %, for each seed", "MB to 88 %"], rows)

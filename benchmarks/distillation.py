@@ -1,4 +1,4 @@
-"""Experiments on distillation: against local training, against D-SGD, and against its rivals."""
+"""The comparison of distillation with its rivals on different architectures, and the recipe of the small CNNs."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from common import final_by_seed, format_against, format_cells, run_once, write_table
+from common import format_cells, run_once, write_table
 from models import TinyCNN
 
 import ddjax
@@ -16,7 +16,6 @@ AUGMENTED = "augmented_distillation"
 RING = {"devices": 16, "rounds": 800, "learning_rate_schedule": "cosine", "eval_every": 10**6}
 IID, SKEWED = {"partition": "iid"}, {"dirichlet_alpha": 0.1, "logit_adjustment": 1.0}
 FASHION = RING | {"dataset": "fashion_mnist", "examples_per_device": 200, "validation_examples": 2000}
-SPEECH = RING | {"dataset": "free_spoken_digits.npz", "examples_per_device": 100, "reference_size": 600}
 CNNS = {
     **{"dataset": "cifar10_16.npz", "models": TinyCNN, "devices": 8, "examples_per_device": 1000},
     **{"reference_size": 600, "validation_examples": 2000, "batch_size": 32, "augment": "crop:2+flip"},
@@ -65,26 +64,6 @@ def train_cnns(**settings: Any) -> pd.DataFrame:
         np.savez("cifar10_16.npz", x_train=small[0], y_train=y, x_test=small[1], y_test=y_test)
     rounds = 50 * 1000 // 32 // settings.get("local_steps", 1)
     return run_once(**CNNS | settings, rounds=rounds, learning_rate_schedule=f"cosine:{rounds // 10}", seeds=3)
-
-
-def against_local_training() -> None:
-    """Compare augmented distillation, with its defaults, with local training at the same learning rate."""
-    problems = {
-        "linear, Fashion-MNIST, IID": FASHION | IID | {"models": "linear", "learning_rate": 0.02},
-        "MLPs, Fashion-MNIST, IID": FASHION | IID | {"models": "mlp"},
-        "MLPs, Fashion-MNIST, α = 0.1": FASHION | SKEWED | {"models": "mlp"},
-        "CNNs, CIFAR-10, IID": IID,
-        "CNNs, CIFAR-10, α = 0.1": SKEWED,
-        "linear, MLPs and CNNs, Fashion-MNIST, α = 0.3": MIXED["Fashion-MNIST"],
-        "linear and MLPs, CLINC150, α = 0.1": MIXED["CLINC150"],
-        "MLPs, spoken digits, α = 0.1": SPEECH | SKEWED | {"models": "mlp_32"},
-    }
-    rows = []
-    for problem, settings in problems.items():
-        train = (lambda **given: run_once(**given, seeds=3)) if "dataset" in settings else train_cnns
-        accuracy = final_by_seed(pd.concat([train(**settings, algorithm=name) for name in ("local", AUGMENTED)]))
-        rows.append([problem, *(format_against(accuracy, name, "local") for name in ("local", AUGMENTED))])
-    write_table("local", ["models and data", "local training", "augmented distillation"], rows)
 
 
 def _list_neighbors(point: dict[str, Any]) -> Iterator[dict[str, Any]]:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
-from asynchrony import asynchronous_server, asynchronous_stragglers
+from asynchrony import asynchronous_server
 from common import (
     DOCS,
     RUNS,
@@ -24,8 +24,8 @@ from common import (
     run_sweep,
     write_table,
 )
-from distillation import against_local_training, different_architectures
-from scaling import scaling, scaling_mixed
+from distillation import different_architectures
+from scaling import scaling_mixed
 from students import own_architectures, students_on_cnns, students_on_speech, students_varied
 from studies import convergence_studies
 
@@ -190,10 +190,9 @@ def tutorial() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(against_local_training, different_architectures, logits_against_dsgd, ablation, convergence),
+        *(different_architectures, logits_against_dsgd, one_bit_logits, ablation, convergence),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_speech, students_varied),
-        *(scaling, one_bit_logits),
-        *(asynchronous_server, asynchronous_stragglers, convergence_studies),
+        *(asynchronous_server, convergence_studies),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial),
     )
 }

@@ -5,7 +5,6 @@ from common import (
     DOCS,
     final_by_seed,
     format_against,
-    format_cells,
     format_megabytes,
     name_rows,
     run_sweep,
@@ -15,15 +14,6 @@ from common import (
 from ddjax.experiments.figures.figure_style import COLORS, Axes, Figure, default_style
 from ddjax.experiments.sweeps.statistics import confidence_interval
 
-LINEAR = {
-    "dual_distillation": "Dual distillation, 1 bit after 4 steps",
-    "augmented_distillation": "Augmented distillation",
-    "distillation": "Distillation",
-    "local": "Local training",
-    "dsgd": "D-SGD",
-    "tree_dsgd": "1-bit all-reduce, 4 steps per message",
-    "fedavg": "FedAvg, 4 steps per message",
-}
 # The colour and the marker of each curve.
 LOOKS = {
     "Student distillation": (COLORS[0], "o"),
@@ -50,12 +40,6 @@ def draw_accuracy(axis: Axes, results: pd.DataFrame, column: str) -> None:
     axis.grid(alpha=0.3)
     if column == "devices":
         axis.set_xticks(results.devices.unique())
-
-
-def scaling() -> None:
-    """Tabulate the accuracy of 1,024 linear models."""
-    cells = format_cells(run_sweep("scaling").query("devices == 1024"), LINEAR, "dsgd")
-    write_table("scaling", ["algorithm", "1,024 linear models"], zip(LINEAR.values(), cells, strict=True))
 
 
 def scaling_mixed() -> None:
