@@ -80,6 +80,7 @@ from ddjax.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from ddjax.api.functions import report, sweep, train
+    from ddjax.api.methods import method
     from ddjax.api.run_function import make_run_function
     from ddjax.api.studies import convergence
     from ddjax.experiments.runner import Callback, RunState
@@ -94,6 +95,7 @@ else:
         "RunState": "ddjax.experiments.runner",
         "load_run": "ddjax.experiments.trained.run",
         "make_run_function": "ddjax.api.run_function",
+        "method": "ddjax.api.methods",
         "report": "ddjax.api.functions",
         "sweep": "ddjax.api.functions",
         "train": "ddjax.api.functions",
@@ -185,6 +187,7 @@ __all__ = [
     "local",
     "make_problem",
     "make_run_function",
+    "method",
     "mixing",
     "models",
     "moon",

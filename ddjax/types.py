@@ -180,6 +180,10 @@ class Learner(NamedTuple):
       returns_probabilities: `() → bool`, whether the model ends with a softmax or a sigmoid; false until the model has
         been called. For such a model, `outputs` converts the probabilities back into logits.
       training_decisions: `(params, x [B, …], key) → [B, K]`, the soft decisions in training mode.
+      example_losses: `(params, x [B, …], y [B, …]) → [B]`, the private loss of each example in evaluation mode.
+      complete: `(key, params, gradient) → gradient`, which adds to a result of `follow` on private examples the
+        penalties and the noise that the function `gradient` includes.
+      starts: `() →` stacked parameters from which the devices start in place of those of `init`; usually `None`.
     """
 
     init: Callable[[jax.Array], Device]
@@ -203,6 +207,9 @@ class Learner(NamedTuple):
     training_outputs: Any = None
     returns_probabilities: Callable[[], bool] = lambda: False
     training_decisions: Any = None
+    example_losses: Any = None
+    complete: Callable[[jax.Array, PyTree, PyTree], PyTree] = lambda key, params, gradient: gradient
+    starts: Any = None
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.

@@ -51,6 +51,7 @@ from ddjax.algorithms import (
     student_distillation,
 )
 from ddjax.algorithms.fedavg import build_fedavg
+from ddjax.algorithms.methods import baselines  # noqa: F401 (registers its algorithms)
 from ddjax.algorithms.registry import ALGORITHMS, CONSENSUS, DETECTORS, AlgorithmEntry
 from ddjax.algorithms.variants import Clients, Parameters, Update, Uploads, Variant, Weights
 

@@ -148,6 +148,7 @@ def _train_mutually(
             gradient, _ = learner.follow(
                 _mutual_learning_loss, model.params, inputs, targets, None if weight is None else share, key
             )
+            gradient = learner.complete(key, model.params, gradient)
             return learner.update(model._replace(optimizer=set_schedule_count(model.optimizer, first_step)), gradient)
 
         keys = jax.random.split(key)

@@ -62,6 +62,7 @@ ALGORITHMS.add(
         "dfedavgm",
         dfedavgm,
         settings={"momentum": "momentum"},
+        traits={"penalizes"},
         title="DFedAvgM",
         recommended={"local_epochs": 1},
         warnings=(warn_of_one_step("dsgd"),),

@@ -102,4 +102,8 @@ def gradient_tracking(population: Population, mixer: Mixer) -> Algorithm:
 
 
 _CONTENTS = {"value": "parameters and gradient estimate"}
-ALGORITHMS.add(AVERAGING("gradient_tracking", gradient_tracking, contents=_CONTENTS, title="Gradient tracking"))
+ALGORITHMS.add(
+    AVERAGING(
+        "gradient_tracking", gradient_tracking, contents=_CONTENTS, traits={"penalizes"}, title="Gradient tracking"
+    )
+)

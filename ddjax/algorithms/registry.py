@@ -30,6 +30,7 @@ TRAINING = (
     "sam_radius",
     "learning_rate_warmup",
     "gradient_noise",
+    "nonconvex_penalty",
 )
 SENDING = (*TRAINING, *FAULTS)
 MIXING = ("mixing", "compressor", "liars")
@@ -60,6 +61,8 @@ TRAITS = {
     "digests": "After the exchange, devices make one pass over the round's reference examples, apart from their steps.",
     "fits": "After the exchange, devices fit the message by `fit_iterations` iterations of conjugate gradients.",
     "exact_mean": "The algorithm needs the mean of all devices, so the default mixer `average` stands for `tree`.",
+    "method": "The algorithm is a function of flat arrays; see `ddjax.method`.",
+    "penalizes": "The algorithm transforms gradients, so `weight_decay` is a part of them, not of the optimizer.",
     "head": "The last layer of a model has a role of its own, so a run prints the parameters of this layer.",
     "personal": "Each device keeps a personalized model, which is not meant for other devices. If the algorithm offers "
     "`parameters`, they are those of a complete global model, in the field `common` of the state.",

@@ -14,7 +14,7 @@ Switches = TypeVar("Switches")
 
 class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=False):
     flagfile: Text
-    algorithm: Texts
+    algorithm: Any
     rounds: Integers
     seed: Integers
     include: Text | Sequence[Text]
@@ -65,6 +65,8 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     compressor: Texts
     parameter_compressor: Texts
     choco_step_size: Numbers
+    coin_probability: Numbers
+    memory_step_size: Numbers
     momentum: Numbers
     message_fraction: Numbers
     schedule_by_age: Switches
@@ -120,6 +122,8 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     learning_rate_schedule: Texts
     learning_rate_warmup: Integers
     gradient_noise: Numbers
+    l1_penalty: Numbers
+    nonconvex_penalty: Numbers
     sam_radius: Numbers
     weight_decay: Numbers
     augment: Texts | Sequence[str]

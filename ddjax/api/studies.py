@@ -2,6 +2,7 @@
 
 import contextlib
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,11 @@ from ddjax.api.translation import errors_in_keywords, read_keywords
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
+from ddjax.experiments.options.keywords import include_named_files
 from ddjax.experiments.options.presets import read_with_presets
 from ddjax.experiments.reports.study import Study, write_study
 from ddjax.experiments.studies.device_loss import DeviceLoss, convert_device_loss
+from ddjax.experiments.studies.rules import read_rule, takes_rule
 from ddjax.experiments.studies.running import execute_study, prepare_study
 from ddjax.experiments.studies.settings import StudySettings, study_fields
 
@@ -24,6 +27,10 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     and without `learning_rate`, each run searches the step size with which its error stays below the target from the
     earliest round. By default, 16 devices with linear models use full-batch gradients. Files are written only if you
     set `output_dir`; repeating the call then continues the study.
+
+    The learning rate and an algorithm's other real-valued settings also take a range such as `"0.01:1"`, which is tuned
+    together with the step size, or a formula of `L`, `mu`, `L_global`, `mu_global`, `gap` and `N`. A formula is a text
+    such as `"sqrt(mu/L)"`, or a function whose parameters have these names.
 
     Args:
       loss: your own loss for each device, which replaces `dataset`, `models` and `devices`.
@@ -51,10 +58,23 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
     with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary, waits:
         path = Path(folder or temporary).expanduser()
-        keywords, reporter = settings | implied | {"output_dir": path}, _Reporter(verbose, "ddjax.convergence")
+        include_named_files(settings)  # they may add settings
+        keywords, reporter = (
+            _read_rules(settings) | implied | {"output_dir": path},
+            _Reporter(verbose, "ddjax.convergence"),
+        )
         request = read_with_presets(lambda: read_keywords(keywords, sweeping=True, fields=study_fields), {})
         request = prepare_study(request, path, reporter)
         curves, summary, _ = execute_study(request, path, reporter)
         if folder:
             write_study(path, curves, summary, request.take(StudySettings))
         return Study(curves, request.take(StudySettings))
+
+
+def _read_rules(value: Any, name: str = "grid") -> Any:
+    """Convert the formulas and ranges among keywords, also within their lists and grids."""
+    if name == "grid" and isinstance(value, Mapping):
+        return {key: _read_rules(item, key) for key, item in value.items()}
+    if (name == "grid" or takes_rule(name)) and type(value) in (list, tuple):
+        return [_read_rules(item, name) for item in value]
+    return read_rule(name, value) if takes_rule(name) else value

@@ -22,6 +22,7 @@ from ddjax.experiments.options.fields import (
 from ddjax.experiments.options.grids import Grid, blaming
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.studies.rules import Rule
 from ddjax.experiments.studies.settings import StudySettings
 from ddjax.experiments.sweeps.plan import LISTED, SweepSettings, sweep_fields
 from ddjax.registry import as_spec, bound_objects
@@ -31,7 +32,7 @@ _FIELDS = ChainMap(
 )
 # Keywords of other tools, for the hint of an error.
 _USUAL_ELSEWHERE = {"lr": "learning_rate", "epochs": "local_epochs", "clients": "devices", "num_clients": "devices"}
-_USUAL_ELSEWHERE |= {"server_lr": "server_learning_rate"}
+_USUAL_ELSEWHERE |= {"server_lr": "server_learning_rate", "step_size": "learning_rate"}
 # A whole command within a message, which keeps its flags; or a flag, whose value ends before punctuation.
 _FLAG = re.compile(
     r"\b(?:ddjax [a-z]+|tfds build \S+|dask worker(?: \S+)?|srun)(?: --\S+)+"
@@ -92,7 +93,11 @@ def read_keywords(
     values, inherited = convert_keywords(keywords, {name: _FIELDS[name] for name in accepted}, listed)
     grids = () if "grid" in ADDED_SETTINGS else tuple(map(_check_grid, values.pop("grid", ())))
     for name, value in values.items():
-        values[name] = [as_spec(_cast(name, item)) for item in value] if name in listed else _cast(name, value)
+        values[name] = (
+            [item if isinstance(item, Rule) else as_spec(_cast(name, item)) for item in value]
+            if name in listed
+            else _cast(name, value)
+        )
     axes = [part[name] for part in (values, *(grid.lists for grid in grids)) for name in part if name in listed]
     if values.get("scheduler") and any(bound_objects(*axis) for axis in axes):
         raise InputError("workers of a scheduler cannot receive Python objects; use files and include instead")

@@ -63,7 +63,9 @@ def run_study(command_line: CommandLine) -> int:
             tolerate_figure_errors(message_prefix("convergence"), "the figures", f"all numbers are in {folder}"),
         ):
             write_study(folder, curves, summary, settings)
-    lines = [repr(Study(curves, settings))] if settings.target_error else map(page.describe_curve, summary["curves"])
+    lines = [*map(page.describe_curve, summary["curves"]), ""] * (not settings.target_error) + [
+        repr(Study(curves, settings))
+    ]
     print("", *lines, "", f"written to {folder}; summary.md has the tables and the figures", sep="\n")
     if diverged := "; ".join(curve.label for curve in curves if running.has_diverged(curve)):
         console.warn(f"these curves diverged; try a smaller step size: {diverged}")

@@ -103,7 +103,7 @@ def _title_keywords(title: str) -> set[str]:
 
 def _format_default(field: Field) -> str:
     default = str(field.default).lower() if isinstance(field.default, bool) else field.default
-    return f" (default {default})" if field.default not in ("", ()) else ""
+    return f" (default {default})" if field.default not in ("", (), None, "None") else ""
 
 
 def _by_section(fields: Iterable[Field]) -> str:

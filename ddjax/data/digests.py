@@ -8,6 +8,7 @@ import numpy as np
 
 from ddjax.data.dataset import Dataset
 from ddjax.data.rows import iterate_blocks
+from ddjax.data.sparse import MATRIX
 
 
 def digest_dataset(dataset: Dataset, reference: Dataset | None = None) -> str:
@@ -27,7 +28,9 @@ def digest_dataset(dataset: Dataset, reference: Dataset | None = None) -> str:
       >>> ddjax.data.digest_dataset(dataset) == ddjax.data.digest_dataset(dataset._replace(y_train=1 - dataset.y_train))
       False
     """
-    extras = (dataset.owner, None if reference is None else reference.x_train)
+    extras = [dataset.owner, None if reference is None else reference.x_train]
+    if (matrix := dataset.source.get(MATRIX)) is not None:
+        extras += [matrix.indptr, matrix.indices, matrix.data]
     return digest_arrays([*dataset[:4], *(array for array in extras if array is not None)])
 
 

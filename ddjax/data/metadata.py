@@ -11,6 +11,7 @@ from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
 from ddjax.data.rows import locate_rows
+from ddjax.data.sparse import MATRIX
 from ddjax.phrases import format_count
 from ddjax.types import Problem
 
@@ -294,7 +295,7 @@ def collect_notes(
         `None`.
     """
     yield from dataset.notes
-    if scaling:
+    if scaling and MATRIX not in dataset.source:
         yield from reference_notes(scaling, len(problem.reference))
         yield from scale_notes(dataset.x_train[rows.training[:999]], dataset.x_test[rows.test[:999]])
     if unlabeled is not None:

@@ -39,6 +39,8 @@ class ReadOptions(NamedTuple):
         owner keeps at least one training example, and with `indices:FILE`, the draw avoids the examples that the file
         lists.
       needs_test_set: whether a test set is read or drawn; if not, the training examples take its place.
+      sparse_above: size of the dense inputs, in bytes, from which sparse inputs become row numbers (see `sparse.py`); 0
+        makes them dense at any size.
     """
 
     seed: int = 0
@@ -60,6 +62,7 @@ class ReadOptions(NamedTuple):
     new: bool = False
     partition: str = ""
     needs_test_set: bool = True
+    sparse_above: int = 0
 
 
 def _recognize_nothing(path: Path) -> bool:

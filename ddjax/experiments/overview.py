@@ -150,6 +150,8 @@ def _describe_training(experiment: Experiment) -> str:
         text += f", gradient noise {noise:g}"
     if decay := settings.weight_decay or default_weight_decay(settings.optimizer):
         text += f", weight decay {decay:g}"
+    for name, words in ("l1_penalty", "L1 penalty"), ("nonconvex_penalty", "nonconvex penalty"):
+        text += f", {words} {weight:g}" if (weight := settings.builtin(name)) else ""
     if settings.augment:
         text += f", augmentation {settings.augment} (a black pixel is {black_pixel(experiment.facts):.3g})"
     return text

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
 
 from ddjax.backend.eager import abstract_key, call_on_values_first
 from ddjax.backend.mistakes import locate_function
@@ -29,6 +30,8 @@ from ddjax.types import Activations, Device, Learner, Problem, PyTree
 
 # `(key, gradient, params, correction) → gradient` of ONE device.
 Correct = Callable[[jax.Array, PyTree, PyTree, PyTree], PyTree]
+# Marks in the traced program, from which a study counts the gradients of a custom step.
+FIRST_GRADIENT, FURTHER_GRADIENT = "first gradient", "further gradient"
 
 
 class LossTerm(NamedTuple):
@@ -193,6 +196,8 @@ class Population:
         """
 
         def start(learner: Learner, key: jax.Array, carry: tuple, device: jax.Array):
+            if learner.starts:
+                return carry, learner.restart(jax.tree.map(operator.itemgetter(device), learner.starts()))
             return carry, learner.init(key if common else jax.random.fold_in(key, device))
 
         return tuple(
@@ -334,8 +339,10 @@ class Population:
                     corrected = _check_result(correct, "a gradient", corrected, gradient)
                 corrected = fill_missing(learner.trained(corrected), gradient)
                 if step:
+                    checkpoint_name(info.loss, FIRST_GRADIENT)
 
                     def gradient_at(params: PyTree) -> PyTree:
+                        checkpoint_name(info.loss, FURTHER_GRADIENT)
                         return learner.gradient(step_key, params, batch, *public, **extra)[0]
 
                     def update(

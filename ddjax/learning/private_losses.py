@@ -23,6 +23,7 @@ def compute_private_losses(group: Group, params: PyTree, problem: Problem, ids: 
     learner = group.learner
     if learner.protected:
         raise InputError("the privacy guarantee epsilon does not cover the losses that this algorithm computes")
+    losses = learner.example_losses or (lambda params, x, y: learner.task.loss(learner.outputs(params, x), y))
 
     def evaluate(data: tuple, carry: tuple, params: PyTree, indices: jax.Array, count: jax.Array) -> tuple:
         x, y = data
@@ -32,7 +33,7 @@ def compute_private_losses(group: Group, params: PyTree, problem: Problem, ids: 
         def add_block(block: jax.Array, total: jax.Array) -> jax.Array:
             places = block * size + jnp.arange(size)
             rows = indices[jnp.minimum(places, count - 1)]
-            return total + learner.task.loss(learner.outputs(params, x[rows]), y[rows]).sum(where=places < count)
+            return total + losses(params, x[rows], y[rows]).sum(where=places < count)
 
         return carry, jax.lax.fori_loop(0, -(-count // size), add_block, jnp.zeros(())) / count
 

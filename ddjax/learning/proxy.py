@@ -78,6 +78,7 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
         objective=lambda params, *data: learner.objective(params.model, *data) + proxy.objective(params.proxy, *data),
         outputs=lambda params, x: learner.outputs(params.model, x),
         features=lambda params, x: learner.features(params.model, x),
+        example_losses=None,
         proxy=proxy,
         trained=lambda params: Pair(learner.trained(params.model), proxy.trained(params.proxy)),
     )

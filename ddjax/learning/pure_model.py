@@ -43,7 +43,8 @@ class PureModel:
       has_statistics: whether the module has running statistics.
       is_random: whether the module draws random numbers in training.
       frozen: hash of the module's frozen parameters, which are not part of `params`; empty if there are none.
-      returns_loss: whether the module's output is the loss of each example.
+      loss: the module's replacement for `Task.loss`; usually `None`.
+      starts: the module's value of `Learner.starts`; usually `None`.
       normalization: names of the module's normalization layers.
       is_causal: whether the module is a language model that predicts the next token at every position (see
         `models.registry.ModelEntry.causal`).
@@ -62,7 +63,7 @@ class PureModel:
         # Tracing takes time, and the models of ddjax return logits.
         self._inspected = classifies and any(_is_foreign(layer) for _, layer in nnx.iter_modules(module))
         self.is_causal = hasattr(module, "at_each_token")
-        self.returns_loss = getattr(module, "returns_loss", False) is True
+        self.loss, self.starts = getattr(module, "_ddjax_loss", None), getattr(module, "_ddjax_starts", None)
         self.normalization = find_normalization_layers(module)
         self.frozen = ""
         for _, layer in nnx.iter_modules(module):

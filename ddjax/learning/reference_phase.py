@@ -206,7 +206,7 @@ def train_on_union(
             inputs = jnp.where(expand_like(is_private, reference_inputs), private, reference_inputs)
             return inputs, jnp.where(is_private[:, None], jax.nn.one_hot(y[rows], target.shape[-1]), target[public])
 
-        step = _make_descent_step(learner, first_step, minibatch, examples, soft_cross_entropy)
+        step = _make_descent_step(learner, first_step, minibatch, examples, soft_cross_entropy, private=True)
         number = population.steps_per_round(total)
         device, loss = take_steps(step, device, number, steps)
         return device, (loss, jnp.int32(number))
@@ -258,7 +258,7 @@ def train_with_pseudo_labels(
             classes = jax.eval_shape(learner.outputs, device.params, inputs).shape[-1]
             return inputs, jax.nn.one_hot(jnp.concatenate([y[private_rows], labels[public_rows]]), classes)
 
-        step = _make_descent_step(learner, first_step, minibatch, examples, soft_cross_entropy)
+        step = _make_descent_step(learner, first_step, minibatch, examples, soft_cross_entropy, private=True)
         number = population.steps_per_round(count)
         device, loss = take_steps(step, device, number, steps)
         return device, (loss, jnp.int32(number))
@@ -275,6 +275,7 @@ def _make_descent_step(
     minibatch: Callable[[jax.Array], Minibatch],
     examples: Callable[[jax.Array], tuple[jax.Array, jax.Array]],
     compare: Compare,
+    private: bool = False,
 ) -> Callable[[Device, jax.Array], tuple[Device, jax.Array]]:
     """Make the function that takes an optimizer step on ONE device, and also returns the loss before the step."""
 
@@ -282,6 +283,7 @@ def _make_descent_step(
         key, rows, weight = minibatch(number)
         share = None if weight is None else weight / weight.sum()
         gradient, loss = learner.follow(compare, device.params, *examples(rows), share, key)
+        gradient = learner.complete(key, device.params, gradient) if private else gradient
         # Schedules count rounds, so all steps of a round have the same learning rate.
         return learner.update(
             device._replace(optimizer=set_schedule_count(device.optimizer, first_step)), gradient

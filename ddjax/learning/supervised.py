@@ -107,7 +107,7 @@ def supervised_learner(
         if protected:
             raise InputError(_DP_MODEL_ERROR)
         micro_batch = 0
-    outputs, example_loss = pure.outputs, (lambda out, y: out[:, 0]) if pure.returns_loss else task.loss
+    outputs, example_loss = pure.outputs, pure.loss or task.loss
     divergence = divergence or task.divergence("squared_euclidean")
 
     restart, update = optimizer_steps(optimizer, pure.trained)
@@ -239,6 +239,8 @@ def supervised_learner(
         normalization=pure.normalization,
         training_outputs=lambda params, x, key: pure.trained_outputs(params, x, key)[0],
         training_decisions=lambda params, x, key: task.decision(pure.trained_outputs(params, x, key)[0], temperature),
+        example_losses=lambda params, x, y: example_loss(outputs(params, x), y),
+        starts=pure.starts,
         features=lambda params, x: call_with_features(lambda params, x: (outputs(params, x), ()), params, x)[1],
     )
 

@@ -37,6 +37,20 @@ class Compressor(NamedTuple):
     message_bytes: Callable[[tuple[int, ...]], int]
 
 
+class _Unbiased(Compressor):
+    variance: Callable[[int], float]
+
+
+def declare_unbiased(compressor: Compressor, variance: Callable[[int], float]) -> Compressor:
+    """Mark a compressor `C` as unbiased, as `diana` and `marina` require.
+
+    `variance(P)` is the `ω` for which `E‖C(x) − x‖² ≤ ω ‖x‖²` holds for all messages of `P` numbers.
+    """
+    marked = _Unbiased(*compressor)
+    marked.variance = variance
+    return marked
+
+
 def number_bytes() -> int:
     """Return the size in bytes of an uncompressed number."""
     return working_dtype().itemsize
@@ -78,7 +92,8 @@ def round_to_bits(bits: int) -> Compressor:
         step = jnp.maximum((x.max() - low) / top, jnp.finfo(x.dtype).tiny)
         return low + jnp.minimum(jnp.floor((x - low) / step + jax.random.uniform(key, x.shape, x.dtype)), top) * step
 
-    return Compressor(compress, lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes())
+    rounding = Compressor(compress, lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes())
+    return declare_unbiased(rounding, lambda size: size / 2 / (2**bits - 1) ** 2)
 
 
 def top_classes(k: int) -> Compressor:
@@ -219,6 +234,21 @@ def qsgd(levels: int) -> Compressor:
     return Compressor(compress, message_bytes)
 
 
+def unbiased_random_k(part: float) -> Compressor:
+    """Rand-k: `random_k`, multiplied by `P / k`, which is unbiased with the variance `ω = P / k − 1`."""
+    return _undo_shrinking(random_k(part), lambda size: size / _count_kept(part, (size,)) - 1)
+
+
+def unbiased_qsgd(levels: int) -> Compressor:
+    """QSGD as published: `qsgd` without the division by `τ`, which is unbiased with `ω = min(P / s², √P / s)`."""
+    return _undo_shrinking(qsgd(levels), lambda size: min(size / levels**2, math.sqrt(size) / levels))
+
+
+def _undo_shrinking(contraction: Compressor, variance: Callable[[int], float]) -> Compressor:
+    scaled = contraction._replace(compress=lambda key, x: (1 + variance(x.size)) * contraction.compress(key, x))
+    return declare_unbiased(scaled, variance)
+
+
 def sign() -> Compressor:
     """1-bit quantization: keep the signs, and scale them by the mean magnitude (Karimireddy et al., ICML 2019).
 
@@ -268,7 +298,7 @@ def _parse_count_or_fraction(text: str) -> float:
     return value
 
 
-COMPRESSORS.add(Entry("identity", identity))
+COMPRESSORS.add(Entry("identity", functools.wraps(identity)(lambda: declare_unbiased(identity(), lambda size: 0.0))))
 COMPRESSORS.add(Entry("float16", _pass_derivatives(float16)))
 COMPRESSORS.add(Entry("uint8", _pass_derivatives(uint8)))
 COMPRESSORS.add(Entry("bits", round_to_bits, (Argument("BITS", integer_in_range(1, 16)),)))
@@ -277,3 +307,5 @@ COMPRESSORS.add(Entry("top_classes", top_classes, (Argument("K", integer_in_rang
 COMPRESSORS.add(Entry("top_k", top_k, (Argument("K", _parse_count_or_fraction),)))
 COMPRESSORS.add(Entry("random_k", random_k, (Argument("K", _parse_count_or_fraction),)))
 COMPRESSORS.add(Entry("qsgd", qsgd, (Argument("LEVELS", integer_in_range(1)),)))
+COMPRESSORS.add(Entry("unbiased_random_k", unbiased_random_k, COMPRESSORS["random_k"].arguments))
+COMPRESSORS.add(Entry("unbiased_qsgd", unbiased_qsgd, COMPRESSORS["qsgd"].arguments))

@@ -11,6 +11,9 @@ from ddjax.models.layers import flatten_inputs
 from ddjax.models.ngrams import on_ngrams
 from ddjax.models.registry import MODELS, Activation, ModelEntry
 
+# The built-in linear models, and the task that each name stands for.
+LINEAR_MODELS = {"linear": "", "least_squares": "regression", "logistic": "classification"}
+
 
 class Linear(nnx.Module):
     """Linear map of the flattened input: logistic regression for classification, otherwise linear regression."""

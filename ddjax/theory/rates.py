@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import scipy.sparse
-from scipy import integrate
+from scipy import integrate, special
 
 from ddjax.errors import InputError
 
@@ -15,14 +15,27 @@ class Slope(NamedTuple):
 
     Attributes:
       value: least-squares slope, averaged over seeds.
-      low: lower end of the 95 % percentile-bootstrap interval over seeds. The interval is too narrow if there are few
-        seeds, and NaN if there are fewer than three.
+      low: lower end of the 95 % t-interval over seeds; NaN for a single seed.
       high: upper end of the interval.
     """
 
     value: float
     low: float
     high: float
+
+
+def confidence_interval(values: np.ndarray) -> tuple[Any, Any]:
+    """Return the mean of `[seeds, …]` values and the half-width of its 95 % t-interval (NaN below two seeds).
+
+    Examples:
+      >>> [round(float(number), 1) for number in rates.confidence_interval(np.array([1.0, 3.0]))]
+      [2.0, 12.7]
+    """
+    count = len(values)
+    if count < 2:
+        return (values[0] if count else np.nan), np.full(values.shape[1:], np.nan)[()]
+    spread = values.std(axis=0, ddof=1) / np.sqrt(count)
+    return values.mean(axis=0), special.stdtrit(count - 1, 0.975) * spread
 
 
 def fit_slope(x: np.ndarray, values: np.ndarray, window: tuple[float, float], scale: str = "log-log") -> Slope:
@@ -52,14 +65,8 @@ def fit_slope(x: np.ndarray, values: np.ndarray, window: tuple[float, float], sc
             raise InputError(f"a slope needs two points between {window[0]} and {window[1]}, got {usable.sum()}")
         along = np.log(x[usable]) if scale == "log-log" else x[usable].astype(float)
         slopes.append(np.polyfit(along, np.log(seed[usable]), 1)[0])
-    low = high = np.nan
-    if len(slopes) > 2:
-        from scipy import stats  # slow to import
-
-        low, high = stats.bootstrap(
-            (slopes,), np.mean, method="percentile", rng=np.random.default_rng(0)
-        ).confidence_interval
-    return Slope(float(np.mean(slopes)), float(low), float(high))
+    mean, half = confidence_interval(np.array(slopes))
+    return Slope(float(mean), float(mean - half), float(mean + half))
 
 
 def running_average(rounds: np.ndarray, values: np.ndarray, weights: np.ndarray) -> np.ndarray:

@@ -245,6 +245,11 @@ def _root_mean_square(x: np.ndarray) -> np.ndarray:
     return np.sqrt(np.atleast_1d(total) / (len(x) if x.ndim == 2 else math.prod(x.shape)))
 
 
+def is_sparse_badly_scaled(matrix: Any) -> bool:
+    """Return whether `input_scaling` would standardize a SciPy matrix `[M, P]` by default."""
+    return matrix.dtype.kind != "f" or _is_badly_scaled(np.sqrt(matrix.power(2).mean(0)).reshape(1, -1))
+
+
 def _is_badly_scaled(x: np.ndarray) -> bool:
     """Return whether numbers are far from unit scale."""
     size = _root_mean_square(x)

@@ -9,15 +9,13 @@ import numpy as np
 from ddjax.data.assembly import assemble_dataset
 from ddjax.data.dataset import Dataset
 from ddjax.data.examples import Examples, Splits
-from ddjax.data.limits import check_memory
 from ddjax.data.readers.formats import is_libsvm
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
+from ddjax.data.sparse import SparseRows, resolve_sparse
 from ddjax.errors import InputError
 from ddjax.phrases import format_count
 from ddjax.text_files import COMPRESSED_SUFFIXES, as_utf8, read_content
 from ddjax.types import working_dtype
-
-_LARGEST = 2**34  # largest size of the dense array, in bytes; sparse data can have any number of columns
 
 
 def read_libsvm(path: str, seed: int, task: str = "") -> Dataset:
@@ -73,17 +71,12 @@ def _open_libsvm(options: ReadOptions, path: str) -> Splits:
         return Splits(path, {"train": partial(Examples, path, xs[0], ys[0], kind="fixed")})
     first = int(all(len(x.indices) and x.indices.min() for x in xs))  # the number of the first column
     xs = [x[:, first:] for x in xs]
-    columns, rows = xs[0].shape[1], sum(len(y) for y in ys)
-    if (size := columns * rows * working_dtype().itemsize) > _LARGEST:
-        raise InputError(
-            f"{path} has {columns:,} columns in {rows:,} rows, which need {size / 1e9:.0f} GB as a dense array; "
-            "use fewer columns"
-        )
-    check_memory(path, size)
-    readers = {
-        split: partial(Examples, name, x.toarray(), y, kind="fixed", source={"first_column": first})
-        for split, name, x, y in zip(("train", "test"), names, xs, ys, strict=False)
-    }
+    parts = [
+        Examples(name, SparseRows(x), y, kind="fixed", source={"first_column": first})
+        for name, x, y in zip(names, xs, ys, strict=True)
+    ]
+    parts = resolve_sparse(parts, options.sparse_above)
+    readers = {split: partial(Examples, *part) for split, part in zip(("train", "test"), parts, strict=False)}
     new = len(np.setdiff1d(xs[-1].indices, xs[0].indices))
     return Splits(path, readers, (f"only {names[-1]} has values in {format_count(new, 'column')}",) if new else ())
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple, cast
 
 import numpy as np
+import scipy.sparse
 
 from ddjax.data.assembly import assemble_dataset
 from ddjax.data.dataset import Dataset
@@ -20,6 +21,7 @@ from ddjax.data.preprocessing.padding import may_be_tokens, pad_to_longest
 from ddjax.data.readers.containers import DATASET_KINDS, Piece, flatten_container, is_instance, is_per_device, kind_of
 from ddjax.data.readers.items import find_batch_size, is_loader, read_items, tensor_to_numpy, to_numpy
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
+from ddjax.data.sparse import SparseRows, resolve_sparse
 from ddjax.data.tabular.array_columns import read_array
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
 from ddjax.errors import InputError
@@ -70,6 +72,7 @@ def wrap_dataset(
     parts = [piece.data for piece in objects.pieces if piece.split in objects.split_names[:2]]  # a run reads only these
     if isinstance(parts[0], Examples):
         arrays = (array for part in parts for array in (part.x, part.y) if array is not None)
+        arrays = (part for x in arrays for part in (x.list_contents() if isinstance(x, SparseRows) else [x]))
         digest = digest_arrays(array.astype(str) if array.dtype.kind in "OT" else array for array in arrays)
         uses = DATASETS["npz"].uses
     elif kind_of(data) == "dataframe":
@@ -157,7 +160,7 @@ class _Objects(NamedTuple):
 
     def read(self, options: ReadOptions) -> Splits:
         """Return the splits, as `DatasetEntry.read` does."""
-        return self.splits(options.ignore_columns)
+        return self.splits(options.ignore_columns, options.sparse_above)
 
     def build(self, options: ReadOptions) -> Dataset:
         """Make the dataset, as `DatasetEntry.build` does."""
@@ -181,9 +184,13 @@ class _Objects(NamedTuple):
             else ""
         )
 
-    def splits(self, ignore_columns: str) -> Splits:
+    def splits(self, ignore_columns: str, sparse_above: int = 0) -> Splits:
         """Return the training data and the other splits as `Splits`, which has a reader function for each split."""
         arrays = isinstance(self.pieces[0].data, Examples)
+        if arrays and any(isinstance(piece.data.x, SparseRows) for piece in self.pieces):
+            parts = resolve_sparse([piece.data for piece in self.pieces], sparse_above)
+            pieces = [piece._replace(data=part) for piece, part in zip(self.pieces, parts, strict=True)]
+            return self._replace(pieces=pieces).splits(ignore_columns)
         join: Any = self._join_arrays if arrays else partial(self._join_tables, ignore_columns)
         places = {client: number for number, client in enumerate(self.clients)}
         tests = [piece for piece in self.pieces if piece.split in self.split_names[1:2] and piece.client is not None]
@@ -338,7 +345,8 @@ def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool, rea
             raise InputError(f"only some of the DataFrames have the columns {join_names(sorted(map(repr, different)))}")
         inputs = inputs[columns]
     as_table = as_table and kind_of(inputs) == "dataframe"
-    x, y = inputs if as_table else np.atleast_1d(to_numpy(inputs, True)), np.atleast_1d(to_numpy(targets, True))
+    is_sparse, y = scipy.sparse.issparse(inputs) and inputs.ndim == 2, np.atleast_1d(to_numpy(targets, True))
+    x = inputs if as_table else SparseRows(inputs) if is_sparse else np.atleast_1d(to_numpy(inputs, True))
     if len(x) != len(y):
         raise InputError(f"x and y must have the same number of examples, got {len(x)} and {len(y)}")
     if not as_table:

@@ -21,6 +21,7 @@ from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.construction.padding import pad_indices
 from ddjax.experiments.construction.profiles import load_profiles
 from ddjax.experiments.construction.recommended import apply_recommended
+from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.fields import ADDED_SETTINGS, builtin_fields
@@ -205,6 +206,7 @@ def _build_experiment(
     capacity.check_memory_before_loading(resolved, topology, groups)
     entering("data")
     problem, facts = inputs.prepare_inputs(settings, topology, mesh.size)
+    groups = attach_sparse_models(groups, facts)
     host.release_freed_memory()
     facts.update(cast(data.Metadata, pretrained.record_models(settings)))
     for name, model in facts.get("pretrained", {}).items():

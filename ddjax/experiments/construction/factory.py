@@ -25,7 +25,7 @@ from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.experiments.construction.pretrained import adapter_spec, is_legacy
 from ddjax.experiments.options.fields import ADDED_SETTINGS, Role, setting_fields
 from ddjax.experiments.options.resolution import ResolvedSettings, entry_parameters, is_timed
-from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.options.settings import ObjectiveSettings, Settings
 from ddjax.experiments.options.stored import find_revision, has_legacy_inputs
 from ddjax.learning import (
     CLASSIFICATION,
@@ -47,9 +47,11 @@ from ddjax.learning.optimizers import (
     OPTIMIZERS,
     build_optimizer,
     build_server_optimizer,
+    default_weight_decay,
     has_own_learning_rate,
     infer_learning_rate,
 )
+from ddjax.learning.penalties import with_penalty
 from ddjax.learning.weights import find_unmatched_weights
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.checks import largest_step_size
@@ -66,7 +68,9 @@ from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
 
 Hyperparameters = Mapping[str, Any]
 _STEP = 0.05  # the default learning rate
-OPTIONAL = ("weight_decay", "sam_radius", "gradient_noise")  # hyperparameters whose operations are left out at 0
+# Hyperparameters whose operations are left out at 0.
+OPTIONAL = ("weight_decay", "sam_radius", "gradient_noise", "nonconvex_penalty")
+L2_PENALTY = "L2 penalty"  # key of the weight decay among the hyperparameters if it is a part of the loss
 
 
 class NotAVariantError(InputError):
@@ -87,6 +91,13 @@ def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
 
     names = [name for name in names if name not in OPTIONAL or getattr(settings, name)]
     values: dict[str, Any] = filled(names, _mixer_defaults(entry.mixes, settings))
+    penalizes = isinstance(settings, ObjectiveSettings) or ("penalizes" in entry.traits and find_revision(settings) > 1)
+    if (
+        settings.weight_decay
+        and penalizes
+        and not ("optimizer" in resolved.used and default_weight_decay(settings.optimizer))
+    ):
+        values[L2_PENALTY] = values.pop("weight_decay")
     if _exchanges_parameters(resolved):
         defaults = _mixer_defaults("parameters", for_parameters(settings))
         values[entry.parameter_mixer] = filled(defaults.keys() & names, defaults)
@@ -251,8 +262,8 @@ def build_population(
     entry, settings, _ = resolved
     task = infer_task(problem.y)
     # One device that holds all data sees as many examples per round as all devices together.
-    batch_size = settings.batch_size * (settings.devices if "pooled" in entry.traits else 1)
-    phase = batch_size, settings.local_steps, settings.local_epochs
+    pooled = settings.devices if "pooled" in entry.traits else 1
+    phase = pooled * settings.batch_size, settings.local_steps, settings.local_epochs
     steps = Population((), *phase).steps_per_round(problem.private_indices.shape[1])
     if settings.rounds * steps >= 2**31:
         raise InputError(
@@ -289,10 +300,14 @@ def build_population(
         )
         if is_legacy():
             built = built._replace(normalization=None)
+        nonconvex = None if "nonconvex_penalty" in ADDED_SETTINGS else values.get("nonconvex_penalty")
+        if L2_PENALTY in values or nonconvex is not None:
+            built = with_penalty(built, values.get(L2_PENALTY), nonconvex)
         if "sam_radius" in values:
             built = with_sharpness_awareness(built, values["sam_radius"])
         if "gradient_noise" in values.keys() - ADDED_SETTINGS.keys():
-            built = with_gradient_noise(built, values["gradient_noise"])
+            legacy = find_revision(settings) < 2
+            built = with_gradient_noise(built, values["gradient_noise"] / (1 if legacy else pooled), legacy)
         if settings.augment:
             built = with_augmentation(built, settings.augment, black)
         if name not in values.get("weights", ()):
@@ -371,6 +386,8 @@ def build_algorithm(
         arguments[entry.parameter_mixer] = senders.through(second)
     first = build_mixer(entry.mixes, settings, values)
     decisions = entry.mixes == "soft_decisions" and infer_task(problem.y) is CLASSIFICATION
+    if first and "compressed" in first.traits and devices.groups[0].learner.starts:
+        raise InputError("with device_starts, messages can be compressed only by --mixing=choco or by a method")
     mixers = [senders.through(first, decisions)] if first else []
     choice = ALGORITHMS.parse(settings.algorithm)
     _check_arguments(choice.entry.build, devices, *mixers, *choice.arguments, **arguments)

@@ -21,15 +21,18 @@ from ddjax.data.preprocessing.tokens import apply_tokenizers
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
 from ddjax.data.sharing import digest_shared_path, load_shared_dataset
+from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError
 from ddjax.experiments.construction.profiles import profile_files
+from ddjax.experiments.construction.sparse import choose_sparse_threshold, needs_dense_inputs
 from ddjax.experiments.options.fields import setting_fields
 from ddjax.experiments.options.resolution import needs_reference, required_datasets, resolve_settings
-from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.options.settings import ObjectiveSettings, Settings
 from ddjax.experiments.options.stored import began_with_whole_owners, find_revision, has_legacy_inputs
 from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import MODELS, parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
+from ddjax.models.linear import LINEAR_MODELS
 from ddjax.models.modules import check_embeddings, inspect_model
 from ddjax.models.parameters import load_weights
 from ddjax.networks import TOPOLOGIES, Topology, as_network
@@ -207,9 +210,32 @@ def load_device_dataset(settings: Settings) -> data.Dataset:
     attributes["needs_test_set"] = settings.evaluate_on != "training"
     if has_legacy_inputs(settings) or not settings.partition:
         attributes["partition"] = "iid"  # which asks nothing of a drawn test set
-    dataset = load_shared_dataset(settings.dataset, data.ReadOptions(**attributes))
+    if isinstance(settings, ObjectiveSettings) and "task" in data.find_dataset(settings.dataset).names:
+        attributes["task"] = settings.task or _find_named_task(settings)
+    options = data.ReadOptions(**attributes)
+    dataset = load_shared_dataset(settings.dataset, options._replace(sparse_above=choose_sparse_threshold(settings)))
+    if needs_dense_inputs(settings, dataset):
+        dataset = load_shared_dataset(settings.dataset, options)
     key = _adapt_dataset, Identity(dataset), _identify_models(settings)
     return compute_once(key, lambda: _adapt_dataset(settings, dataset))
+
+
+def _find_named_task(settings: Settings) -> str:
+    """Return the task that the name of a model stands for, such as regression for `least_squares`; else empty."""
+    return max(
+        LINEAR_MODELS[name] if name in LINEAR_MODELS and MODELS.is_builtin(name) else ""
+        for name in _model_names(settings)
+    )
+
+
+def _compare_with_named_task(settings: Settings, task: str) -> list[str]:
+    """Return a note if the data give a model another loss than its name says; in a study, raise `InputError`."""
+    if (named := _find_named_task(settings)) in ("", task):
+        return []
+    text = f"--models={settings.models} stands for {named}, but the task of {settings.dataset} is {task}"
+    if isinstance(settings, ObjectiveSettings):
+        raise InputError(f"{text}; use --models={'least_squares' if task == 'regression' else 'logistic'}")
+    return [f"{text}, so the model is trained with the loss of {task}"]
 
 
 def _identify_models(settings: Settings) -> tuple:
@@ -272,6 +298,8 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
         choices["standardize"], notes = "pixels", list[str]()
     else:
         choices["standardize"], notes = _scale_for_trained_weights(settings, dataset)
+    if MATRIX in dataset.source:  # the inputs are row numbers
+        choices["standardize"] = "none"
     choices |= {
         "reference_source": settings.reference_dataset
         if "reference_dataset" in resolve_settings(settings).used
@@ -291,6 +319,7 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
         if needs_reference(resolve_settings(settings).entry, settings):
             raise
         problem, metadata = _divide_dataset(dataset, topology, choices | {"reference_source": "none"})
+    notes += _compare_with_named_task(settings, metadata["task"])
     metadata["notes"], metadata["legacy_inputs"] = metadata["notes"] + notes, not choices["keep_clients"]
     metadata["digest"], metadata["files"] = digest_inputs(dataset, reference, topology), file_digests(settings)
     if reference is not None and reference.columns and not reference.tokens:

@@ -6,6 +6,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ddjax.algorithms.methods.operations import COMPRESSED
 from ddjax.algorithms.variants import UNCOMPRESSED_KINDS
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import for_parameters
@@ -118,6 +119,8 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
     else:
         quantity, text = "", contents.get(kind, kind)
         compressed = compressed and "compressor" in entry.taken and kind not in UNCOMPRESSED_KINDS
+        if "method" in entry.traits:
+            text, compressed = kind.removeprefix(COMPRESSED), kind.startswith(COMPRESSED)
     compressor = settings.compressor or mixing.usual.get(quantity, {}).get("compressor", "")
     return text + (f", compressed by {compressor}" if compressed and compressor not in ("", "identity") else "")
 

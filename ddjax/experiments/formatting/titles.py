@@ -1,6 +1,7 @@
 """Display names of algorithms, datasets and experimental conditions, as they are written in papers."""
 
 from pathlib import PurePath
+from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
 
@@ -57,3 +58,9 @@ def value_title(name: str, value: str, flag: str = "") -> str:
         return value
     value = format_value(name, value)
     return f"{_SYMBOLS.get(name, (flag or name).replace('_', ' '))} = {value.removesuffix('.0') or 'none'}"
+
+
+def label_names_algorithm(runs: Any) -> Any:
+    """Return whether each run's grid has a label that can replace the algorithm, because no other algorithm has it."""
+    labels = runs["grid_label"].fillna("")
+    return (labels != "") & (runs["algorithm"].groupby(labels).transform("nunique") == 1)

@@ -82,6 +82,21 @@ def add_setting(
     ADDED_SETTINGS[name], _defining_modules[name] = field, module
 
 
+def add_method_parameter(name: str, default: object) -> None:
+    """Define the setting for a parameter of `ddjax.method`; its default is `None`, because each method has its own."""
+    _check_name(name)
+    kind = next(
+        (kind for kind in (bool, int, float, str) if isinstance(0.0 if default is None else default, kind)), None
+    )
+    if kind is None:
+        raise InputError(f"the default of {name!r} must be a float, an int, a bool or a str, got {default!r}")
+    if kind is int and name in ADDED_SETTINGS and ADDED_SETTINGS[name].kind is float:
+        return  # which another method may need
+    role, lowest = (Role.HYPERPARAMETER, -math.inf) if kind is float else (Role.PROGRAM, None)
+    ADDED_SETTINGS[name] = Field(name, kind, None, "Parameter of your method.", ADDED_SECTION, role, minimum=lowest)
+    _defining_modules[name] = __name__
+
+
 def _check_name(name: str) -> None:
     """Raise `InputError` if a name is not valid for a flag, or if ddjax already uses it."""
     if not (isinstance(name, str) and re.fullmatch("[a-z][a-z0-9_]*", name)):

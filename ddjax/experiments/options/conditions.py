@@ -24,6 +24,7 @@ ABSENT = {
     "link_rates": "no sporadic links",
     "message_loss": "no message loss",
     "message_delay": "no message delay",
+    "l1_penalty": "no L1 penalty",
     "deadline": "no deadline",
     "over_selection": "no over-selection",
 }

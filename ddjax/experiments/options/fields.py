@@ -118,6 +118,8 @@ class Field:
 
     def check(self, value: Any) -> None:
         """Raise `InputError` if the value has the wrong type or is out of bounds."""
+        if value is None is self.default:  # each method has its own default
+            return
         kinds = {int: numbers.Integral, float: numbers.Real, tuple: (tuple, list)}
         accepted: Any = kinds.get(self.kind, self.kind)
         if not isinstance(value, accepted) or (isinstance(value, bool) and self.kind is not bool):

@@ -10,6 +10,7 @@ from typing import Any
 import optax
 from flax import nnx
 
+from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.data import DATASETS
 from ddjax.data.readers.memory import wrap_dataset
 from ddjax.errors import InputError
@@ -21,7 +22,7 @@ from ddjax.experiments.options.code_digests import (
     fingerprint_contents,
 )
 from ddjax.experiments.options.extensions import INCLUDING, is_included, pin_files
-from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.fields import ADDED_SETTINGS, setting_fields
 from ddjax.learning import OPTIMIZERS
 from ddjax.learning.optimizers import CompleteOptimizer
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor, MixerEntry
@@ -50,7 +51,14 @@ def bind_components(settings: Any) -> Any:
             registry = DATASETS if name in ("reference_dataset", "extra_test") else field.registry
             if registry and isinstance(spec := getattr(settings, name), str):
                 changes[name] = bind_registered(spec, registry)
-    return dataclasses.replace(settings, **changes)
+    return dataclasses.replace(settings, **changes, **_fill_method_parameters(settings))
+
+
+def _fill_method_parameters(settings: Any) -> dict[str, Any]:
+    """Return the defaults of those parameters of a user's method that are not set."""
+    name = settings.algorithm.partition(":")[0]
+    defaults = ALGORITHMS[name].defaults if ADDED_SETTINGS and name in ALGORITHMS else {}
+    return {name: value for name, value in defaults.items() if getattr(settings, name, 0) is None}
 
 
 def bind_registered(spec: str, registry: Registry) -> str:
@@ -131,6 +139,7 @@ class ObjectNames:
         kind = setting.removeprefix("parameter_")
         kind = "models" if kind == "proxy" else "schedule" if kind.endswith("_schedule") else kind
         namers: dict[str, Callable[[Any], str]] = {
+            "algorithm": self._name_algorithm,
             "dataset": self._name_dataset,
             "reference_dataset": functools.partial(self._name_dataset, private=False, reference=True),
             "extra_test": functools.partial(self._name_dataset, private=False),
@@ -195,6 +204,11 @@ class ObjectNames:
     def _imply(self, setting: str, value: Any) -> None:
         if self.implied.setdefault(setting, value) != value:
             raise InputError(f"the data and graphs imply both {setting}={self.implied[setting]} and {setting}={value}")
+
+    def _name_algorithm(self, entry: Any) -> str:
+        if not isinstance(entry, AlgorithmEntry):
+            raise InputError(f"algorithm takes a name, or a function with the decorator @ddjax.method; got {entry!r}")
+        return self._add(ALGORITHMS, dataclasses.replace(entry, name=self._free_name(entry.name)), entry)
 
     def _name_dataset(self, data: Any, private: bool = True, reference: bool = False) -> str:
         with torch_state():

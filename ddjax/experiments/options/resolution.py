@@ -120,7 +120,8 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
     entry = ALGORITHMS.parse(settings.algorithm).entry
     effective = dataclasses.replace(settings, **entry.fixed)
     for name, default in entry.defaults.items():
-        if not getattr(effective, name):
+        is_parameter = name in ADDED_SETTINGS and ADDED_SETTINGS[name].default is None  # of a method; it may be 0
+        if not (is_parameter or getattr(effective, name)):
             effective = dataclasses.replace(effective, **{name: default(effective) if callable(default) else default})
     if "exact_mean" in entry.traits and effective.mixing == "average":
         effective = dataclasses.replace(effective, mixing="tree")
@@ -301,6 +302,9 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
     for name, reason in resolved.entry.refuses.items():
         if getattr(settings, name):
             yield f"--{name} does not work with {settings.algorithm}, because {reason}"
+    for name in resolved.entry.taken:
+        if getattr(settings, name) is None:
+            yield f"the parameter {name} of {settings.algorithm} has no default; give --{name}"
     yield from _find_server_conflicts(resolved)
     if resolved.entry.sends and "mixing" in idle and settings.mixing != "average":
         rules = ", ".join(entry.usage for entry in MIXERS.entries() if entry.rule)
@@ -384,7 +388,9 @@ def check_settings(settings: Settings) -> ResolvedSettings:
                 raise InputError(f"{settings.algorithm} fixes --{name}={fixed[name]}; leave out --{name}")
             of_data = choices.startswith("--dataset=")
             without = f"--dataset={settings.dataset}" if of_data else _choice_ignoring(name, resolved)
-            if without == settings.algorithm and resolved.entry is not ALGORITHMS.own.get(resolved.entry.name):
+            if without == settings.algorithm and "method" in resolved.entry.traits:
+                choices = textwrap.shorten(choices, 80, placeholder=" …")
+            elif without == settings.algorithm and resolved.entry is not ALGORITHMS.own.get(resolved.entry.name):
                 choices = (
                     f"{textwrap.shorten(choices, 80, placeholder=' …')}; to use it, add it to `settings` in your entry"
                 )

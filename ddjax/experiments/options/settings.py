@@ -38,6 +38,7 @@ _weight = partial(_mixing, role=Role.HYPERPARAMETER, minimum=0)
 _distillation = partial(setting, section="Distillation", role=Role.PROGRAM)
 _strength = partial(_distillation, role=Role.HYPERPARAMETER, minimum=0)
 _training = partial(setting, section="Local training", role=Role.PROGRAM)
+_penalty = partial(_training, role=Role.HYPERPARAMETER, kw_only=True, yields=True, minimum=0)
 _privacy = partial(setting, section="Privacy", role=Role.DATA, kw_only=True)
 _timed = partial(setting, section="Asynchrony and deadlines", role=Role.PROGRAM, kw_only=True, yields=True)
 _output = partial(setting, section="Output", role=Role.OUTPUT)
@@ -52,7 +53,7 @@ def _accept_keywords_of_train(cls: Any) -> Any:
     def is_plain(name: str, value: Any) -> bool:
         if (field := ADDED_SETTINGS.get(name) or builtin.get(name)) is None:
             return name == "added"
-        return isinstance(value, field.kind) or (type(value) is int and field.kind is float)
+        return value is field.default or isinstance(value, field.kind) or (type(value) is int and field.kind is float)
 
     @wraps(construct)
     def __init__(self: Any, *args: Any, **keywords: Any) -> None:
@@ -69,6 +70,7 @@ def _accept_keywords_of_train(cls: Any) -> Any:
         for name in builtin.keys() & ADDED_SETTINGS.keys():  # see `Field.yields`
             keywords.setdefault(name, added.get(name, ADDED_SETTINGS[name].default))
             added.pop(name, None)
+        added = {name: value for name, value in added.items() if value is not None}
         construct(self, **keywords, added=tuple(sorted(added.items())))
         object.__setattr__(self, "_inherited", inherited)
 
@@ -400,9 +402,25 @@ class Settings:
         0.0,
         "γ: step size of CHOCO-Gossip, at most 1; with --consensus=gradient, it should be of the order of "
         "--consensus_step_size. 0 means 0.04 for parameters, 0.4 for soft decisions and 1 for logits, which suit the "
-        "default compressors.",
+        "default compressors. It is also the γ of beer, where 0 means 0.2, and of lead, where 0 means 1.",
         role=Role.HYPERPARAMETER,
         minimum=0,
+        maximum=1,
+    )
+    coin_probability: float = _weight(
+        0.0,
+        "p: probability of a communication in scaffnew, and of full gradients in marina and l_svrg. 0 means 0.1, or in "
+        "marina 1/(1 + ω) for a compressor with the variance ω.",
+        kw_only=True,
+        yields=True,
+        maximum=1,
+    )
+    memory_step_size: float = _weight(
+        0.0,
+        "α: step size with which the memory of diana or lead follows the compressed messages. 0 means 0.5 in lead, and "
+        "in diana 1/(1 + ω) for a compressor with the variance ω.",
+        kw_only=True,
+        yields=True,
         maximum=1,
     )
     momentum: float = _mixing(
@@ -722,6 +740,8 @@ class Settings:
         yields=True,
         minimum=0,
     )
+    l1_penalty: float = _penalty(0.0, "Weight of the penalty ‖θ‖₁, for methods that have a proximal step.")
+    nonconvex_penalty: float = _penalty(0.0, "Weight of the penalty Σ θ_i²/(1 + θ_i²) in each device's loss.")
     weight_decay: float = _training(
         0.0,
         "λ: weight decay, as in PyTorch. It is decoupled in optimizers such as adamw; in the others, λ times the "
@@ -976,3 +996,10 @@ class Settings:
             name: fields[name].cast(value) for name, value in (*vars(self).items(), *self.added) if name in fields
         }
         return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
+
+
+class ObjectiveSettings(Settings):
+    """Settings of a run in a convergence study, in which all algorithms must minimize the same objective.
+
+    `weight_decay` is then a penalty in the loss, and the name of a model such as `least_squares` determines the task.
+    """

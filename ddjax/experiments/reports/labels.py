@@ -9,7 +9,6 @@ from ddjax.errors import InputError
 from ddjax.experiments.formatting.titles import value_title
 from ddjax.experiments.options.conditions import ABSENT, PRIVACY, is_in_force
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
-from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
 from ddjax.mixing import MIXERS
 
@@ -34,12 +33,6 @@ def setting_title(runs: pd.DataFrame, name: str, value: str) -> str:
         return describe_absence(runs, name)
     title = value_title(name, value, ESTABLISHED_NAMES.get(name, ""))
     return f"{LEVELS[name]} {title}" if name in PRIVACY and len(privacy_in_force(runs)) > 1 else title
-
-
-def label_names_algorithm(runs: pd.DataFrame) -> pd.Series:
-    """Return whether each run's grid has a label that can replace the algorithm, because no other algorithm has it."""
-    labels = runs[LABEL].fillna("")
-    return (labels != "") & (runs["algorithm"].groupby(labels).transform("nunique") == 1)
 
 
 def describe_tick(runs: pd.DataFrame, x: str, tick: float) -> str:

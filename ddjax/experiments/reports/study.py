@@ -2,8 +2,7 @@
 
 import contextlib
 import math
-import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,15 +12,14 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.figures.figure_style import Figure, choose_looks
 from ddjax.experiments.figures.line_figure import Line, Panel, draw_figure, figure_bytes, format_mean
-from ddjax.experiments.formatting.titles import format_value, label_title
-from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.reports.labels import label_names_algorithm
+from ddjax.experiments.formatting.titles import label_title
 from ddjax.experiments.reports.tables import Table
 from ddjax.experiments.storage.files import write_atomically
 from ddjax.experiments.studies import page
 from ddjax.experiments.studies.curves import Curve
+from ddjax.experiments.studies.fits import converges_linearly, find_resolution, fit_power_law, list_final_values
+from ddjax.experiments.studies.runs import CONDITIONS, RunTable
 from ddjax.experiments.studies.settings import COSTS, StudySettings
-from ddjax.experiments.sweeps.plan import LISTED
 from ddjax.experiments.sweeps.statistics import confidence_interval
 from ddjax.experiments.sweeps.tables import csv_text
 
@@ -31,192 +29,216 @@ _ERRORS = {
     "gradient_norm_sq": "squared gradient norm",
     "consensus_error": "consensus error",
 }
-# Column of `Study.runs` → its label, and the settings that vary it.
-_CONDITIONS = {
-    "devices": ("devices", ("devices",)),
-    "heterogeneity": ("heterogeneity ζ²", ("dataset", "dirichlet_alpha", "partition")),
-    "gradient_noise": ("gradient noise σ²", ("gradient_noise",)),
-    "spectral_gap": ("spectral gap", ("topology", "mixing_weights")),
-}
 
 
 class Study:
     """Results of `ddjax.convergence`.
 
     An *error* is `suboptimality`, `distance_to_optimum`, `gradient_norm_sq` or `consensus_error`. A *cost* is `rounds`,
-    `gradient_evaluations` (on private minibatches, over all devices), `bytes` (sent by all devices and the server,
-    including the reference set) or `seconds` (simulated, with the setting `clock`). A method raises `InputError` for an
-    error or a cost that the study has not measured. By default, the methods use the study's `error` and `cost`.
+    `communications`, `seconds` (simulated, with the setting `clock`), or a sum over all devices: `gradient_evaluations`
+    (one per private minibatch), their `examples`, `bytes` (sent by the devices and the server, including the reference
+    set), `bits_up` (sent by the devices) or `bits_down` (by the server). A method raises `InputError` for an error or a
+    cost that the study has not measured. By default, the methods use the study's `error` and `cost`.
 
     Attributes:
-      runs: one row per run, with the varied settings, the `step_size` and the constants of the objective. With a
-        target, it also has the costs such as `rounds_to_target` (NaN if it was missed), and a `note` on the search.
-      curves: one row per run and measured round, with the varied settings, all errors and all costs.
+      runs: one row per run, with the varied settings, the `step_size` and the constants of the objective. A setting `p`
+        that was tuned or given as a formula has the column `p_value`. With a target, there are also the costs such as
+        `rounds_to_target` (NaN if it was missed), and a `note`.
+      curves: one row per run and measured round, from round 0, with the varied settings, all errors and all costs. Its
+        errors are as computed, whereas tables, figures and fits leave out values that rounding decides.
     """
 
     def __init__(self, curves: Sequence[Curve], settings: StudySettings):
-        self._settings = settings
-        values = [cell.values for curve in curves for cell in curve.cells]
-        varied = [name for name in LISTED if len({run.get(name) for run in values} - {None}) > 1]
-        varied = [LABEL] * (LABEL in values[0]) + varied
-        self._varied = ["algorithm", *(name for name in varied if name not in ("algorithm", "seed"))]
-        runs, tables = [], []
+        self._curves, self._settings, self._table = curves, settings, RunTable(curves)
+        rows, tables, floors = iter(self._table.settings), [], []
         for curve in curves:
-            for number, cell in enumerate(curve.cells):
-                row = {name: cell.values[name] for name in (*self._varied, "devices", "seed")}
-                row = {name: str(value) if isinstance(value, str) else value for name, value in row.items()}
-                runs.append(row | curve.facts["results"][number])
-                columns = {name: column[number] for name, column in curve.values.items()}
-                columns["gradient_norm_sq"] = columns["gradient_norm_sq_mean"]
-                names = "objective", *_ERRORS, *[*COSTS][1:]
-                tables.append(pd.DataFrame(row | {"round": curve.rounds} | {name: columns[name] for name in names}))
-        self.runs, self.curves = pd.DataFrame(runs), pd.concat(tables, ignore_index=True)
+            for number in range(len(curve.cells)):
+                columns = {
+                    name: curve.values[_name_quantity(name)][number] for name in ("objective", *_ERRORS, *[*COSTS][1:])
+                }
+                tables.append(pd.DataFrame(next(rows) | {"round": curve.rounds} | columns))
+                floors += [{name: find_resolution(curve, _name_quantity(name)) for name in _ERRORS}] * len(curve.rounds)
+        self.runs, self.curves = self._table.runs, pd.concat(tables, ignore_index=True)
+        self._floors, self._error = pd.DataFrame(floors), settings.error
+        if settings.error == StudySettings.error and self.curves[settings.error].isna().all():
+            self._error = "gradient_norm_sq"
 
-    def _label_rows(self, table: pd.DataFrame, apart: Sequence[str]) -> pd.Series:
-        """Name each row by those varied settings that tell runs apart, once the settings `apart` are known."""
-        names = [name for name in self._varied if name not in apart]
-        for name in sorted(names[:0:-1], key=lambda name: name != "rounds"):  # drops what follows from the others
-            rest = [*apart, *(setting for setting in names if setting != name)]
-            if name != LABEL and self.runs.groupby(rest, dropna=False)[name].nunique().max() <= 1:
-                names.remove(name)
-        if LABEL in names:
-            table = table.assign(algorithm=table["algorithm"].mask(label_names_algorithm(table)))
-        rows = table[names].to_dict("records")
-        labels = [", ".join(_format_setting(*item) for item in row.items() if pd.notna(item[1])) for row in rows]
-        return pd.Series(labels, table.index)
-
-    def _find_settings(self, condition: str) -> list[str]:
-        """Return the settings that vary a condition among the runs of one algorithm."""
-        names = [name for name in _CONDITIONS[condition][1] if name in self._varied]
-        return [name for name in names if self.runs.groupby("algorithm")[name].nunique().max() > 1]
-
-    def _split_columns(self, table: pd.DataFrame) -> tuple[pd.Series, pd.Series]:
-        """Return each row's label and its value of the first varied condition, which gives columns and panels."""
-        apart = next(filter(None, map(self._find_settings, _CONDITIONS)), [])[:1]
-        heads = [_format_setting(apart[0], value) for value in table[apart[0]]] if apart else ""
-        return self._label_rows(table, apart), pd.Series(heads, table.index)
-
-    def _check_cost(self, cost: str, to_target: bool = True) -> str:
-        if cost not in COSTS:
+    def _check_cost(self, cost: str) -> str:
+        if (cost := cost or self._settings.cost) not in COSTS:
             raise unknown_name_error("cost", cost, COSTS)
-        if to_target and "rounds_to_target" not in self.runs:
-            raise InputError("this study has no target; set target_error")
-        if cost == "seconds" and self.curves[cost].isna().all():
-            raise InputError("this study has no simulated time; set clock")
-        return f"{cost}_to_target" if to_target else "round" if cost == "rounds" else cost
+        if cost != "rounds" and self.curves[cost].isna().all():
+            reason = "set clock" if cost == "seconds" else "an earlier version of ddjax did not count them"
+            raise InputError(f"this study has no {'simulated time' if cost == 'seconds' else cost}; {reason}")
+        return cost
+
+    def _find_first_varied(self, conditions: Iterable[str]) -> str:
+        return next((name for condition in conditions for name in self._table.find_settings(condition)), "")
 
     def table(self, cost: str = "") -> pd.DataFrame:
-        """Return the cost of reaching the target as texts: the mean over seeds ± half of its 95 % interval.
+        """Return the cost of reaching the target or, without a target, the cost and the errors after the last round.
 
-        If a seed has missed the target, the entry says so. † marks a best step size at the edge of its search.
+        An entry is a text with the mean over seeds ± half of its 95 % t-interval. If a seed has missed the target, the
+        entry says so. † marks a best value at the edge of its search.
         """
-        cost = cost or self._settings.cost
-        column = self._check_cost(cost)
-        entries: dict[str, dict[str, str]] = {}
-        for (label, head), runs in self.runs.groupby([*self._split_columns(self.runs)], sort=False):
-            mean, half = confidence_interval(runs[column].to_numpy(float))
-            text = f"{mean:,.0f}" if len(runs) == 1 and cost != "seconds" else format_mean(mean, half)
-            if missed := runs["rounds_to_target"].isna().sum():
-                text = "missed" if missed == len(runs) else f"missed by {missed} of {len(runs)}"
-            mark = "†" * bool(runs["note"].str.contains("edge").any())
-            entries.setdefault(label_title(label), {})[head or COSTS[cost]] = text + mark
+        cost, entries = self._check_cost(cost), dict[str, dict[str, str]]()
+        if self._settings.target_error:
+            for head, label, runs in self._table.split_rows(self.runs, self._find_first_varied(CONDITIONS)):
+                text = _format_cost(runs[f"{cost}_to_target"], cost)
+                if missed := runs["rounds_to_target"].isna().sum():
+                    text = "missed" if missed == len(runs) else f"missed by {missed} of {len(runs)}"
+                mark = "†" * bool(runs["note"].str.contains("edge").any())
+                entries.setdefault(label_title(label), {})[head or COSTS[cost]] = text + mark
+        else:
+            for _, label, rows in self._table.split_rows(self.curves, ""):
+                last = rows[rows["round"] == rows["round"].max()]
+                spent = _format_cost(last[cost.replace("rounds", "round")], cost)
+                row = entries[label_title(label)] = {COSTS[cost]: "diverged" if last["objective"].hasnans else spent}
+                for name in (name for name in _ERRORS if not last[name].hasnans):
+                    (mean, half), floor = confidence_interval(last[name].to_numpy()), self._floors[name][last.index[0]]
+                    row[name] = (
+                        f"below {floor:.0e}" if mean < floor else f"{mean:.3g} ± {half:.2g}".removesuffix(" ± nan")
+                    )
         return pd.DataFrame([*entries.values()], [*entries]).fillna("–")
 
     def _describe_table(self, cost: str) -> str:
-        return f"{COSTS[cost]} to a {_ERRORS[self._settings.error]} of {self._settings.target_error:g}"
+        place = ", averaged over the devices' own models" * (self._settings.measure_at == "devices")
+        if not (target := self._settings.target_error):
+            return f"errors after the last round{place}"
+        return f"{COSTS[self._check_cost(cost)]} to a {_ERRORS[self._settings.error]} of {target:g}{place}"
 
     def latex(self, cost: str = "") -> str:
         """Return `table` as LaTeX, for the package booktabs."""
         table = self.table(cost)
         rows = [[label, *((text, math.nan) for text in row)] for label, row in table.iterrows()]
-        return (
-            f"% {self._describe_table(cost or self._settings.cost)}\n"
-            + Table(["algorithm", *table.columns], rows).latex()
-        )
+        return f"% {self._describe_table(cost)}\n" + Table(["algorithm", *table.columns], rows).latex()
 
-    def _list_scalings(self, against: str, cost: str) -> Iterator[tuple[str, np.ndarray, np.ndarray]]:
-        """Yield each curve's label, conditions `[C]` and costs `[S, C]`, where all `S` seeds reached the target."""
-        column, settings = self._check_cost(cost or self._settings.cost), self._find_settings(against)
-        if not settings or against not in self.runs:
-            return
-        for label, runs in self.runs.groupby(self._label_rows(self.runs, settings), sort=False):
-            x, y = (
-                runs.pivot(index="seed", columns=settings, values=name).to_numpy(float) for name in (against, column)
-            )
-            usable = [point for point in x.mean(0).argsort() if (x[:, point] > 0).all() and (y[:, point] > 0).all()]
-            if len(usable) > 1 and np.ptp(np.log(x.mean(0)[usable])) > 1e-3:
-                yield label, x.mean(0)[usable], y[:, usable]
+    def _list_results(self, cost: str) -> tuple[str, np.ndarray]:
+        """Return the name and each run's value of what a power law describes."""
+        cost = self._check_cost(cost)
+        if self._settings.target_error:
+            return f"{COSTS[cost]} to the target", self.runs[f"{cost}_to_target"].to_numpy(float)
+        return f"final {_ERRORS[self._error]}", list_final_values(self._curves, _name_quantity(self._error))
 
     def exponents(self, cost: str = "") -> pd.DataFrame:
-        """Fit `cost ∝ x^exponent` for each curve and each varied condition `x` (see `scaling_figure`).
+        """Fit `y ∝ x^exponent` for each curve and each varied condition `x` (see `scaling_figure`).
 
-        The exponent is the mean of one fit per seed, and `half_interval` is half of its 95 % interval. The fit covers
-        the values of `x`, from `first` to `last`, that are positive and at which all seeds reached the target.
+        `y` is the cost of reaching the target or, without a target, the final error. The exponent is the mean of one
+        fit per seed, and `half_interval` is half of its 95 % interval. The fit covers the positive values of `x`, from
+        `first` to `last`, at which all seeds have a `y`. A curve has no exponent if another setting varies with `x`, or
+        if its datasets differ in more than `ζ²`. `with_gap` says that the spectral gap changes with the devices.
         """
-        rows = [
-            (label, against, *confidence_interval(np.polyfit(np.log(x), np.log(y.T), 1)[0]), x[0], x[-1])
-            for against in _CONDITIONS
-            for label, x, y in self._list_scalings(against, cost)
-        ]
-        return pd.DataFrame(rows, columns=["curve", "against", "exponent", "half_interval", "first", "last"])
+        values, rows = self._list_results(cost)[1], []
+        for against in CONDITIONS:
+            for series in self._table.list_series(against):
+                if fit := fit_power_law(series, values):
+                    with_gap = against == "devices" and self._table.varies("spectral_gap", series.rows)
+                    numbers = fit["value"], fit["high"] - fit["value"], fit["first"], fit["last"]
+                    rows.append((series.label, against, *numbers, with_gap))
+        return pd.DataFrame(
+            rows, columns=["curve", "against", "exponent", "half_interval", "first", "last", "with_gap"]
+        )
 
     def scaling_figure(self, against: str = "devices", cost: str = "", width: str | float = "column") -> Figure:
-        """Plot the cost of reaching the target, with 95 % intervals and the fitted exponents.
+        """Plot the cost of reaching the target, or else the final error, with 95 % intervals and the fitted exponents.
 
         `against` is `devices`, `spectral_gap`, `heterogeneity` or `gradient_noise`. `width` is `column`, `page` or a
         number of inches.
         """
-        cost = cost or self._settings.cost
-        if against not in _CONDITIONS:
-            raise unknown_name_error("condition", against, _CONDITIONS)
-        if not (curves := [*self._list_scalings(against, cost)]):
-            raise InputError(f"no algorithm of this study has reached the target at two values of {against}")
-        fits = self.exponents(cost).query("against == @against").itertuples()
-        names = [f"{fit.curve}, exponent {fit.exponent:z.2f}".replace(" -", " −") for fit in fits]
-        lines = [Line(n, x, *confidence_interval(y), y.min(0), y.max(0)) for n, (_, x, y) in enumerate(curves)]
+        if against not in CONDITIONS:
+            raise unknown_name_error("condition", against, CONDITIONS)
+        (title, values), names, lines = self._list_results(cost), list[str](), list[Line]()
+        for series in self._table.list_series(against):
+            if (usable := (values[series.rows] > 0).all(0)).sum() > 1:
+                y, fit = values[series.rows][:, usable], fit_power_law(series, values)
+                lines.append(Line(len(names), series.x[usable], *confidence_interval(y), y.min(0), y.max(0)))
+                names.append(series.label + (f", exponent {fit['value']:z.2f}".replace("-", "−") if fit else ""))
+        if not lines:
+            raise InputError(f"no algorithm of this study has its {title} at two values of {against}")
         ticks = np.unique(np.concatenate([line.x for line in lines])) if against == "devices" else None
-        panel = Panel("", (_CONDITIONS[against][0], f"{COSTS[cost]} to the target"), lines, "", "xy", ticks)
+        panel = Panel("", (CONDITIONS[against][0], title), lines, "", "xy", ticks)
         return draw_figure({"": (panel, names)}, _choose_looks(names), width)
 
-    def figure(self, error: str = "", cost: str = "", width: str | float = "page") -> Figure:
-        """Plot an error against a cost, as geometric means over seeds; `width` is as in `scaling_figure`."""
-        error, cost = error or self._settings.error, cost or self._settings.cost
-        if error not in _ERRORS:
-            raise unknown_name_error("error", error, _ERRORS)
-        x, (labels, heads) = self._check_cost(cost, to_target=False), self._split_columns(self.curves)
-        names, panels = [*labels.unique()], dict[str, tuple[Panel, Sequence[str]]]()
-        for (head, label), rows in self.curves.groupby([heads, labels], sort=False):
-            logarithms = np.log(rows[[x, error]].where(rows[[x, error]] > 0))
-            complete = logarithms.notna().all(axis=1).groupby(rows["round"]).all()
-            if len(means := np.exp(logarithms.groupby(rows["round"]).mean())[complete]):
-                panel, _ = panels.setdefault(head, (Panel("", (COSTS[cost], _ERRORS[error]), [], "", "xy"), names))
-                no_band = np.full(len(means), np.nan)
-                panel.lines.append(Line(names.index(label), means[x].to_numpy(), means[error].to_numpy(), no_band))
-        if not panels:
+    def figure(
+        self,
+        error: str = "",
+        cost: str = "",
+        width: str | float = "page",
+        *,
+        xscale: str = "",
+        panels: str | None = None,
+    ) -> Figure:
+        """Plot an error against a cost, as geometric means over seeds.
+
+        Args:
+          error: the error.
+          cost: the cost.
+          width: as in `scaling_figure`.
+          xscale: `linear` or `log`; by default, the cost axis is linear if any curve converges linearly.
+          panels: a varied setting whose values get a panel each, or `""` for one panel. By default, different problems
+            get different panels, and different graphs share one.
+        """
+        error, cost = error or self._error, self._check_cost(cost)
+        setting = self._find_first_varied([*CONDITIONS][:-1]) if panels is None else panels
+        choices = {
+            "error": (error, _ERRORS),
+            "xscale": (xscale, ("linear", "log")),
+            "panels": (setting, self._table.varied[1:]),
+        }
+        for name, (value, accepted) in choices.items():
+            if value and value not in accepted:
+                raise unknown_name_error(name, value, accepted)
+        is_linear = xscale == "linear" or (
+            not xscale and any(converges_linearly(curve, _name_quantity(error)) for curve in self._curves)
+        )
+        x, names, drawn = cost.replace("rounds", "round"), list[str](), dict[str, tuple[Panel, Sequence[str]]]()
+        for head, label, rows in self._table.split_rows(self.curves, setting):
+            usable = (
+                (rows[error] > self._floors[error][rows.index]) & np.isfinite(rows[error]) & (is_linear | (rows[x] > 0))
+            )
+            if len(rows := rows[usable.groupby(rows["round"]).transform("all")]):
+                means = (
+                    pd.DataFrame({"x": rows[x], "y": np.log(rows[error])}).groupby(rows["round"]).mean().to_numpy().T
+                )
+                names += [label] * (label not in names)
+                empty = Panel("", (COSTS[cost], _ERRORS[error]), [], "", "y" if is_linear else "xy")
+                line = Line(names.index(label), means[0], np.exp(means[1]), means[1] * np.nan)
+                drawn.setdefault(head, (empty, names))[0].lines.append(line)
+        if not drawn:
             raise InputError(f"no run of this study has a positive {error}; it may need a known optimum")
-        figure = draw_figure(panels, _choose_looks(names), width)
+        figure = draw_figure(drawn, _choose_looks(names), width)
         for axis in figure.axes if self._settings.target_error and error == self._settings.error else ():
             axis.axhline(self._settings.target_error, color="#888888", linewidth=0.8)
         return figure
 
     def __repr__(self) -> str:
-        if "rounds_to_target" not in self.runs:
-            last = self.curves.groupby([self._label_rows(self.curves, []), "seed"]).tail(1)
-            means = last.groupby(self._label_rows(last, []), sort=False)[[*_ERRORS]].agg(lambda x: x.to_numpy().mean())
-            return f"errors after the last round:\n{means.to_string(float_format='{:.3g}'.format, na_rep='–')}"
-        lines = [f"{self._describe_table(self._settings.cost)}:", self.table().to_string()]
+        lines = [f"{self._describe_table('')}:", self.table().to_string()]
+        lines += [f"exponents of the {self._list_results('')[0]}:"] * bool(len(fits := self.exponents()))
         lines += [
-            f"{label_title(fit.curve)}: the exponent against {_CONDITIONS[fit.against][0]} "
-            + f"from {fit.first:.4g} to {fit.last:.4g} "
-            + f"is {fit.exponent:z.2f} ± {fit.half_interval:.2f}".removesuffix(" ± nan")
-            for fit in self.exponents().itertuples()
+            f"  {label_title(fit.curve)}: "
+            + f"{fit.exponent:z.2f} ± {fit.half_interval:.2f}".removesuffix(" ± nan")
+            + f" against {CONDITIONS[fit.against][0]} from {fit.first:.4g} to {fit.last:.4g}"
+            + ", including the effect of their spectral gap" * fit.with_gap
+            for fit in fits.itertuples()
         ]
-        notes = zip(self._label_rows(self.runs, []), self.runs["note"], strict=True)
+        lines += [
+            f"note: {series.label}: there is no exponent against {title}, because the runs also differ in "
+            + ", ".join(series.confounders)
+            for against, (title, _) in CONDITIONS.items()
+            for series in self._table.list_series(against)
+            if series.confounders
+        ]
+        notes = zip(self._table.label_rows(self.runs), self.runs["note"], strict=True)
         return "\n".join([*lines, *{label: f"note: {label}: {note}" for label, note in notes if note}.values()])
 
 
-def _format_setting(name: str, value: Any) -> str:
-    return str(value) if name in ("algorithm", "dataset", "topology", LABEL) else f"{name}={format_value(name, value)}"
+def _name_quantity(column: str) -> str:
+    """Return the key in `Curve.values` of a column of `Study.curves`."""
+    return "gradient_norm_sq_mean" if column == "gradient_norm_sq" else column
+
+
+def _format_cost(values: pd.Series, cost: str) -> str:
+    mean, half = confidence_interval(values.to_numpy(float))
+    return f"{mean:,.0f}" if cost != "seconds" and not half > 0 else format_mean(mean, half)
 
 
 def _choose_looks(names: Sequence[str]) -> dict[str, int]:
@@ -224,28 +246,20 @@ def _choose_looks(names: Sequence[str]) -> dict[str, int]:
 
 
 def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], settings: StudySettings) -> None:
-    """Write the figures and the page of a study: its costs to the target if it has one, and otherwise its rates."""
-    study, error, cost = Study(curves, settings), settings.error, settings.cost
+    """Write the tables, the figures and the page of a study."""
+    study, cost, figures = Study(curves, settings), settings.cost, {}
     write_atomically(folder / "runs.csv", csv_text(study.runs))
-    figures = {}
-    for name in [error] if settings.target_error else _ERRORS if cost != "rounds" else ():
+    write_atomically(folder / "exponents.csv", csv_text(exponents := study.exponents()))
+    write_atomically(folder / "table.tex", study.latex())
+    for name in [study._error] if settings.target_error or cost == "rounds" else _ERRORS:
         with contextlib.suppress(InputError):  # no run has this error
-            figures[f"{name}_vs_{cost}"] = study.figure(name, cost)
-    if settings.target_error:
-        write_atomically(folder / "exponents.csv", csv_text(exponents := study.exponents(cost)))
-        write_atomically(folder / "table.tex", study.latex(cost))
-        figures |= {f"{cost}_vs_{x}": study.scaling_figure(x, cost) for x in exponents["against"].unique()}
-        runs = (
-            study.runs.drop(columns=["note", "learning_rate"], errors="ignore")
-            .dropna(axis=1, how="all")
-            .to_string(index=False, na_rep="–")
-        )
-        quoted = textwrap.indent(f"{summary['command']}\n\n{study}\n\n{runs}", "    ")
-        images = "".join(f"\n![{name}]({name}.png)\n" for name in figures)
-        write_atomically(folder / "summary.md", f"# Convergence study\n\n{quoted}\n{images}")
-    else:
-        page.write_figures_and_page(folder, curves, summary)
+            figures[f"{name}_vs_{cost}"] = study.figure(name)
+    result = cost if settings.target_error else study._error
+    figures |= {f"{result}_vs_{x}": study.scaling_figure(x) for x in exponents["against"].unique()}
     for name, figure in figures.items():
         for extension in ("png", "pdf"):
             write_atomically(folder / f"{name}.{extension}", figure_bytes(figure, format=extension, dpi=200))
             figure.set_layout_engine("none")  # keeps the layout, which takes as long to compute as the drawing
+    images = {name: name for name in figures}
+    images |= {} if settings.target_error else page.write_rate_figures(folder, curves, summary)
+    page.write_page(folder, summary, images, repr(study))

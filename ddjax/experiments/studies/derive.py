@@ -9,6 +9,7 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.sparse import is_sparse
 from ddjax.experiments.studies.curves import effective_distillation_weight, has_closed_form, is_time_invariant
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.theory import least_squares, least_squares_rates, rates
@@ -41,7 +42,9 @@ def prepare_curve(
         if not names:
             continue
         solved = settings.algorithm in ("distillation", "local") and has_closed_form(cell, experiment.problem)
-        if not (solved and is_time_invariant(cell, experiment.topology)):
+        if is_sparse(experiment.problem, experiment.facts) or not (
+            solved and is_time_invariant(cell, experiment.topology)
+        ):
             raise InputError(
                 f"--{' and --'.join(names)} can be derived only for distillation or local, with linear models (at "
                 f"most {least_squares.LARGEST} coefficients in all), squared loss, one sgd step of constant size on "

@@ -29,6 +29,7 @@ class DeviceLoss(NamedTuple):
       data: a list with one pytree of arrays per device. All devices must have the same shapes.
       start: initial parameters, as a pytree of floating-point arrays.
       convex: whether you vouch that the loss is smooth and convex. Only then does a study compute the optimum.
+      device_starts: whether `start` is a list with the initial parameters of each device, as for average consensus.
 
     Examples:
       >>> import numpy as np
@@ -41,18 +42,19 @@ class DeviceLoss(NamedTuple):
     data: Sequence[Any]
     start: Any
     convex: bool = False
+    device_starts: bool = False
 
 
 class _LossModule(nnx.Module):
     """Module whose input is the number of a device, and whose output is the loss of that device."""
 
-    returns_loss = True
-
-    def __init__(self, start: np.ndarray, compute: Callable[[jax.Array, jax.Array], jax.Array]):
-        self.parameters, self.compute = nnx.Param(jnp.asarray(start)), compute
+    def __init__(self, starts: np.ndarray, compute: Callable[[jax.Array, jax.Array], jax.Array]):
+        self.parameters, self.compute = nnx.Param(jnp.asarray(starts.mean(0))), compute
+        self._ddjax_loss = lambda outputs, y: outputs[:, 0]
+        self._ddjax_starts = (lambda: {"parameters": jnp.asarray(starts)}) if len(starts) > 1 else None
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        return jax.vmap(self.compute, (None, 0))(self.parameters[...], x[:, 0].astype(int))
+        return jax.vmap(self.compute, (None, 0))(self.parameters[...], x[:, 0].astype(int)).astype(float)
 
 
 def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
@@ -65,8 +67,14 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
         raise InputError(
             "the data of all devices must have the same structure and shapes; pad them, with a mask"
         ) from None
-    start = jax.tree.map(lambda leaf: np.asarray(leaf, float), loss.start)
-    flat = np.concatenate([leaf.ravel() for leaf in jax.tree.leaves(start)])
+    if any(map(np.iscomplexobj, jax.tree.leaves(loss.start))):
+        raise InputError("the parameters must be real; give the real and the imaginary part of complex ones separately")
+    starts = jax.tree.map(lambda leaf: np.asarray(leaf, float), loss.start if loss.device_starts else [loss.start])
+    is_list = isinstance(starts, list) and len({str(jax.tree.map(np.shape, start)) for start in starts}) == 1
+    if loss.device_starts and not (is_list and len(starts) == len(loss.data)):
+        raise InputError(f"with device_starts, start must be a list of {len(loss.data)} parameters of the same shapes")
+    rows = np.array([np.concatenate([leaf.ravel() for leaf in jax.tree.leaves(start)]) for start in starts])
+    start, flat = starts[0], rows[0]
 
     def compute(flat: jax.Array, device: jax.Array) -> jax.Array:
         _, unflatten = ravel_pytree(jax.tree.map(lambda leaf: leaf.astype(flat.dtype), start))
@@ -76,9 +84,11 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
         program, result = jax.make_jaxpr(compute, return_shape=True)(flat, 0)
     if getattr(result, "shape", None) != ():
         raise InputError(f"the loss must return a scalar, got {jax.tree.map(lambda leaf: [*leaf.shape], result)}")
+    if jnp.issubdtype(result.dtype, jnp.complexfloating):
+        raise InputError("the loss must return a real number, but it is complex")
     name, devices = CONVEX_LOSS if loss.convex else LOSS, np.arange(len(loss.data))
-    entry = ModelEntry(name, lambda *arguments: _LossModule(flat, compute), activates=False, scales=False)
-    digest = digest_code((loss.function, str(program), flat, [*map(np.asarray, program.consts)]))
+    entry = ModelEntry(name, lambda *arguments: _LossModule(rows, compute), activates=False, scales=False)
+    digest = digest_code((loss.function, str(program), rows.ravel(), [*map(np.asarray, program.consts)]))
     x = devices[:, None].astype(float)
     return {
         "models": BoundSpec(name, [NamedObject(MODELS, entry, digest, contents=fingerprint_contents(loss))]),

@@ -28,7 +28,7 @@ def draw_study_figures(curves: Sequence[Curve], summary: dict[str, Any]) -> Iter
         for number in range(len(curves))
     ]
     for name, label in QUANTITIES.items():
-        series = [_mask_nonpositive(curve.values[name]) for curve in curves]
+        series = [_mask_nonpositive(mask_rounding_noise(curve, name)) for curve in curves]
         if name == "gradient_norm_sq_running" and not any(name in curve.facts["theory"] for curve in curves):
             continue
         if any(np.isfinite(values).all(0).any() for values in series):
@@ -61,19 +61,17 @@ def _draw_over_rounds(
     fig = Figure(figsize=(7.2, 4.2 + 0.2 * len(curves)), layout="constrained")
     axis = fig.subplots()
     for curve, result, look, values in zip(curves, summary["curves"], looks, series, strict=True):
-        mask = np.isfinite(values).all(0)
+        mask = np.isfinite(values).all(0) & (curve.rounds > 0)
         if not mask.any():
             continue
         x, values = curve.rounds[mask], values[:, mask]
         middle = np.exp(np.log(values).mean(0))
-        scale = result["theory"].get(name, {}).get("scale", "log-log")
-        fit = result["slopes"][name][scale]
-        label = f"{escape_mathtext(curve.label)}: slope {format_slope(result, name) or '?'}".split(" (")[0]
+        fits = result["slopes"][name]
+        scale, (first, last) = fits.get("scale", "log-log"), fits.get("window", result["window"])
+        label = f"{escape_mathtext(curve.label)}: slope {format_slope(result, name).split(' (')[0] or '?'}"
         axis.plot(x, middle, label=label, **look)
         axis.fill_between(x, values.min(0), values.max(0), color=look["color"], alpha=0.15, linewidth=0)
-        if fit:
-            fitted = np.isfinite(mask_rounding_noise(curve, name)[:, mask]).all(0)
-            in_window = (x >= result["window"][0]) & (x <= result["window"][1]) & fitted
+        if (fit := fits.get(scale)) and (in_window := (x >= first) & (x <= last)).any():
             line = fit["value"] * (np.log(x[in_window]) if scale == "log-log" else x[in_window])
             line += np.log(middle[in_window]).mean() - line.mean()
             axis.plot(x[in_window], np.exp(line), color="black", linestyle=":", linewidth=1)
@@ -98,7 +96,9 @@ def _draw_device_gradients(curves: Sequence[Curve]) -> Figure:
         for s, values in enumerate(curve.devices["gradient_norm_sq"]):
             for n, line in enumerate(_mask_nonpositive(values).T):
                 neighbors = curve.facts["neighbors"][s][n] if curve.facts["neighbors"] else 0
-                axis.plot(curve.rounds, line, color=colormaps["viridis"](norm(neighbors)), linewidth=0.6, alpha=0.5)
+                axis.plot(
+                    curve.rounds[1:], line[1:], color=colormaps["viridis"](norm(neighbors)), linewidth=0.6, alpha=0.5
+                )
         axis.set(xscale="log", yscale="log", xlabel="round")
         axis.set_title(escape_mathtext(curve.label).replace(", ", "\n"), fontsize="small")
         axis.grid(alpha=0.3)

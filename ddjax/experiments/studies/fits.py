@@ -7,9 +7,14 @@ from typing import Any
 import numpy as np
 
 from ddjax.errors import InputError
-from ddjax.experiments.studies.curves import Curve, group_differing_in, reached_solution
+from ddjax.experiments.studies.curves import Curve, reached_solution
+from ddjax.experiments.studies.measure import fit_window
+from ddjax.experiments.studies.objectives import relative_resolution
+from ddjax.experiments.studies.runs import CONDITIONS, RunTable, Series
 from ddjax.experiments.studies.settings import COSTS
 from ddjax.theory import rates
+
+FINAL_VALUES = ("gradient_norm_sq_mean", "consensus_error", "distance_to_solution", "suboptimality")
 
 
 def fit_slope(x: np.ndarray, values: np.ndarray, window: tuple[float, float], scale: str = "log-log") -> dict | None:
@@ -24,67 +29,105 @@ def fit_slope(x: np.ndarray, values: np.ndarray, window: tuple[float, float], sc
         return None
 
 
+def find_resolution(curve: Curve, name: str) -> float:
+    """Return the level below which rounding decides the values of a quantity."""
+    relative = relative_resolution(curve.cells[0].settings.precision) ** (1 if name.startswith("distance") else 2)
+    levels = [
+        run.get("gradient_norm_sq" if "gradient" in name else name, 0.0) for run in curve.facts.get("resolution", ())
+    ]
+    # Soft decisions and relative distances are of the order of 1.
+    is_unit = name in ("distance_to_solution", "distance_to_centralized") or (
+        name == "consensus_error" and not any(levels)
+    )
+    return max([relative * max(is_unit, float(np.nan_to_num(curve.values[name][:, :2], posinf=0).max())), *levels])
+
+
 def mask_rounding_noise(curve: Curve, name: str) -> np.ndarray:
-    """Return a quantity's `[S, T]` values; if theory predicts linear convergence, rounding noise becomes NaN."""
-    values = curve.values[name]
-    if "predicted_rate" not in curve.facts:
-        return values
-    floor = 1e4 * float(np.finfo(curve.cells[0].settings.precision).eps)
-    floor = floor if name == "distance_to_solution" else floor**2
-    return np.where(values > floor * values.max(-1, keepdims=True), values, np.nan)
+    """Return a quantity's `[S, T]` values, with NaN in place of those that rounding decides."""
+    return np.where(curve.values[name] > find_resolution(curve, name), curve.values[name], np.nan)
 
 
 def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
-    """Fit the convergence rate of each quantity except `objective`, over the rounds `window[0]` to `window[1]`.
+    """Fit the convergence rate of each error, over the rounds `window[0]` to `window[1]`.
 
-    The key `of_devices` holds the rates of the squared gradient norm for each seed and device.
+    If an error reaches the level of rounding, the default window moves to the rounds before. The key `scale` says
+    whether a rate per round (`semi-log`) or a power law (`log-log`) describes an error. The key `of_devices` holds the
+    rates of the squared gradient norm for each seed and device.
     """
-    late = math.sqrt(window[0] * window[1]), window[1]
     fits: dict[str, Any] = {}
-    for name in curve.values:
-        if name not in ("objective", *COSTS):
-            values = mask_rounding_noise(curve, name)
-            fits[name] = {scale: fit_slope(curve.rounds, values, window, scale) for scale in ("log-log", "semi-log")}
-            fits[name]["log-log, late"] = fit_slope(curve.rounds, values, late)
-    scale = curve.facts["theory"].get("gradient_norm_sq_mean", {}).get("scale", "log-log")
+    for name in [name for name in curve.values if name not in ("objective", *COSTS)]:
+        values, bounds = mask_rounding_noise(curve, name), window
+        if len(resolved := curve.rounds[np.isfinite(values).all(0)]) and window == fit_window(curve.rounds, ""):
+            bounds = fit_window(resolved, "")
+        fits[name] = {scale: fit_slope(curve.rounds, values, bounds, scale) for scale in ("log-log", "semi-log")}
+        fits[name]["log-log, late"] = fit_slope(curve.rounds, values, (math.sqrt(bounds[0] * bounds[1]), bounds[1]))
+        law = curve.facts["theory"].get(name)
+        is_predicted = law and not law["bound"]  # a bound does not exclude linear convergence
+        fits[name] |= {
+            "window": bounds,
+            "scale": law["scale"] if is_predicted else _choose_scale(curve.rounds, values, bounds),
+        }
+    mean, norms = fits["gradient_norm_sq_mean"], curve.devices["gradient_norm_sq"]
+    norms = np.where(norms > find_resolution(curve, "gradient_norm_sq_mean"), norms, np.nan)
     device_slopes = [
-        [fit_slope(curve.rounds, device[None], window, scale) for device in values.T]
-        for values in curve.devices["gradient_norm_sq"]
+        [fit_slope(curve.rounds, device[None], mean["window"], mean["scale"]) for device in values.T]
+        for values in norms
     ]
     return fits | {"of_devices": [[device and device["value"] for device in seed] for seed in device_slopes]}
 
 
-def fit_dependence(curves: Sequence[Curve]) -> list[dict[str, Any]]:
-    """Fit how the quantities measured in the last round depend on the graph's spectral gap and on the device count.
+def converges_linearly(curve: Curve, name: str) -> bool:
+    """Return whether a quantity falls by orders of magnitude, and at a constant rate rather than by a power law."""
+    values = mask_rounding_noise(curve, name)
+    if not (resolved := np.isfinite(values).all(0)).any():
+        return False
+    falls = (values[:, resolved][:, -1] < 1e-3 * values[:, resolved].max(1)).all()
+    return bool(falls) and _choose_scale(curve.rounds, values, fit_window(curve.rounds[resolved], "")) == "semi-log"
 
-    A log-log slope is fitted to each set of at least three configurations that differ only in the graph, or only in the
-    number of devices. Configurations that converged to the exact solution, or have no known spectral gap, are left out.
+
+def _choose_scale(rounds: np.ndarray, values: np.ndarray, window: tuple[int, int]) -> str:
+    """Return the scale on which the geometric mean of `values` `[S, T]` is nearer to a straight line."""
+    usable = np.isfinite(values).all(0) & (rounds >= window[0]) & (rounds <= window[1])
+    if usable.sum() < 3:
+        return ""
+    x, y = rounds[usable], np.log(values[:, usable]).mean(0)
+    linear, power = (np.polyfit(along, y, 1, full=True)[1].sum() for along in (x, np.log(x)))
+    return "semi-log" if linear < power else "log-log"
+
+
+def fit_power_law(series: Series, values: np.ndarray) -> dict | None:
+    """Fit `value ∝ x^p` to a value of each run, `[runs]`; the result is `None` if anything else varies with `x`.
+
+    The fit covers the values of `x`, from `first` to `last`, at which all seeds have a positive value.
     """
-    names = ("gradient_norm_sq_mean", "consensus_error", "distance_to_solution")
-    fits = []
-    unsolved = [
-        curve
-        for curve in curves
-        if curve.facts["spectral_gap"]
-        and not reached_solution(curve.cells[0], curve.values["distance_to_solution"][:, -1])
+    x = series.x[usable := (values[series.rows] > 0).all(0)]
+    if series.confounders or len(x) < 2 or x[-1] < 1.001 * x[0]:
+        return None
+    fit = fit_slope(x, values[series.rows][:, usable], (0, math.inf))
+    return fit and fit | {"first": float(x[0]), "last": float(x[-1])}
+
+
+def list_final_values(curves: Sequence[Curve], name: str) -> np.ndarray:
+    """Return the last value of a quantity in each run; it is NaN if the run has reached its solution or rounding."""
+    solved = (reached_solution(curve.cells[0], curve.values["distance_to_solution"][:, -1]) for curve in curves)
+    return np.concatenate([np.where(next(solved), np.nan, mask_rounding_noise(curve, name)[:, -1]) for curve in curves])
+
+
+def fit_dependence(curves: Sequence[Curve]) -> list[dict[str, Any]]:
+    """Apply `fit_power_law` to the final values, against at least three spectral gaps or numbers of devices."""
+    if not curves:
+        return []
+    table, final = RunTable(curves), {name: list_final_values(curves, name) for name in FINAL_VALUES}
+    fits: list[dict[str, Any]] = [
+        {
+            "x": CONDITIONS[condition][0],
+            "at": series.x.tolist(),
+            "values": table.runs[table.find_settings(condition)[0]][series.rows[0]].tolist(),
+            "label": series.label,
+            "final": {name: values[series.rows].tolist() for name, values in final.items()},
+            "slopes": {name: fit_power_law(series, values) for name, values in final.items()},
+        }
+        for condition in ("spectral_gap", "devices")
+        for series in table.list_series(condition)
     ]
-    for flag, x in (("topology", "spectral gap"), ("devices", "devices")):
-        for indices in group_differing_in([curve.cells[0] for curve in unsolved], flag):
-            group = [unsolved[index] for index in indices]
-            if flag == "devices":
-                x_values = np.array([curve.cells[0].settings.devices for curve in group], float)
-            else:
-                x_values = np.array([np.mean(curve.facts["spectral_gap"]) for curve in group])
-            if len(np.unique(x_values)) < 3:
-                continue
-            last = {name: np.array([curve.values[name][:, -1] for curve in group]).T for name in names}
-            common = set.intersection(*(set(curve.label.split(", ")) for curve in group))
-            fits.append({
-                "x": x,
-                "at": x_values.tolist(),
-                "values": [curve.cells[0].values[flag] for curve in group],
-                "label": ", ".join(part for part in group[0].label.split(", ") if part in common),
-                "final": {name: values.tolist() for name, values in last.items()},
-                "slopes": {name: fit_slope(x_values, values, (0, np.inf)) for name, values in last.items()},
-            })  # fmt: skip
-    return fits
+    return [fit for fit in fits if len(fit["at"]) > 2 and any(fit["slopes"].values())]

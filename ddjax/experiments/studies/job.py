@@ -1,11 +1,13 @@
 """A run of a convergence study as the job of a sweep's worker, and the files in which its results are stored."""
 
+import dataclasses
 import json
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -14,18 +16,20 @@ import pandas as pd
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.options.resolution import learns_from_reference
+from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text
 from ddjax.experiments.studies.device_loss import CONVEX_LOSS, LOSS
-from ddjax.experiments.studies.measure import Measured, measure_run, measured_rounds
-from ddjax.experiments.studies.objectives import describe_objective
+from ddjax.experiments.studies.measure import Measured, measure_runs, measured_rounds, with_objective
+from ddjax.experiments.studies.objectives import describe_objective, solve_objective
+from ddjax.experiments.studies.rules import find_rules, takes_rule
 from ddjax.experiments.studies.search import choose_width
-from ddjax.experiments.studies.settings import StudySettings, is_tuned
+from ddjax.experiments.studies.settings import COSTS, StudySettings, find_ranges
+from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.cells import Outcome, Report
 from ddjax.experiments.sweeps.estimates import Estimate
-from ddjax.experiments.sweeps.plan import SweepRun
+from ddjax.experiments.sweeps.plan import LISTED, SweepRun
 from ddjax.simulation import Simulation
-from ddjax.simulation.simulation import open_core
 
 
 class StudyJob(NamedTuple):
@@ -34,10 +38,30 @@ class StudyJob(NamedTuple):
     study: StudySettings
     runs_at_once: int
 
+    def prepare(self, run: SweepRun) -> SweepRun:
+        """Give a run the objective of the study."""
+        return run._replace(settings=with_objective(run.settings, self.study))
+
+    def divide(self, runs: Sequence[SweepRun], estimate: Estimate) -> list[RunBatch]:
+        """Put runs together that differ only in given numbers of the algorithm; a search fills a batch by itself."""
+        groups: dict[str, list[SweepRun]] = {}
+        for run in runs:
+            shared = [value for name, value in run.values.items() if name in LISTED and not takes_rule(name)]
+            groups.setdefault(
+                run.name if find_ranges(run, self.study) else repr([run.settings.rounds, shared]), []
+            ).append(run)
+        batches = []
+        for group in groups.values():
+            width = math.ceil(len(group) / math.ceil(len(group) / estimate.width))
+            trials = estimate.width if find_ranges(group[0], self.study) else width
+            batches += [RunBatch(group[start : start + width], trials) for start in range(0, len(group), width)]
+        return batches
+
     def describe(self, run: SweepRun, experiment: Experiment, estimate: Estimate) -> Estimate:
         """Check that the study can measure a run, and add the formula and the constants of its objective."""
-        if is_tuned(run, self.study) and open_core(experiment.simulation).compiles_values:
+        if find_ranges(run, self.study) and not estimate.takes_hyperparameters:
             raise InputError("the algorithm branches on a hyperparameter, so it cannot be tuned; give --learning_rate")
+        self._apply_formulas(run, experiment).check()
         uses_reference = learns_from_reference(experiment.resolved.entry)
         is_loss = run.settings.models in (LOSS, CONVEX_LOSS)
         return estimate._replace(
@@ -45,22 +69,48 @@ class StudyJob(NamedTuple):
                 line for line in estimate.lines if not is_loss and (uses_reference or not line.startswith("reference"))
             ],
             details=describe_objective(experiment, self.study),
-            memory=estimate.memory * choose_width(experiment, self.runs_at_once),
+            width=choose_width(experiment, self.runs_at_once) if estimate.takes_hyperparameters else 1,
             overhead=estimate.overhead + estimate.compiling,  # a job does not report its compilation separately
             compiling=0.0,
         )
 
+    def _apply_formulas(self, run: SweepRun, experiment: Experiment) -> Settings:
+        """Return the settings of a run with the values of its formulas; `experiment` has the same problem and graph."""
+        if not (formulas := {name: rule for name, rule in find_rules(run).items() if not rule.bounds}):
+            return run.settings
+        solved = solve_objective(experiment, self.study)
+        gap = experiment.topology.spectral_gap if "topology" in experiment.resolved.used else None
+        constants = {"devices": run.settings.devices, "spectral_gap": gap, **(solved.constants if solved else {})}
+        values: dict[str, Any] = {name: rule.evaluate(constants) for name, rule in formulas.items()}
+        return dataclasses.replace(run.settings, **values)
+
     def execute(
-        self, run: SweepRun, mesh: jax.sharding.Mesh, like: Simulation | None, report: Callable[[Report], None]
-    ) -> tuple[Outcome, Simulation]:
-        """Tune and measure a run; return its files, and its simulation for the next run."""
-        began = time.perf_counter()
-        experiment = build(run.settings, mesh, like)
+        self, batch: RunBatch, mesh: jax.sharding.Mesh, like: Simulation | None, report: Callable[[Report], None]
+    ) -> tuple[list[Outcome], Simulation]:
+        """Tune and measure runs; return their files, and a simulation for the next batch."""
+        began, runs = time.perf_counter(), [*map(self.prepare, batch.runs)]
+        first = build(runs[0].settings, mesh, like)
+        experiments = [
+            first if settings is runs[0].settings else build(settings, mesh, first.simulation)
+            for settings in (self._apply_formulas(run, first) for run in runs)
+        ]
         start = time.perf_counter()
-        values, devices, facts = measure_run(run, experiment, *self, lambda round: report(Report(round)))
-        seconds, rounds = time.perf_counter() - start, measured_rounds(run.settings, self.study.points)
+        measured = measure_runs(runs, experiments, self.study, batch.width, lambda round: report(Report(round)))
+        store = partial(self._format_files, (start - began) / len(runs), (time.perf_counter() - start) / len(runs))
+        return [*map(store, runs, experiments, measured)], first.simulation
+
+    def _format_files(
+        self, preparing: float, seconds: float, run: SweepRun, experiment: Experiment, measured: Measured
+    ) -> Outcome:
+        (values, devices, facts), rounds = measured, [0, *measured_rounds(run.settings, self.study.points)]
         result = facts["result"]
-        text = f"step size {result['step_size']:.3g}"
+        numbers = {
+            name: result.get(f"{name}_value", result["step_size"]) for name in ("learning_rate", *find_rules(run))
+        }
+        text = ", ".join(
+            f"{name.replace('learning_rate', 'step size')} {x:.3g}" for name, x in numbers.items() if x > 0
+        )
+        text = text or "no step size"
         if math.isfinite(result.get("rounds_to_target", math.nan)):
             text = f"{result['rounds_to_target']:,} rounds to the target, {text}"
         summary = {"status": "done", "rounds": run.settings.rounds, "device_steps_per_second": None}
@@ -68,10 +118,10 @@ class StudyJob(NamedTuple):
             text = f"diverged with {text}"
             summary = {"status": "diverged", "reason": text}
         config = records.build_config(experiment)
-        config["flags"] |= {"learning_rate": result["step_size"]} if is_tuned(run, self.study) else {}
+        config["flags"] |= {name: numbers[name] for name in find_ranges(run, self.study)}
         texts = {
             "config.json": json.dumps(config, indent=2),
-            "summary.json": json.dumps(summary | {"seconds_prepare": start - began, "facts": facts}, indent=2),
+            "summary.json": json.dumps(summary | {"seconds_prepare": preparing, "facts": facts}, indent=2),
             "metrics.csv": csv_text(
                 {"round": round, **{name: column[t] for name, column in values.items()}, "seconds_train": seconds}
                 for t, round in enumerate(rounds)
@@ -79,15 +129,20 @@ class StudyJob(NamedTuple):
             "devices.json": json.dumps({name: table.tolist() for name, table in devices.items()}),
         }
         text = "; ".join(filter(None, [text, result.get("note")]))
-        return Outcome(text, texts, experiment.facts["files"], trained=seconds), experiment.simulation
+        return Outcome(text, texts, experiment.facts["files"], trained=seconds)
 
 
 def read_measured(folder: Path) -> Measured:
     """Read the results of a run from its folder; raise `InputError` if a file is damaged."""
     try:
-        table = pd.read_csv(folder / "metrics.csv", dtype=object).drop(columns=["round", "seconds_train"])
+        table = pd.read_csv(folder / "metrics.csv", dtype=object).drop(columns="seconds_train")
+        unmeasured = int(table.pop("round")[0] != "0")  # commit ff833ea3 stored neither round 0 nor all costs
+        table = table.reindex(range(-unmeasured, len(table)), columns=table.columns.union([*COSTS][1:], sort=False))
         devices, summary = (json.loads((folder / f"{name}.json").read_text("utf-8")) for name in ("devices", "summary"))
         values = {name: np.array([*map(float, column)]) for name, column in table.items()}
-        return Measured(values, {name: np.array(rows) for name, rows in devices.items()}, summary["facts"])
+        devices = {
+            name: np.pad(rows, [(unmeasured, 0), (0, 0)], constant_values=np.nan) for name, rows in devices.items()
+        }
+        return Measured(values, devices, summary["facts"])
     except (OSError, ValueError, KeyError, AttributeError):
         raise InputError(f"{str(folder)!r} is damaged; remove it to repeat that run") from None

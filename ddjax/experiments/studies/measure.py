@@ -1,5 +1,7 @@
 """Measurement of the runs of a study, and their combination into one curve per configuration."""
 
+import contextlib
+import dataclasses
 import math
 import operator
 from collections.abc import Callable, Sequence
@@ -14,7 +16,9 @@ from ddjax.backend.footprint import operation_count
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build
-from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.construction.sparse import is_sparse
+from ddjax.experiments.options.settings import ObjectiveSettings, Settings
+from ddjax.experiments.studies.centralized import keep_devices_apart
 from ddjax.experiments.studies.curves import (
     Curve,
     convergence_measure,
@@ -26,10 +30,11 @@ from ddjax.experiments.studies.curves import (
 )
 from ddjax.experiments.studies.derive import consensus_rule
 from ddjax.experiments.studies.laws import predict_slopes
-from ddjax.experiments.studies.objectives import extract_model, solve_objective, view_as_devices
-from ddjax.experiments.studies.optimum import Objective, compute_errors
-from ddjax.experiments.studies.search import choose_width, describe_search, search_step_size
-from ddjax.experiments.studies.settings import COSTS, StudySettings, is_tuned
+from ddjax.experiments.studies.objectives import SolvedObjective, measure_errors, solve_objective, view_as_devices
+from ddjax.experiments.studies.optimum import Objective
+from ddjax.experiments.studies.rules import find_rules
+from ddjax.experiments.studies.search import describe_search, search_hyperparameters
+from ddjax.experiments.studies.settings import COSTS, StudySettings, find_ranges
 from ddjax.experiments.studies.trials import Trials
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.mixing.average import weighted_average
@@ -48,6 +53,7 @@ from ddjax.types import Problem
 
 # Rounds times input numbers, below which a run repeats its best trial in a full batch to save a compilation.
 _SHORT = 10**7
+_EXAMINED = 16  # devices whose own models are compared with a target that the mean model has met
 Values = dict[str, np.ndarray]
 
 
@@ -79,10 +85,12 @@ def run_curve(
     measured, like = [], None
     for cell in cells:
         display.begin(cell)
-        experiment = build(cell.settings, sharding.make_device_mesh(jax.local_devices()[:1]), like)
+        experiment = build(
+            with_objective(cell.settings, study), sharding.make_device_mesh(jax.local_devices()[:1]), like
+        )
         display.train(cell)
         with execution.precision_scope(cell.settings):
-            measured.append(measure_run(cell, experiment, study))
+            measured += measure_runs([cell], [experiment], study)
         like = experiment.simulation
         display.end(cell, f"step size {measured[-1].facts['result']['step_size']:.3g}", ran=True)
     return assemble_curve(cells, label, derived, study, measured)
@@ -101,77 +109,139 @@ def assemble_curve(
 ) -> Curve:
     """Stack the results of the seeds of one configuration; the other arguments are those of `run_curve`."""
     facts = {
-        name: [item for run in runs for item in run.facts[name]] if isinstance(value, list) else value
+        name: [item for run in runs for item in run.facts.get(name, ())] if isinstance(value, list) else value
         for name, value in runs[0].facts.items()
         if name != "result"
     }
     facts |= {"derived": derived, "results": [run.facts["result"] for run in runs]}
     if None in facts["spectral_gap"]:
         facts["spectral_gap"] = []
-    points = measured_rounds(cells[0].settings, study.points)
-    facts["theory"] = (
-        {} if study.target_error else predict_slopes(cells[0], facts, points, fit_window(points, study.window))
-    )
+    points, facts["theory"] = _list_points(cells[0].settings, study), {}
+    with contextlib.suppress(InputError):  # a schedule may have no two positive values to fit
+        facts["theory"] = predict_slopes(cells[0], facts, points[1:], fit_window(points, study.window))
     values = {name: np.array([run.values[name] for run in runs]) for name in runs[0].values}
     devices = {name: np.array([run.devices[name] for run in runs]) for name in runs[0].devices}
     return Curve(label, list(cells), points, values, devices, facts)
 
 
-def measure_run(
-    cell: SweepRun,
-    experiment: Experiment,
+def with_objective(settings: Settings, study: StudySettings) -> Settings:
+    """Return the settings with which a study builds a run, so that it minimizes the study's objective."""
+    values = {field.name: getattr(settings, field.name) for field in dataclasses.fields(settings)}
+    return keep_devices_apart(ObjectiveSettings(**values), study.weigh_by_examples)
+
+
+def measure_runs(
+    cells: Sequence[SweepRun],
+    experiments: Sequence[Experiment],
     study: StudySettings,
-    runs_at_once: int = 0,
+    width: int = 1,
     progress: Callable[[int], None] = lambda round: None,
-) -> Measured:
-    """Measure a run, after a search for its step size if the study asks for one."""
+) -> list[Measured]:
+    """Measure runs that differ only in hyperparameters, or tune and measure a single run; `width` train at a time."""
+    cell, experiment = cells[0], experiments[0]
     settings, solved = cell.settings, solve_objective(experiment, study)
-    points, constants = measured_rounds(settings, study.points), solved.constants if solved else {}
-    measure = _compile_measure(cell, experiment, solved.objective if solved else None)
-    initial = measure(experiment.simulation.init(jax.random.key(settings.seed)))[0].get(study.error, math.nan)
+    points, constants = _list_points(settings, study), solved.constants if solved else {}
+    measure = _compile_measure(cell, experiment, solved, study.measure_at)
+    initial = measure(experiment.simulation.init(jax.random.key(settings.seed)), {})[0].get(study.error, math.nan)
     start = partial(Trials, experiment, study, solved, initial, progress)
-    width = choose_width(experiment, runs_at_once) if is_tuned(cell, study) else 1
-    copies = width if settings.rounds * math.prod(experiment.problem.x.shape) < _SHORT else 1
+    ranges = find_ranges(cell, study, constants.get("smoothness") or 1.0)
+    work = settings.rounds * len(experiment.problem.x) * math.prod(experiment.facts["inputs"]["shape"])
+    copies = width if work < _SHORT else 1
 
-    def record(rate: float) -> tuple[Any, Any, float]:
-        trial, rows = start([rate] * copies), []
-        for state, costs in trial.trace_costs(points.tolist()):
-            factor = math.nan if trial.diverged[0] else 1.0
-            rows.append(jax.tree.map(partial(np.multiply, factor), (costs, *measure(state))))
-        since = trial.read_scores()[0][0] if study.target_error else math.nan
-        return state, jax.tree.map(lambda *values: np.array(values, float), *rows), since
+    def record(changes: list[dict[str, float]], width: int) -> list[_Trace]:
+        trials, rows = start(changes + changes[:1] * (width - len(changes))), []
+        for current in trials.trace_costs(points.tolist(), len(changes)):
+            rows.append([
+                jax.tree.map(partial(np.multiply, math.nan if diverged else 1.0), (costs, *measure(state, change)))
+                for (state, costs), change, diverged in zip(current, changes, trials.diverged, strict=False)
+            ])  # fmt: skip
+        columns = jax.tree.map(lambda *values: np.array(values, float), *rows)
+        parts = zip(changes, current, trials.read_scores(), columns, strict=False)
+        return [_Trace(change, state, since, *values) for change, (state, _), (since, _), values in parts]
 
-    if is_tuned(cell, study):
-        bounds = study.parse_step_sizes(constants.get("smoothness") or 1.0)
-        # With noise or a schedule, an error may rise or fall again after it has settled.
-        settles = (
-            not (settings.batch_size or settings.builtin("gradient_noise"))
-            and settings.learning_rate_schedule == "constant"
-        )
-        for stops_early in (True, False) if settles else (False,):
-            rate, scores = search_step_size(start, bounds, settings.rounds, width, stops_early)
-            state, (costs, errors, *recorded), since = record(rate)
-            if since == scores[rate][0]:
-                break
-        note = describe_search(rate, scores)
-    else:
-        state, (costs, errors, *recorded), since = record(rate := experiment.learning_rate)
-        note = "this step size does not reach the target" * math.isinf(since)
-    facts: dict[str, Any] = _describe_graph(experiment, study) | {"endpoints": []}
-    result = {"step_size": rate if "learning_rate" in experiment.resolved.used else math.nan}
-    if study.target_error:
-        spent = dict.fromkeys(COSTS, math.nan)
-        if math.isfinite(since):
-            spent |= {"rounds": int(since), **next(start([rate] * copies).trace_costs([int(since)]))[1]}
-        result |= {f"{name}_to_target": value for name, value in spent.items()}
-    facts["result"] = {**result, **constants, "spectral_gap": next(iter(facts["spectral_gap"]), None), "note": note}
-    totals, devices = _collect_measurements(cell, experiment, points, tuple(recorded), facts)
-    totals |= {name: errors.get(name, points * math.nan) for name in ("suboptimality", "distance_to_optimum")} | costs
-    if study.endpoints and (kind := convergence_measure(cell)):
-        models = view_as_devices(state, experiment.population.size) if kind is measure_averaging else state
-        ends = examine_devices(experiment.population, models, experiment.problem, kind, study.endpoints)
-        facts["endpoints"] = [{"seed": settings.seed, **end._asdict()} for end in ends]
-    return Measured(totals, devices, facts)
+    def count_costs(trace: _Trace) -> dict[str, float]:
+        if math.isinf(trace.since):
+            return dict.fromkeys(COSTS, math.nan)
+        costs = _extrapolate_costs(points, trace.costs, since := int(trace.since))
+        return {"rounds": since, **(costs or [*start([trace.changes] * copies).trace_costs([0, since], 1)][1][0][1])}
+
+    def conclude(cell: SweepRun, experiment: Experiment, trace: _Trace, note: str) -> Measured:
+        facts: dict[str, Any] = _describe_graph(experiment, study) | {"endpoints": []}
+        values = experiment.simulation.hyperparameters | trace.changes
+        result = {"step_size": values["learning_rate"] if "learning_rate" in experiment.resolved.used else math.nan}
+        result |= {f"{name}_value": values[name] for name in find_rules(cell) if name != "learning_rate"}
+        if study.target_error:
+            result |= {f"{name}_to_target": value for name, value in count_costs(trace).items()}
+            note = "; ".join(filter(None, [note, _compare_with_devices(trace, study, measure)]))
+        facts["result"] = {**result, **constants, "spectral_gap": next(iter(facts["spectral_gap"]), None), "note": note}
+        facts["resolution"] = [solved.resolution if solved else {}]
+        totals, devices = _collect_measurements(cell, experiment, points, trace[-2:], facts)
+        totals |= {name: trace.errors.get(name, points * math.nan) for name in ("suboptimality", "distance_to_optimum")}
+        if study.endpoints and (kind := convergence_measure(cell)):
+            kind = measure_averaging if solved and kind is measure_local_training else kind
+            models = (
+                view_as_devices(trace.state, experiment.population.size) if kind is measure_averaging else trace.state
+            )
+            ends = examine_devices(experiment.population, models, experiment.problem, kind, study.endpoints)
+            facts["endpoints"] = [{"seed": settings.seed, **end._asdict()} for end in ends]
+        return Measured(totals | trace.costs, devices, facts)
+
+    if not ranges:
+        traces = record([experiment.simulation.hyperparameters for experiment in experiments], width)
+        return [*map(conclude, cells, experiments, traces, (_describe_miss(trace, study) for trace in traces))]
+    # With noise or a schedule, an error may rise or fall again after it has settled.
+    is_noisy = settings.batch_size or settings.builtin("gradient_noise")
+    for stops_early in (False,) if is_noisy or settings.learning_rate_schedule != "constant" else (True, False):
+        best, scores = search_hyperparameters(start, ranges, settings.rounds, width, stops_early)
+        (trace,) = record([dict(zip(ranges, best, strict=True))], copies)
+        if trace.since == scores[best][0]:
+            break
+    return [conclude(cell, experiment, trace, describe_search(best, scores, [*ranges]))]
+
+
+class _Trace(NamedTuple):
+    """A trial's hyperparameters, its last state, the round from which it met the target, and its measurements `[T]`."""
+
+    changes: dict[str, float]
+    state: Any
+    since: float
+    costs: Values
+    errors: Values
+    quantities: Any
+    coefficients: Any
+
+
+def _extrapolate_costs(points: np.ndarray, costs: Values, round: int) -> dict[str, float]:
+    """Return the costs up to a round if all measured rounds have cost the same; otherwise, the result is empty."""
+    lines = {name: (values[0], values[1] - values[0]) for name, values in costs.items()}
+    if len(points) < 10 or not all(
+        np.allclose(costs[name], first + rate * points, 1e-12, 0, equal_nan=True)
+        for name, (first, rate) in lines.items()
+    ):
+        return {}
+    return {name: (float if name == "seconds" else int)(first + rate * round) for name, (first, rate) in lines.items()}
+
+
+def _describe_miss(trace: _Trace, study: StudySettings) -> str:
+    if not study.target_error or math.isfinite(trace.since):
+        return ""
+    error = trace.errors[study.error][-1]
+    return "this step size does not reach the target" + f"; it ends at {error:.3g}" * math.isfinite(error)
+
+
+def _compare_with_devices(trace: _Trace, study: StudySettings, measure: Callable) -> str:
+    """Return a note if the mean model has met the target, but the devices' own models end above it."""
+    if math.isinf(trace.since) or study.measure_at != "mean" or not trace.errors["consensus_error"][-1]:
+        return ""
+    size, stacked = trace.quantities.consensus_error.shape[1], {*map(id, jax.tree.leaves(trace.state.devices))}
+
+    def copy_row(device: int, leaf: jax.Array) -> jax.Array:  # so that the compiled measure serves
+        return jax.device_put(np.asarray(leaf)[[device] * size], leaf.sharding) if id(leaf) in stacked else leaf
+
+    sample = np.random.default_rng(0).permutation(size)[:_EXAMINED]
+    errors = [measure(jax.tree.map(partial(copy_row, n), trace.state), trace.changes)[0][study.error] for n in sample]
+    text = f"only the mean model meets the target; the devices' own models end at about {np.mean(errors):.2g}"
+    return text if np.mean(errors) >= study.target_error else ""
 
 
 def _describe_graph(experiment: Experiment, study: StudySettings) -> dict[str, Any]:
@@ -198,7 +268,7 @@ def _collect_measurements(
         "objective": per_device.pop("objective"),
         "gradient_norm_sq_mean": mean,
         "gradient_norm_sq_max": per_device["gradient_norm_sq"].max(-1),
-        "gradient_norm_sq_running": rates.running_average(points, mean, steps),
+        "gradient_norm_sq_running": np.append(mean[0], rates.running_average(points[1:], mean[1:], steps[1:])),
         "own_gradient_norm_sq_mean": per_device["own_gradient_norm_sq"].mean(-1),
         "consensus_error": per_device["consensus_error"].mean(-1),
         "distance_to_solution": np.full(len(points), np.nan),
@@ -219,19 +289,28 @@ def measured_rounds(settings: Settings, points: int) -> np.ndarray:
     return np.unique(np.round(np.geomspace(1, settings.rounds, points)).astype(int))
 
 
+def _list_points(settings: Settings, study: StudySettings) -> np.ndarray:
+    return np.append(0, measured_rounds(settings, study.points))
+
+
 def in_degrees(matrices: Sequence[Any]) -> list[int]:
     """Return for each device the number of other devices from which it receives in any of the mixing `matrices`."""
     links = reduce(operator.add, map(abs, matrices)) != 0
     return (links.sum(axis=1) - links.diagonal()).tolist()
 
 
-def _compile_measure(cell: SweepRun, experiment: Experiment, objective: Objective | None) -> Callable[[Any], tuple]:
-    """Return a function of the state that computes the errors of `objective`, `Quantities` and linear coefficients.
+def _compile_measure(
+    cell: SweepRun, experiment: Experiment, solved: SolvedObjective | None, measure_at: str
+) -> Callable:
+    """Return a function `(state, changed hyperparameters) → (errors, Quantities, linear coefficients)`.
 
     The coefficients are `None` unless the problem has a closed-form solution.
     """
     settings, simulation = cell.settings, experiment.simulation
-    solved = has_closed_form(cell, experiment.problem) and not settings.weight_decay
+    is_penalized = any(map(settings.builtin, ("weight_decay", "l1_penalty", "nonconvex_penalty")))
+    is_exact = has_closed_form(cell, experiment.problem) and not (
+        is_penalized or is_sparse(experiment.problem, experiment.facts)
+    )
     kind: Any = convergence_measure(cell)
     if kind is measure_distillation:
         mixer = None  # the graph, memory and draws of a past round are not available
@@ -251,12 +330,12 @@ def _compile_measure(cell: SweepRun, experiment: Experiment, objective: Objectiv
             kind(population, models, problem._replace(private_indices=problem.private_indices[:, :width])),
             {},
         )
-        if objective:
-            errors = compute_errors(population.groups[0].learner, objective, extract_model(state))
-        if objective and kind in (measure_averaging, measure_local_training):  # which know no penalty and no shares
+        if solved and objective:
+            errors = measure_errors(solved.learner, measure_at, objective, state)
+        if objective and kind in (measure_averaging, measure_local_training):  # which know no shares
             norms = jax.numpy.full(population.size, errors["gradient_norm_sq"])
             quantities = quantities._replace(objective=errors["objective"], gradient_norm_sq=norms)
-        return errors, quantities, linear_coefficients(models.devices) if solved else None
+        return errors, quantities, linear_coefficients(models.devices) if is_exact else None
 
     operations, width = (
         operation_count(simulation.traced.jaxpr.jaxpr),
@@ -264,10 +343,12 @@ def _compile_measure(cell: SweepRun, experiment: Experiment, objective: Objectiv
     )
     options = strategies.quick_compiler_options(sharding.mesh_platform(simulation.mesh), operations)
     program = open_core(simulation).derived.setdefault(
-        _compile_measure, Program(measure, simulation.mesh, (0,), compiler_options=options)
+        (_compile_measure, measure_at, is_exact), Program(measure, simulation.mesh, (0,), compiler_options=options)
     )
-    inputs = simulation.problem, simulation.hyperparameters, objective
-    return lambda state: jax.tree.map(np.asarray, program(int(width), state, *inputs))
+    problem, values, objective = simulation.problem, simulation.hyperparameters, solved and solved.objective
+    return lambda state, changes: jax.tree.map(
+        np.asarray, program(int(width), state, problem, values | changes, objective)
+    )
 
 
 def _distance_to_centralized(problem: Problem, coefficients: np.ndarray) -> np.ndarray:
@@ -290,9 +371,9 @@ def compare_with_solution(
     `predicted_distance` is the distance from the iteration's fixed point to the solution. With the consensus rule
     `tracking` it is 0, and `predicted_rate` is the logarithm of the factor by which the distance shrinks per round.
     """
-    if convergence_measure(cell) is measure_averaging:
+    if convergence_measure(cell) is measure_averaging or cell.settings.algorithm == "centralized":
         return _distance_to_centralized(experiment.problem, coefficients), {}
-    settings, rho = cell.settings, effective_distillation_weight(cell)
+    settings, rho = experiment.settings, effective_distillation_weight(cell)
     equations = least_squares.normal_equations(experiment.problem, coefficients.shape[-1])
     directions = least_squares.identifiable_directions(equations, rho)
     solution = least_squares.co_regularized(equations, rho)

@@ -3,6 +3,8 @@
 import io
 import json
 import math
+import re
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -11,15 +13,15 @@ import numpy as np
 
 from ddjax.experiments.storage.files import csv_text, write_atomically
 from ddjax.experiments.studies.curves import Curve
-from ddjax.experiments.studies.wording import QUANTITIES, format_fit, format_slope, group_by_x
+from ddjax.experiments.studies.wording import QUANTITIES, format_slope
 
 _SHOWN = ("gradient_norm_sq_mean", "consensus_error", "distance_to_solution", "distance_to_optimum")  # in the console
+_FURTHER_ERRORS = ("suboptimality", "consensus_error", "distance_to_solution")
 _FALLING = -0.1  # a log-log slope that counts as falling
 _ABOUT_RATES = """\
-Slopes are fitted to the logarithm of a quantity, against the logarithm of the round or, if marked `per round`, against
-the round itself. The slopes of the first curve are fitted over rounds {start:,} to {end:,}; `summary.json` has the
-windows of all curves. Numbers are means over seeds. With three or more seeds, slopes have 95 % bootstrap intervals,
-which are too narrow if there are few seeds.
+A slope `r` *per round* stands for linear convergence like `exp(r t)`, and a slope `p` *as a power* stands for `t^p`.
+Each entry has the law that theory predicts, or else the one that fits better. Fits leave out values that rounding
+decides; `summary.json` has their windows. Numbers are means over seeds, and brackets hold 95 % t-intervals.
 
 The theoretical slopes hold once transients are over. *At most* marks an upper bound; steeper slopes agree with it.
 
@@ -57,12 +59,16 @@ def write_tables(folder: Path, curves: Sequence[Curve], summary: dict[str, Any])
     write_atomically(folder / "convergence.csv", csv_text(rows))
     write_atomically(folder / "devices.csv", csv_text(of_devices))
     write_atomically(folder / "summary.json", json.dumps(_replace_nonfinite(summary), indent=2, allow_nan=False) + "\n")
-    if not summary.get("target_error"):
-        write_atomically(folder / "summary.md", _render_page(summary, {}))
+    write_page(folder, summary, {})
 
 
 def write_figures_and_page(folder: Path, curves: Sequence[Curve], summary: dict[str, Any]) -> None:
     """Save the figures of a convergence study in `folder`, and write `summary.md`, which shows them."""
+    write_page(folder, summary, write_rate_figures(folder, curves, summary))
+
+
+def write_rate_figures(folder: Path, curves: Sequence[Curve], summary: dict[str, Any]) -> dict[str, str]:
+    """Save a figure of each quantity with its fitted rate; return name → caption."""
     from ddjax.experiments.figures.figure_style import default_style  # slow to import
     from ddjax.experiments.studies.figures import draw_study_figures
 
@@ -75,14 +81,14 @@ def write_figures_and_page(folder: Path, curves: Sequence[Curve], summary: dict[
                 write_atomically(folder / f"{name}.{extension}", content.getvalue())
                 figure.set_layout_engine("none")  # keep the layout, which takes as long to compute as the drawing
             images[name] = caption
-    write_atomically(folder / "summary.md", _render_page(summary, images))
+    return images
 
 
 def describe_curve(curve: dict[str, Any]) -> str:
     """Describe the final values and the convergence rates of one configuration in a few lines, for the console."""
     lines = [f"{curve['label']}: {_describe_outcome(curve)}, after {curve['flags']['rounds']:,} rounds"]
     for name in _SHOWN:
-        if final := _format_number(_mean(curve["final"][name])):
+        if final := _format_final(curve, name):
             predicted = name == "distance_to_solution" and "predicted_distance" in curve and not curve["reached"]
             prediction = f" (predicted {_mean(curve['predicted_distance']):.2e})" if predicted else ""
             slope = format_slope(curve, name)
@@ -122,6 +128,11 @@ def _format_number(value: float | None, number_format: str = ".2e") -> str:
     return f"{value:{number_format}}" if value is not None and math.isfinite(value) else ""
 
 
+def _format_final(curve: dict[str, Any], name: str) -> str:
+    value, floor = _mean(curve["final"][name]), curve.get("floors", {}).get(name, 0)
+    return f"below {floor:.0e}" if value < floor else _format_number(value)
+
+
 def _describe_outcome(curve: dict[str, Any]) -> str:
     """Say in a few words how the runs of one configuration ended, such as `diverged` or `distance still falling`."""
     if not np.isfinite(curve["final"]["objective"]).all():
@@ -133,24 +144,28 @@ def _describe_outcome(curve: dict[str, Any]) -> str:
         return "reaches the optimum"
     if "predicted_distance" in curve and math.isclose(distance, _mean(curve["predicted_distance"]), rel_tol=0.01):
         return "rests at the predicted distance"
+    if _mean(curve["final"]["gradient_norm_sq_max"]) < curve.get("floors", {}).get("gradient_norm_sq_max", 0):
+        return f"gradients vanish (to {curve['flags']['precision']})"
     fits = curve["slopes"]["distance_to_solution" if curve["solved"] else "gradient_norm_sq_max"]
     available = [fit for fit in (fits["log-log"], fits["log-log, late"]) if fit]
-    falls = [(fit["high"] if math.isfinite(fit["high"]) else fit["value"]) < _FALLING for fit in available]
+    falls = [fit["value"] < _FALLING for fit in available]
     return f"{quantity} still falling" if falls and all(falls) else f"{quantity} not falling (no longer, or not yet)"
 
 
 def _markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the lines of a Markdown table, omitting the columns that are empty in all rows."""
     columns = [index for index, _ in enumerate(head) if any(row[index] for row in rows)]
+    rows = [[re.sub(r"[|<*`\\]|\](?=\()", r"\\\g<0>", text) for text in row] for row in rows]
     return [f"| {' | '.join(line[index] for index in columns)} |" for line in (head, ["---"] * len(head), *rows)] + [""]
 
 
-def _render_page(summary: dict[str, Any], images: dict[str, str]) -> str:
+def write_page(folder: Path, summary: dict[str, Any], images: dict[str, str], results: str = "") -> None:
+    """Write `summary.md`, with the text `results` at its top and the `images` (name → caption) at its end."""
     curves = summary["curves"]
     lines = [
         "# Convergence study",
         "",
-        f"`{summary['command']}`",
+        textwrap.indent(f"{summary['command']}\n\n{results}".rstrip(), "    "),
         "",
         *_final_values_section(curves),
         *_rates_section(curves),
@@ -162,30 +177,25 @@ def _render_page(summary: dict[str, Any], images: dict[str, str]) -> str:
         head += ["largest decrease of the loss along the direction of smallest curvature"]
         lines += _markdown_table(head, [_endpoints_row(curve) for curve in curves if curve["endpoints"]])
         lines += [_ABOUT_END_POINTS, ""]
-    for x, groups in group_by_x(summary["dependence"]).items():
-        lines += _dependence_section(x, groups)
     lines += [part for name, caption in images.items() for part in (f"![{caption}]({name}.png)", "")]
-    return "\n".join(lines)
+    write_atomically(folder / "summary.md", "\n".join(lines))
 
 
 def _final_values_section(curves: Sequence[dict[str, Any]]) -> list[str]:
     """Return the Markdown section that lists each configuration's measurements after the last round."""
     head = ["curve", "seeds", "rounds", "step size", "verdict", "squared gradient norm, mean / largest device"]
-    head += ["at their own targets", "consensus error", "relative distance to the solution", "predicted distance"]
+    head += ["at their own targets", *map(_short_label, _FURTHER_ERRORS), "predicted distance"]
     rows = []
     for curve in curves:
-        final = {name: _mean(values) for name, values in curve["final"].items()}
-        step = f"{curve['flags']['learning_rate']:.3g}"
+        step = _format_number(_mean([result["step_size"] for result in curve["results"]]), ".3g")
         rows.append([
             curve["label"],
             str(len(curve["seeds"])),
             f"{curve['flags']['rounds']:,}",
             step + (" (derived)" if "learning_rate" in curve["derived"] else ""),
             _describe_outcome(curve),
-            " / ".join(dict.fromkeys(f"{final[f'gradient_norm_sq_{name}']:.2e}" for name in ("mean", "max"))),
-            _format_number(final["own_gradient_norm_sq_mean"]),
-            _format_number(final["consensus_error"]),
-            _format_number(final["distance_to_solution"]),
+            " / ".join(dict.fromkeys(_format_final(curve, f"gradient_norm_sq_{name}") for name in ("mean", "max"))),
+            *(_format_final(curve, name) for name in ("own_gradient_norm_sq_mean", *_FURTHER_ERRORS)),
             f"{round(_mean(curve['predicted_distance']), 12):.3g}" if "predicted_distance" in curve else "",
         ])  # fmt: skip
     return ["## Final values", "", *_markdown_table(head, rows)]
@@ -194,7 +204,7 @@ def _final_values_section(curves: Sequence[dict[str, Any]]) -> list[str]:
 def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
     """Return the Markdown section that lists each configuration's fitted convergence rates."""
     head = ["curve", "squared gradient norm", "slopes of single devices, least to most steep", "averaged over rounds"]
-    head += ["consensus error", "distance to the solution", "spectral gap", "decay of pure mixing, measured / theory"]
+    head += [*map(_short_label, _FURTHER_ERRORS), "spectral gap", "decay of pure mixing, measured / theory"]
     rows = []
     for curve in curves:
         steep = sorted((value for seed in curve["slopes"]["of_devices"] for value in seed if value), reverse=True)
@@ -203,32 +213,13 @@ def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
         rows.append([
             curve["label"],
             format_slope(curve, "gradient_norm_sq_mean"),
-            _format_slope_range(steep),
+            _format_slope_range(steep) if len({*steep}) > len(curve["seeds"]) else "",
             format_slope(curve, "gradient_norm_sq_running") if "gradient_norm_sq_running" in curve["theory"] else "",
-            format_slope(curve, "consensus_error"),
-            format_slope(curve, "distance_to_solution"),
+            *(format_slope(curve, name) for name in _FURTHER_ERRORS),
             _format_number(_mean(gaps), ".4f") if gaps else "",
             mixing,
         ])  # fmt: skip
-    start, end = curves[0]["window"]
-    return ["## Rates", "", *_markdown_table(head, rows), _ABOUT_RATES.format(start=start, end=end), ""]
-
-
-def _dependence_section(x: str, groups: Sequence[dict[str, Any]]) -> list[str]:
-    """Return the Markdown section on how the last round's measurements depend on `x` (spectral gap or device count)."""
-    columns = dict.fromkeys(str(value) for group in groups for value in group["values"])
-    names = list(groups[0]["slopes"])
-    rows = [
-        [group["label"], *(format_fit(fit) if (fit := group["slopes"][name]) else "" for name in names)]
-        for group in groups
-    ]
-    return [
-        f"## Dependence on {x}",
-        "",
-        f"Log-log slopes of the final values, over {', '.join(columns)}.",
-        "",
-        *_markdown_table(["curves", *map(_short_label, names)], rows),
-    ]
+    return ["## Rates", "", *_markdown_table(head, rows), _ABOUT_RATES, ""]
 
 
 def _endpoints_row(curve: dict[str, Any]) -> list[str]:

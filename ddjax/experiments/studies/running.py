@@ -3,6 +3,7 @@
 import dataclasses
 import json
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,32 +16,38 @@ from ddjax.data import find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.options.conditions import ABSENT, escapes_condition
 from ddjax.experiments.options.fields import ADDED_SETTINGS, GivenSettings
 from ddjax.experiments.options.grids import Grid, blaming, describe_grids, split_list
 from ddjax.experiments.options.presets import pin_presets
-from ddjax.experiments.options.resolution import resolve_settings
+from ddjax.experiments.options.resolution import describe_setting_users, drop_unused_settings, resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import records
 from ddjax.experiments.studies import page
 from ddjax.experiments.studies.curves import Curve, group_differing_in, reached_solution
 from ddjax.experiments.studies.derive import prepare_curve
-from ddjax.experiments.studies.fits import fit_dependence, fit_slopes
+from ddjax.experiments.studies.fits import find_resolution, fit_dependence, fit_slopes
 from ddjax.experiments.studies.job import StudyJob, read_measured
 from ddjax.experiments.studies.measure import assemble_curve, fit_window, measured_rounds
+from ddjax.experiments.studies.objectives import is_convex
+from ddjax.experiments.studies.rules import StandIns, find_rules
 from ddjax.experiments.studies.settings import (
     DEFAULTS,
     StudySettings,
     check_algorithm,
+    find_ranges,
     has_one_model,
     is_tuned,
     shared_settings,
 )
+from ddjax.experiments.studies.wording import QUANTITIES
 from ddjax.experiments.sweeps import course, plan
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import Reporter
 from ddjax.experiments.sweeps.stored_presets import restore_presets
 
 _OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
+_MOST_TUNED = 3
 
 
 class PlannedCurve(NamedTuple):
@@ -66,56 +73,105 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     study = request.take(StudySettings)
     study.check()
     lists = {name: request.values[name] for name in plan.LISTED if name in request.present}
-    defaults = DEFAULTS | _choose_defaults(DEFAULTS | {"algorithm": Settings.algorithm} | lists, request.grids, study)
+    of_datasets = _choose_defaults(DEFAULTS | {"algorithm": Settings.algorithm} | lists, request.grids, study)
+    first, *further = of_datasets.values()
+    defaults = DEFAULTS | {name: x for name, x in first.items() if all(values.get(name) == x for values in further)}
     common, optional = shared_settings(request.values), request.inherited | defaults.keys() - lists.keys()
     if study.target_error and lists.get("rounds") in ("0", ["0"]):
         del lists["rounds"]
+    stand_ins, sweep = StandIns(), request.take(plan.SweepSettings)
+    grids = [grid._replace(lists=stand_ins.insert(grid.lists)) for grid in request.grids]
     with pin_presets(request.presets):
-        runs = plan.plan_runs(
-            defaults | lists, common, request.take(plan.SweepSettings), optional, warn=warn, grids=request.grids
-        )
+        runs = plan.plan_runs(stand_ins.insert(defaults | lists), common, sweep, optional, warn=warn, grids=grids)
+    if len({*map(str, of_datasets.values())}) > 1:
+        runs = plan.make_runs((_apply_defaults(run, of_datasets, lists), run.grid) for run in runs)
+    runs = [*map(stand_ins.remove, runs)]
     for run in runs:
-        check_algorithm(run.settings.algorithm)
-    idle = ["window"] if study.target_error else ["error"]
-    idle += [] if any(is_tuned(run, study) for run in runs) else ["step_sizes", "runs_at_once"]
+        _check_run(run, lists | {**run.grid.lists}, study)
+    ignored = {
+        (run.settings.algorithm, name) for run in runs for name in _find_ignored(run, lists | {**run.grid.lists})
+    }
+    for algorithm, name in sorted(ignored):
+        warn(f"{algorithm} cannot apply --{name}, so it runs with {ABSENT[name]}")
+    idle = [] if any(is_tuned(run, study) for run in runs) else ["step_sizes"]
     for name in sorted((request.present - request.inherited - ADDED_SETTINGS.keys()).intersection(idle)):
-        use = {"window": "without --target_error", "error": "with --target_error"}
-        raise InputError(f"--{name} is used only {use.get(name, 'with --target_error and without --learning_rate')}")
+        raise InputError(f"--{name} is used only with --target_error and without --learning_rate")
     clocks = {resolve_settings(run.settings).settings.clock for run in runs}
     if any("+" in clock for clock in clocks) or (study.cost == "seconds" and "" in clocks):
         raise InputError("simulated time in a study needs exactly one hardware profile, such as --clock=phones:1")
     return runs
 
 
-def _choose_defaults(lists: dict[str, Any], grids: Sequence[Grid], study: StudySettings) -> dict[str, str]:
-    """Return the defaults that depend on the target, the datasets and the algorithms."""
-    datasets, algorithms = (
+def _check_run(run: SweepRun, lists: dict[str, Any], study: StudySettings) -> None:
+    check_algorithm(name := run.settings.algorithm)
+    if "l1_penalty" in _find_ignored(run, lists):
+        raise InputError(f"{name} has no proximal step for --l1_penalty; use {describe_setting_users('l1_penalty')}")
+    if (ranges := [*find_ranges(run, study)]) and not study.target_error:
+        raise InputError(f"a range for --{ranges[0]} needs --target_error, for which it is tuned")
+    if len(ranges) > _MOST_TUNED:
+        raise InputError(f"a study tunes at most {_MOST_TUNED} settings together, but got {', '.join(ranges)}")
+    if find_rules(run) and not run.settings.rounds:
+        raise InputError("--rounds cannot be derived for a formula; give a number, or --target_error")
+
+
+def _find_ignored(run: SweepRun, lists: dict[str, Any]) -> list[str]:
+    """Return the conditions of a study, such as lost messages, that the algorithm of a run cannot apply."""
+    unused = [name for name in lists if run.values[name] is None and name not in ("mixing", *ADDED_SETTINGS)]
+    escapes = partial(escapes_condition, run.settings.algorithm)
+    return [name for name in unused if all(escapes(name, text) for text in split_list(lists[name]))]
+
+
+def _apply_defaults(run: SweepRun, of_datasets: dict[str, dict[str, str]], lists: dict[str, Any]) -> Settings:
+    """Give a run the defaults of its own dataset, if these differ between the datasets of a study."""
+    defaults, names = of_datasets.get(run.settings.dataset, {}), {*lists, *run.grid.lists}
+    values = {name: plan.LISTED[name].parse(text) for name, text in defaults.items() if name not in names}
+    return drop_unused_settings(dataclasses.replace(run.settings, **values), names)
+
+
+def _choose_defaults(lists: dict[str, Any], grids: Sequence[Grid], study: StudySettings) -> dict[str, dict[str, str]]:
+    """Return, for each dataset, the defaults that depend on it, on the target, the models and the algorithms."""
+    datasets, algorithms, models = (
         [spec for grid in grids or [Grid({})] for spec in split_list(grid.lists.get(name, lists[name]))]
-        for name in ("dataset", "algorithm")
+        for name in ("dataset", "algorithm", "models")
     )
     for grid in grids:
         with blaming(grid.name):
             for spec in grid.lists.get("algorithm", ()):
                 check_algorithm(spec)
-    precision = "float32" if jax.default_backend() == "tpu" else "float64"
-    defaults = {"rounds": "10000", "precision": precision} if study.target_error else {}
-    if all(spec.partition(":")[0] == "quadratic" for spec in datasets):
-        return defaults | {"models": "least_squares", "partition": "natural", "evaluate_on": "training"}
-    # A generator makes further examples for the reference set, which is part of the objective of `distillation`.
-    generated = all(find_dataset(spec).generated for spec in datasets)
+    defaults = {"rounds": "10000"} if study.target_error else {}
+    is_precise = study.target_error or any(all(map(is_convex, spec.split("+"))) for spec in models)
+    defaults |= {"precision": "float64"} if is_precise and jax.default_backend() != "tpu" else {}
     one_model = all(has_one_model(ALGORITHMS.parse(spec).entry) for spec in algorithms)
-    return defaults | (
-        {"evaluate_on": "training"} if one_model and not generated and "validation_examples" not in lists else {}
-    )
+
+    def choose(dataset: str) -> dict[str, str]:
+        if dataset.partition(":")[0] == "quadratic":
+            return {"models": "least_squares", "partition": "natural", "evaluate_on": "training"}
+        # A generator makes further examples for the reference set, which is part of the objective of `distillation`.
+        withholds = find_dataset(dataset).generated or not one_model or "validation_examples" in lists
+        return {} if withholds else {"evaluate_on": "training"}
+
+    return {spec: defaults | choose(spec) for spec in datasets}
+
+
+def _read_stored_runs(folder: Path) -> list[dict[str, Any]]:
+    """Return the `SweepRun.values` of the runs that a folder has planned; `Store` reports a damaged file."""
+    try:
+        return [dict(values) for values in json.loads((folder / "sweep.json").read_text("utf-8"))["cells"].values()]
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return []
 
 
 def prepare_study(request: GivenSettings, folder: Path, reporter: Reporter) -> GivenSettings:
-    """Start JAX, whose backend decides the default precision; return the request with the presets of its folder."""
+    """Start JAX, whose backend decides the default precision; return the request with the defaults of its folder."""
     plan.check_scheduler(request.take(plan.SweepSettings), request.values["host_devices"])
     execution.configure_jax(Settings(host_devices=request.values["host_devices"]), own_process=False)
-    return restore_presets(
+    request = restore_presets(
         request, [folder], lambda variant: bool(plan_study(variant, lambda text: None)), reporter.say
     )
+    if "precision" in request.present or {run.get("precision") for run in _read_stored_runs(folder)} != {"float32"}:
+        return request
+    reporter.say("note: this study continues in float32, in which it began")
+    return request._replace(values=request.values | {"precision": "float32"}, present=request.present | {"precision"})
 
 
 def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> tuple[list[Curve], dict[str, Any], int]:
@@ -131,14 +187,15 @@ def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> t
     runs = plan_study(request, reporter.warn)
     for note in describe_grids(request.grids, request.present - request.inherited):
         reporter.say(note)
-    if study.target_error and "precision" not in request.present and jax.default_backend() == "tpu":
+    if "precision" not in request.present and jax.default_backend() == "tpu":
         reporter.say("note: this study uses float32, because TPUs support float64 only in part")
     if folder.is_dir() and any(folder.glob("[!.]*")) and not (folder / "sweep.json").exists():
         raise InputError(f"output_dir {str(folder)!r} is not empty, and holds no study to continue; name a new folder")
     process = Settings(host_devices=request.values["host_devices"], precision=plan.process_precision(runs))
     execution.configure_jax(process, own_process=reporter.own_process)
     with waiting_for("planning the runs"):
-        planned = [_name_runs(curve, study) for curve in plan_curves(runs, study)]
+        stored = _read_stored_runs(folder)
+        planned = [_name_runs(_keep_derived(curve, stored), study) for curve in plan_curves(runs, study)]
     runs, job = [run for curve in planned for run in curve.cells], StudyJob(study, sweep.runs_at_once)
     try:
         code, _ = course.execute(runs, folder, request, sweep, reporter=reporter, job=job)
@@ -154,9 +211,23 @@ def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> t
     return curves, summary, code
 
 
+def _keep_derived(curve: PlannedCurve, stored: list[dict[str, Any]]) -> PlannedCurve:
+    """Give further seeds of a stored curve the step size and the rounds that were derived for its first seeds."""
+    names = {run.name for run in curve.cells}
+    for values in stored if curve.derived else ():
+        texts = dict(part.partition("=")[::2] for part in values.get("study_settings", "").split())
+        name = plan.hashed_run_name(values | {"study_settings": None, "target_accuracy": None})
+        if name in names and curve.derived.keys() <= texts.keys():
+            derived = {name: plan.LISTED[name].parse(texts[name]) for name in curve.derived}
+            runs = [run._replace(settings=dataclasses.replace(run.settings, **derived)) for run in curve.cells]
+            return curve._replace(cells=runs, derived=derived)
+    return curve
+
+
 def _name_runs(curve: PlannedCurve, study: StudySettings) -> PlannedCurve:
     """Make the names of runs depend on the settings of the study, so that a folder cannot mix two studies."""
     values = {name: value for name, value in vars(study).items() if value != getattr(StudySettings, name)}
+    values |= {name: rule.digest for name, rule in find_rules(curve.cells[0]).items() if rule.digest}
     text = " ".join(f"{name}={value}" for name, value in (values | curve.derived).items() if name not in _OF_REPORT)
     runs = [run._replace(values=run.values | {"study_settings": text or "defaults"}) for run in curve.cells]
     return curve._replace(cells=[run._replace(name=plan.hashed_run_name(run.values)) for run in runs])
@@ -203,6 +274,7 @@ def plan_curves(
     """
     groups = [[cells[i] for i in indices] for indices in group_differing_in(cells, "seed")]
     if study.target_error:
+        fit_window(np.ones(1), study.window)
         return [PlannedCurve([_preset_rate(run, study) for run in runs], {}, []) for runs in groups]
     curves = [PlannedCurve(*prepare_curve(runs, describe_data)) for runs in groups]
     for curve in curves:
@@ -230,12 +302,14 @@ def _summarize_study(curves: Sequence[Curve], planned: int, study: StudySettings
             {
                 "label": curve.label,
                 "flags": curve.cells[0].settings.values()
+                | find_rules(curve.cells[0])
                 | ({"learning_rate": 0.0} if is_tuned(curve.cells[0], study) else {}),
                 "seeds": [cell.settings.seed for cell in curve.cells],
                 "window": fit_window(curve.rounds, study.window),
                 "final": {name: values[:, -1].tolist() for name, values in curve.values.items()},
                 "reached": reached_solution(curve.cells[0], curve.values["distance_to_solution"][:, -1]),
-                "slopes": {} if study.target_error else fit_slopes(curve, fit_window(curve.rounds, study.window)),
+                "floors": {name: find_resolution(curve, name) for name in QUANTITIES},
+                "slopes": fit_slopes(curve, fit_window(curve.rounds, study.window)),
                 **curve.facts,
             }
             for curve in curves

@@ -1,5 +1,6 @@
-"""Search for the step size with which a run's error stays below a target from the earliest round."""
+"""Search for the hyperparameters with which a run's error stays below a target from the earliest round."""
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 
@@ -10,12 +11,13 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.studies.trials import Trials
 from ddjax.simulation.memory import estimate_run_memory
 
-_FIRST_GRID = 16  # step sizes
+_FIRST_GRID, _FURTHER_GRID = 16, 5  # values of the first tuned setting, and of each further one
 _CPU_WIDTH = 4  # more trials at a time are no faster on a CPU, and the slowest keeps all others running
 _BATCH_BYTES = 2**32
-_RESOLUTION = 1.1  # ratio of neighbouring step sizes at which a search ends
+_RESOLUTION = 1.1  # ratio of neighbouring values at which a search ends
 
-Scores = dict[float, tuple[float, float]]  # step size → its entry in `Trials.read_scores`
+Point = tuple[float, ...]  # a value of each tuned setting
+Scores = dict[Point, tuple[float, float]]  # as in `Trials.read_scores`
 
 
 def choose_width(experiment: Experiment, requested: int) -> int:
@@ -25,37 +27,50 @@ def choose_width(experiment: Experiment, requested: int) -> int:
     return min(requested or min(fitting, useful), _FIRST_GRID)
 
 
-def search_step_size(
-    start: Callable[[Sequence[float]], Trials], bounds: tuple[float, float], rounds: int, width: int, stops_early: bool
-) -> tuple[float, Scores]:
-    """Try a geometric grid of step sizes, and then finer grids between the neighbours of the best one.
+def search_hyperparameters(
+    start: Callable[[Sequence[dict[str, float]]], Trials],
+    ranges: dict[str, tuple[float, float]],
+    rounds: int,
+    width: int,
+    stops_early: bool,
+) -> tuple[Point, Scores]:
+    """Try a geometric grid, and then finer grids between the neighbours of the best point.
 
-    If no step size reaches the target, the best is the one with the smallest final error.
+    If no point reaches the target, the best is the one with the smallest final error.
 
     Args:
-      start: function that starts trials with the given step sizes.
-      bounds: smallest and largest step size.
+      start: function that starts trials with the given hyperparameters.
+      ranges: setting → its smallest and its largest value.
       rounds: number of rounds of a run.
       width: number of trials at a time.
       stops_early: whether trials end soon after one has reached the target, or all have come to rest above it. The
         caller must then verify that the error of the best stays below the target.
 
     Returns:
-      The best step size, and the scores of all.
+      The best point, and the scores of all.
     """
     scores: Scores = {}
-    grid = np.geomspace(bounds[1], bounds[0], _FIRST_GRID)
-    ratio = grid[0] / grid[1]
+    counts = itertools.chain([_FIRST_GRID], itertools.repeat(_FURTHER_GRID))
+    axes = [np.geomspace(high, low, next(counts)).tolist() for low, high in ranges.values()]
+    ratios = [axis[0] / axis[1] for axis in axes]
     while True:
-        for rates in np.resize(grid, (math.ceil(len(grid) / width), width)).tolist():
+        grid = [point for point in itertools.product(*axes) if point not in scores]
+        for first in range(0, len(grid), width):
+            points = [grid[number % len(grid)] for number in range(first, first + width)]
             record = min((since for since, _ in scores.values()), default=math.inf)
-            scores |= zip(rates, _score_trials(start(rates), rounds, record, stops_early), strict=True)
+            trials = start([dict(zip(ranges, point, strict=True)) for point in points])
+            scores |= zip(points, _score_trials(trials, rounds, record, stops_early), strict=True)
         # Among equally fast step sizes, the smallest is the safest.
-        best = min(sorted(scores), key=lambda rate: (scores[rate][0], math.isinf(scores[rate][0]) and scores[rate][1]))
-        if ratio <= _RESOLUTION or math.isinf(scores[best][1]):
+        best = min(
+            sorted(scores), key=lambda point: (scores[point][0], math.isinf(scores[point][0]) and scores[point][1])
+        )
+        if max(ratios) <= _RESOLUTION or math.isinf(scores[best][1]):
             return best, scores
-        ratio **= 1 / 3
-        grid = np.array([rate for rate in best * ratio ** np.array([2, 1, -1, -2]) if bounds[0] < rate < bounds[1]])
+        ratios = [ratio ** (1 / 3) for ratio in ratios]
+        axes = [
+            [value for power in (2, 1, 0, -1, -2) if low <= (value := center * ratio**power) <= high]
+            for center, ratio, (low, high) in zip(best, ratios, ranges.values(), strict=True)
+        ]
 
 
 def _score_trials(trials: Trials, rounds: int, record: float, stops_early: bool) -> list[tuple[float, float]]:
@@ -70,13 +85,18 @@ def _score_trials(trials: Trials, rounds: int, record: float, stops_early: bool)
     return trials.read_scores()
 
 
-def describe_search(best: float, scores: Scores) -> str:
-    """Say why the result of a search needs attention; the text is empty if it needs none."""
-    rates = sorted(scores)
+def describe_search(best: Point, scores: Scores, names: Sequence[str] = ("learning_rate",)) -> str:
+    """Say why the result of a search for the settings `names` needs attention; the text is empty if it needs none."""
+    ends = [
+        (name.replace("learning_rate", "step size"), min(axis), max(axis))
+        for name, *axis in zip(names, *scores, strict=True)
+    ]
     if math.isinf(scores[best][0]):
         end = "all diverge" if math.isinf(error := scores[best][1]) else f"the best ends with an error of {error:.2g}"
-        return f"no step size from {rates[0]:.3g} to {rates[-1]:.3g} reaches the target; {end}"
-    for edge, rate in (("lower", rates[0]), ("upper", rates[-1])):
-        if scores[rate][0] == scores[best][0] > 0:
-            return f"the best step size lies at the {edge} edge of the search"
+        tried = " with any ".join(f"{name} from {low:.3g} to {high:.3g}" for name, low, high in ends)
+        return f"no {tried} reaches the target; {end}"
+    for number, (name, *edges) in enumerate(ends):
+        for edge, value in zip(("lower", "upper"), edges, strict=True):
+            if any(point[number] == value and since == scores[best][0] > 0 for point, (since, _) in scores.items()):
+                return f"the best {name} lies at the {edge} edge of the search"
     return "the start is already below the target" if scores[best][0] == 0 else ""

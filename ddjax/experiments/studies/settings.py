@@ -9,6 +9,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import CONSENSUS, AlgorithmEntry
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.fields import Field, Role, setting, setting_fields
+from ddjax.experiments.studies.rules import find_rules
 from ddjax.experiments.sweeps.plan import WHOLE, SweepRun, SweepSettings, list_fields
 from ddjax.theory.convergence import measure_averaging
 
@@ -24,15 +25,20 @@ DEFAULTS = {
     "learning_rate": "0",
     "rounds": "0",
 }
-ERRORS = ("suboptimality", "distance_to_optimum", "gradient_norm_sq")
+ERRORS = ("suboptimality", "distance_to_optimum", "gradient_norm_sq", "consensus_error")
 COSTS = {
     "rounds": "rounds",
     "gradient_evaluations": "gradient evaluations",
     "bytes": "bytes sent",
     "seconds": "simulated seconds",
+    "examples": "examples in gradients",
+    "communications": "communications",
+    "bits_up": "bits sent by the devices",
+    "bits_down": "bits sent by the server",
 }
 _HELP = {
-    "learning_rate": "Learning rate; 0 tunes it for --target_error, or else derives it. Deriving needs "
+    "learning_rate": "Learning rate, or a formula such as 1/L; 0 tunes it for --target_error, or else derives it. "
+    "Deriving needs "
     "linear models, squared loss, one sgd step of constant size on all data per round, uncompressed averaging and a "
     "graph that does not change.",
     "rounds": "Communication rounds; 0 means 10,000 with --target_error, and is otherwise derived. A run then lasts "
@@ -49,12 +55,14 @@ class StudySettings:
     """Settings that apply to a convergence study as a whole, not to its individual runs."""
 
     points: int = _study(
-        60, "Maximum number of measured rounds, which are evenly spaced on a logarithmic scale.", minimum=2
+        60,
+        "Maximum number of measured rounds after round 0, which are evenly spaced on a logarithmic scale.",
+        minimum=2,
     )
     window: str = _study(
         "",
         "First and last round over which convergence rates are fitted, as FIRST:LAST; default: the last nine tenths "
-        "of the run.",
+        "of the rounds before an error reaches the level of rounding.",
     )
     endpoints: int = _study(
         0,
@@ -66,11 +74,13 @@ class StudySettings:
     target_error: float = _study(
         0.0,
         "Error below which a run must stay; the study tunes the step size for it, unless you give --learning_rate. "
-        "The precision is then float64 by default, except on a TPU. With 0, the study fits rates of convergence.",
+        "With a target or a convex problem, the precision is float64 by default, except on a TPU.",
         minimum=0,
     )
-    error: str = _study(ERRORS[0], f"Error that --target_error refers to: {', '.join(ERRORS)}.")
-    cost: str = _study("rounds", f"Cost that tables and figures show: {', '.join(COSTS)}; seconds needs --clock.")
+    error: str = _study(ERRORS[0], f"Error of the target and of the main figure. One of {', '.join(ERRORS)}.")
+    cost: str = _study(
+        "rounds", f"Cost that tables and figures show. One of {', '.join(COSTS)}; seconds needs --clock."
+    )
     step_sizes: str = _study(
         "",
         "Smallest and largest step size of the search, as LOW:HIGH. By default, HIGH is 8/L, or 8 if the smoothness L "
@@ -79,12 +89,15 @@ class StudySettings:
     weigh_by_examples: bool = _study(
         False, "Whether the objective weighs devices by their numbers of examples, as FedAvg does, instead of equally."
     )
+    measure_at: str = _study(
+        "mean", "Models whose errors count: mean, or devices for the average over the devices' own models."
+    )
 
     def check(self) -> None:
         """Raise `InputError` if a setting has an invalid value."""
         for name, field in setting_fields(self).items():
             field.check(getattr(self, name))
-        for name, accepted in (("error", ERRORS), ("cost", COSTS)):
+        for name, accepted in (("error", ERRORS), ("cost", COSTS), ("measure_at", ("mean", "devices"))):
             if getattr(self, name) not in accepted:
                 raise unknown_name_error(name, getattr(self, name), accepted)
         self.parse_step_sizes()
@@ -105,8 +118,15 @@ def has_one_model(entry: AlgorithmEntry) -> bool:
     return entry.offers == "parameters" or entry.measure is measure_averaging or "pooled" in entry.traits
 
 
+def find_ranges(run: SweepRun, study: StudySettings, smoothness: float = 1.0) -> dict[str, tuple[float, float]]:
+    """Return setting → bounds for the settings that a study tunes in a run, beginning with the learning rate."""
+    ranges = {name: rule.bounds for name, rule in find_rules(run).items() if rule.bounds}
+    ranges |= {"learning_rate": study.parse_step_sizes(smoothness)} if is_tuned(run, study) else {}
+    return dict(sorted(ranges.items(), key=lambda item: item[0] != "learning_rate"))
+
+
 def is_tuned(run: SweepRun, study: StudySettings) -> bool:
-    """Return whether a study searches the step size of a run."""
+    """Return whether a study searches the step size of a run within `step_sizes`."""
     return bool(study.target_error) and run.values["learning_rate"] == 0
 
 

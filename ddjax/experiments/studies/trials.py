@@ -1,10 +1,10 @@
-"""Training of one run of a study with several step sizes at once, while its error is compared with a target."""
+"""Training of one run of a study with several hyperparameters at once, while its error is compared with a target."""
 
 import math
 import operator
 import time
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import partial, reduce
 from typing import Any, NamedTuple
 
 import jax
@@ -12,48 +12,54 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.descriptions.messages import reference_bytes
+from ddjax.experiments.studies.costs import CostMeter
 from ddjax.experiments.studies.device_loss import CONVEX_LOSS, LOSS
-from ddjax.experiments.studies.objectives import SolvedObjective, extract_model
-from ddjax.experiments.studies.optimum import compute_errors
+from ddjax.experiments.studies.objectives import SolvedObjective, measure_errors
 from ddjax.experiments.studies.settings import StudySettings
-from ddjax.simulation import Evaluation, accounting
 from ddjax.simulation.batch import Batch, stack_totals
-from ddjax.simulation.runner import adapt_pace, add_simulated_time
-from ddjax.simulation.simulation import Totals, open_core, vary_hyperparameters
-from ddjax.types import Info, Learner, working_dtype
+from ddjax.simulation.divergence import DivergenceMonitor
+from ddjax.simulation.runner import adapt_pace
+from ddjax.simulation.simulation import open_core, vary_hyperparameters
+from ddjax.types import Info, working_dtype
 
 _DIVERGED = 1e6  # factor by which the error must grow for a run to count as diverged
+_TRANSIENT = 10  # checks during which any error counts as initial, because a run may start at the optimum
 
 
-class _TargetMonitor(NamedTuple):
-    """Monitor of a run's error, which takes the place of the `DivergenceMonitor`.
+class _Monitor(NamedTuple):
+    """Monitor of a run in a study, which takes the place of its `DivergenceMonitor`.
 
     Attributes:
-      error: the error at the latest check.
-      start: the error before the first round.
+      losses: that monitor.
+      exchanges: number of rounds in which any message was sent.
+      error: the error at the latest check; 0 without a target.
+      start: the largest error up to the first few checks.
       since: the round from which all checks found the error below the target; −1 if the latest did not.
     """
 
+    losses: DivergenceMonitor
+    exchanges: Any
     error: Any
     start: Any
     since: Any
 
-    def follow(self, info: Info) -> "_TargetMonitor":
-        return self
+    def follow(self, info: Info) -> "_Monitor":
+        sends = reduce(operator.or_, [jnp.any(counts) for counts in jax.tree.leaves(info.messages)], False)
+        return self._replace(losses=self.losses.follow(info), exchanges=self.exchanges + sends)
 
     @property
     def diverged(self) -> Any:
-        return ~(self.error <= _DIVERGED * self.start)
+        return self.losses.diverged.any(-1) | ~(self.error / _DIVERGED <= self.start)
 
 
-def _check_error(learner: Learner, name: str, round: jax.Array, state: Any, watch: Any, constants: tuple) -> Any:
+def _check_error(measure: Callable, name: str, round: jax.Array, state: Any, watch: Any, constants: tuple) -> Any:
     objective, target, every, last = constants
 
-    def check() -> _TargetMonitor:
-        error = compute_errors(learner, objective, extract_model(state))[name].astype(watch.error.dtype)
+    def check() -> _Monitor:
+        error = measure(objective, state)[name].astype(watch.error.dtype)
         since = jnp.where(error < target, jnp.where(watch.since < 0, round, watch.since), -1)
-        return watch._replace(error=error, since=since)
+        start = jnp.where(round <= _TRANSIENT * every, jnp.maximum(watch.start, error), watch.start)
+        return watch._replace(error=error, start=start, since=since)
 
     return jax.lax.cond((round % every == 0) | (round == last), check, lambda: watch)
 
@@ -68,7 +74,7 @@ def count_rounds_between_checks(experiment: Experiment) -> int:
 
 
 class Trials:
-    """Copies of one run with the step sizes `rates`, which are trained as a batch.
+    """Copies of one run with other hyperparameters, which are trained as a batch.
 
     Args:
       experiment: the run.
@@ -76,7 +82,7 @@ class Trials:
       solved: the objective of the run, if it has one.
       initial_error: the error before the first round, if the study has a target.
       progress: function that receives the number of finished rounds about every half second.
-      rates: the step sizes.
+      changes: for each trial, name → value of the hyperparameters that differ from those of the run.
 
     Attributes:
       round: number of finished rounds.
@@ -89,21 +95,23 @@ class Trials:
         solved: SolvedObjective | None,
         initial_error: float,
         progress: Callable[[int], None],
-        rates: Sequence[float],
+        changes: Sequence[dict[str, float]],
     ):
         first, key, rounds = experiment.simulation, jax.random.key(experiment.settings.seed), experiment.settings.rounds
-        runs = [vary_hyperparameters(first, first.hyperparameters | {"learning_rate": float(rate)}) for rate in rates]
+        runs = [vary_hyperparameters(first, first.hyperparameters | change) for change in changes]
         states, observer = [run.init(key) for run in runs], None
-        totals: Totals = jax.device_get(first.zeros())
-        if solved and (target := study.target_error):
-            errors = np.array([initial_error, max(initial_error, target)], working_dtype())
-            watch: Any = _TargetMonitor(errors[0], errors[1], np.int32(0 if initial_error < target else -1))
-            check = partial(_check_error, experiment.population.groups[0].learner, study.error)
+        totals: Any = jax.device_get(first.zeros())
+        error, target = initial_error if study.target_error else 0.0, study.target_error
+        if solved and target:
+            check = partial(_check_error, partial(measure_errors, solved.learner, study.measure_at), study.error)
             constants = solved.objective, target, count_rounds_between_checks(experiment), rounds
-            observer = open_core(first).derived.setdefault((_check_error, study.error), check), constants
-            totals = totals._replace(watch=watch)
+            observer = open_core(first).derived.setdefault((_check_error, study), check), constants
         elif experiment.settings.models not in (LOSS, CONVEX_LOSS):  # which may be negative
             totals = first.begin(states[0])
+        first_error, scale = np.array([error, max(error, target)], working_dtype())
+        totals = totals._replace(
+            watch=_Monitor(totals.watch, np.int32(0), first_error, scale, np.int32(0 if error < target else -1))
+        )
         self._experiment, self._progress, self._batch = experiment, progress, Batch(runs, [key] * len(runs), observer)
         self._states, self._totals = self._batch.stack(states), stack_totals([totals] * len(runs))
         self.round, self._pace = 0, 1
@@ -132,24 +140,16 @@ class Trials:
             self._progress(stop)
         self.round = until
 
-    def trace_costs(self, rounds: Sequence[int]) -> Iterator[tuple[Any, dict[str, float]]]:
-        """Yield the state of the first trial and its costs so far after each of the `rounds`."""
-        simulation, reference = self._experiment.simulation, reference_bytes(self._experiment)
-        gradients_per_step = 2 if self._experiment.resolved.settings.sam_radius else 1
-        gradients_per_step *= (
-            self._experiment.settings.devices // self._experiment.population.size
-        )  # if data are pooled
-        messages, steps, last = None, 0, None
-        for number, round in enumerate((0, *rounds)):
-            self.advance(int(round))
-            state, totals = self._batch.take(self._states, 0), jax.tree.map(operator.itemgetter(0), self._totals)
-            counts = accounting.as_counts(totals.info.messages)
-            messages = counts if messages is None else jax.tree.map(np.add, messages, counts)
-            traffic = accounting.count_bytes(messages, simulation.message_bytes, simulation.problem.network)
-            steps += int(totals.info.steps.sum(dtype=np.int64))
-            unscored = Evaluation(round, "", np.zeros(0), 0.0, 0.0, 0.0, 0.0, steps, traffic, 0.0)
-            last = add_simulated_time(simulation, state, unscored, last, totals)
-            self._totals = stack_totals([simulation.renew(totals)._replace(failed=totals.failed)] * len(self.diverged))
-            if number:  # a clock must start with round 0
-                costs = {"gradient_evaluations": gradients_per_step * steps, "bytes": traffic.total + reference}
-                yield state, costs | {"seconds": next(iter(last.seconds.values()), math.nan)}
+    def trace_costs(self, rounds: Sequence[int], count: int) -> Iterator[list[tuple[Any, dict[str, float]]]]:
+        """Yield the state and the costs so far of the first `count` trials after each of the `rounds`, from 0."""
+        meters = [CostMeter(self._experiment) for _ in range(count)]
+        for round in rounds:
+            self.advance(round)
+            totals = [jax.tree.map(operator.itemgetter(trial), self._totals) for trial in range(len(self.diverged))]
+            states = [self._batch.take(self._states, trial) for trial in range(count)]
+            renew = self._experiment.simulation.renew
+            self._totals = stack_totals([renew(sums)._replace(failed=sums.failed) for sums in totals])
+            yield [
+                (state, meter.add(round, state, sums, int(sums.watch.exchanges)))
+                for state, meter, sums in zip(states, meters, totals, strict=False)
+            ]

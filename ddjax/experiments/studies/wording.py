@@ -30,15 +30,15 @@ def format_fit(fit: dict[str, Any], number_format: str = ".2f") -> str:
 
 def format_slope(facts: dict[str, Any], name: str) -> str:
     """Format the fitted convergence rate of the quantity `name`, followed by the theoretical rate if there is one."""
-    law = facts["theory"].get(name)
-    scale = law["scale"] if law else "log-log"
-    fit, late = facts["slopes"][name][scale], facts["slopes"][name]["log-log, late"]
-    if not fit:
+    law, fits = facts["theory"].get(name), facts["slopes"][name]
+    scale, late = fits.get("scale", law["scale"] if law else "log-log"), fits["log-log, late"]
+    if not (fit := fits.get(scale)):
         return ""
     if not law and late and abs(late["value"]) < 0.02:
         return "at rest"
-    number_format = ".2e" if scale == "semi-log" else ".2f"
-    text = format_fit(fit, number_format) + (" per round" if scale == "semi-log" else "")
+    formats = {"semi-log": (".2e", "per round"), "log-log": (".2f", "as a power")}
+    text = f"{format_fit(fit, formats[scale][0])} {formats[scale][1]}"
     if not law:
         return text
-    return f"{text} (theory {'at most ' if law['bound'] else ''}{law['value']:{number_format}})"
+    unit = f" {formats[law['scale']][1]}" * (law["scale"] != scale)
+    return f"{text} (theory {'at most ' if law['bound'] else ''}{law['value']:{formats[law['scale']][0]}}{unit})"

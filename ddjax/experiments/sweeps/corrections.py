@@ -8,6 +8,16 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.stored import upgrade_flags
 
 Runs = Sequence[Mapping[str, Any]]  # for each run, setting → value, with every built-in setting
+_WRONG_NOISE = (
+    "centralized",
+    "dual_distillation",
+    "augmented_distillation",
+    "cmfd",
+    "ds_fl",
+    "feddf",
+    "fedmd",
+    "kt_pfl",
+)
 
 
 def _shared_noise(runs: Runs) -> bool:
@@ -61,6 +71,14 @@ _CORRECTIONS[2] = [
             for run in runs
         ),
         "--mixing=adaptive did not adapt its weights in augmented and dual distillation",
+    ),
+    (
+        lambda runs: any(run["weight_decay"] and run["algorithm"] in ("gradient_tracking", "dfedavgm") for run in runs),
+        "the tracker of gradient_tracking and the momentum of dfedavgm left out --weight_decay",
+    ),
+    (
+        lambda runs: any(run["gradient_noise"] and run["algorithm"] in _WRONG_NOISE for run in runs),
+        "--gradient_noise also disturbed distillation steps, and was not averaged over the devices in centralized",
     ),
 ]
 

@@ -114,7 +114,11 @@ def group_programs(
             reporter.say(f"{run.label}: autotune picked {estimate.tuning.note}")
             tuned = {**estimate.tuning.strategies, "autotune": False}
             group = [member._replace(settings=dataclasses.replace(member.settings, **tuned)) for member in group]
-        batches = divide_into_batches(group, estimate, runs_at_once, len(store.cells))
+        batches = (
+            pool.job.divide(group, estimate)
+            if pool.job
+            else divide_into_batches(group, estimate, runs_at_once, len(store.cells))
+        )
         width = max(batch.width for batch in batches)
         seconds = estimates.estimate_time_components(estimate.operations, 0, speed)[0] + estimate.overhead
         programs.append(Program(batches, width * estimate.memory, width * seconds, estimate.compiling))
@@ -328,7 +332,7 @@ def execute(
       stage: text that the progress display appends to the remaining time, such as `" for the trials"`; empty if these
         runs are the whole sweep.
       reporter: receiver of notes and progress.
-      job: what to do with each run, which then is a batch of its own; `None` to train it.
+      job: what to do with each run; `None` to train it.
     """
     precision, began = plan.process_precision(cells), reporter.began or time.monotonic()
     number, count = plan.parse_shard(settings.shard)

@@ -46,6 +46,7 @@ class Estimate(NamedTuple):
       accelerator_memory: bytes of memory of the GPU or TPU; 0 on a CPU.
       takes_hyperparameters: whether the program serves other values of the hyperparameters.
       overhead: seconds that the run takes besides its arithmetic and its compilation.
+      width: number of runs that a `worker.Job` may train at a time.
     """
 
     operations: float
@@ -62,6 +63,7 @@ class Estimate(NamedTuple):
     accelerator_memory: int = 0
     takes_hyperparameters: bool = True
     overhead: float = 0.0
+    width: int = 1
 
 
 def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None] = lambda text: None) -> Estimate:

@@ -117,6 +117,7 @@ def _build_typed_table(rows: list[dict[str, Any]], *names: str) -> pd.DataFrame:
     If there are no rows, the table has the columns `cell` (run name), `status`, one per setting, and `names`.
     """
     types = {name: _TYPES[field.kind] for name, field in setting_fields(Settings).items() if field.kind in _TYPES}
+    types |= {name: "string" for row in rows for name, value in row.items() if isinstance(value, str)}  # as formulas
     columns = dict.fromkeys(name for row in rows for name in row) or ["cell", "status", *types, *names]
     return pd.DataFrame(
         {name: pd.array([row.get(name) for row in rows], types.get(name, "string")) for name in columns}

@@ -1,7 +1,6 @@
 // Threefry-2x32 with 20 rounds (Salmon, Moraes, Dror, Shaw, SC 2011), the hash behind JAX's random numbers.
-// This file uses XLA's C interface, because the headers of the C++ interface alone take seconds to compile.
 
-#include "xla/ffi/api/c_api.h"
+#include "c_interface.h"
 
 namespace {
 
@@ -22,16 +21,8 @@ inline void Hash(uint32_t a, uint32_t b, uint32_t counter, uint32_t& x, uint32_t
 
 // Hashes n consecutive counters with each of K keys. The operands are the keys [K or 1, 2] and the first counters
 // [K or 1]. The result has both words of each hash, [K, n, 2], or their exclusive or, [K, n, 1].
-XLA_FFI_Error* HashCounters(XLA_FFI_CallFrame* call) {
-  if (call->extension_start && call->extension_start->type == XLA_FFI_Extension_Metadata) {
-    auto* metadata = reinterpret_cast<XLA_FFI_Metadata_Extension*>(call->extension_start)->metadata;
-    metadata->api_version = {XLA_FFI_Api_Version_STRUCT_SIZE, nullptr, XLA_FFI_API_MAJOR, XLA_FFI_API_MINOR};
-    metadata->traits = 0;
-    return nullptr;
-  }
-  const auto& keys = *static_cast<XLA_FFI_Buffer*>(call->args.args[0]);
-  const auto& counters = *static_cast<XLA_FFI_Buffer*>(call->args.args[1]);
-  const auto& result = *static_cast<XLA_FFI_Buffer*>(call->rets.rets[0]);
+void HashCounters(XLA_FFI_CallFrame* call) {
+  const auto &keys = Operand(call, 0), &counters = Operand(call, 1), &result = Result(call, 0);
   const int64_t count = result.dims[1], words = result.dims[2];
   for (int64_t k = 0; k < result.dims[0]; ++k) {
     const uint32_t* key = static_cast<uint32_t*>(keys.data) + (keys.dims[0] > 1 ? 2 * k : 0);
@@ -48,12 +39,8 @@ XLA_FFI_Error* HashCounters(XLA_FFI_CallFrame* call) {
       out[i] = x ^ y;
     }
   }
-  return nullptr;
 }
 
 }  // namespace
-
-#define EXPORT(name, function) \
-  extern "C" XLA_FFI_Error* ddjax_##name(XLA_FFI_CallFrame* call) { return function(call); }
 
 EXPORT(threefry, HashCounters)

@@ -1,0 +1,118 @@
+"""Baselines of the optimization literature, written as `ddjax.method` takes them."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from ddjax.algorithms.methods.entries import make_method_entry
+from ddjax.algorithms.methods.operations import Operations
+from ddjax.algorithms.registry import ALGORITHMS
+
+
+def _register(title: str, state: str | Callable, fixed_graph: bool = False, **defaults: Any) -> Callable:
+    def decorate(function: Callable) -> Callable:
+        ALGORITHMS.add(make_method_entry(function, state, fixed_graph, title=title, defaults=defaults))
+        return function
+
+    return decorate
+
+
+@_register("EXTRA", "c", fixed_graph=True)
+def extra(s: Any, net: Operations, step_size: float) -> dict:
+    """EXTRA (Shi, Ling, Wu, Yin, SIAM Journal on Optimization 2015), with `(I + W)/2` as its second matrix.
+
+    With `l1_penalty`, this is PG-EXTRA by the same authors. The theory needs a symmetric `W`.
+    """
+    mixed = net.mix(s.x)
+    return {"x": net.prox(mixed - step_size * net.grad(s.x) + s.c, step_size), "c": s.c + (mixed - s.x) / 2}
+
+
+@_register("Scaffnew", "h", coin_probability=0.1)
+def scaffnew(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
+    """Scaffnew, the federated ProxSkip (Mishchenko, Malinovsky, Stich, Richtárik, ICML 2022, algorithm 2).
+
+    A round is one local step, after which the server averages with the probability `coin_probability`.
+    """
+    local = s.x - step_size * (net.grad(s.x) - s.h)
+    x = net.cond(net.coin(coin_probability), lambda: net.average(local), lambda: local)
+    return {"x": x, "h": s.h + coin_probability / step_size * (x - local)}
+
+
+@_register("EF21", lambda x, net: {"g": (g := net.grad(x)), "mean": net.upload(g)}, compressor="top_k:0.1")
+def ef21(s: Any, net: Operations, step_size: float) -> dict:
+    """EF21 (Richtárik, Sokolov, Fatkhullin, NeurIPS 2021, algorithm 2), whose first gradients are sent uncompressed.
+
+    With `l1_penalty`, this is EF21-Prox (Fatkhullin et al. 2021).
+    """
+    x = net.broadcast(net.prox(s.x[0] - step_size * s.mean, step_size))
+    change = net.compress(net.grad(x) - s.g)
+    return {"x": x, "g": s.g + change, "mean": s.mean + net.upload(change)}
+
+
+@_register("DIANA", "h", compressor="unbiased_random_k:0.1")
+def diana(s: Any, net: Operations, step_size: float, memory_step_size: float) -> dict:
+    """DIANA (Mishchenko, Gorbunov, Takáč, Richtárik 2019, algorithm 1) without momentum, for unbiased compressors."""
+    alpha = jnp.where(memory_step_size > 0, memory_step_size, 1 / (1 + net.omega))
+    change = net.compress(net.grad(s.x) - s.h)
+    estimate = s.h.mean(0) + net.upload(change)  # the server knows the mean of h from the earlier uploads
+    return {"x": net.broadcast(net.prox(s.x[0] - step_size * estimate, step_size)), "h": s.h + alpha * change}
+
+
+@_register("MARINA", lambda x, net: {"g": net.upload(net.full_grad(x))}, compressor="unbiased_random_k:0.1")
+def marina(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
+    """MARINA (Gorbunov, Burlachenko, Li, Richtárik, ICML 2021), for unbiased compressors.
+
+    With minibatches, this is VR-MARINA. A difference costs two gradients, also with full batches.
+    """
+    x = s.x - step_size * net.broadcast(s.g)
+
+    def correct() -> jax.Array:
+        new, old = net.grad(x, s.x)
+        return s.g + net.upload(net.compress(new - old))
+
+    coin = net.coin(jnp.where(coin_probability > 0, coin_probability, 1 / (1 + net.omega)))
+    return {"x": x, "g": net.cond(coin, lambda: net.upload(net.full_grad(x)), correct)}
+
+
+def _start_beer(x: jax.Array, net: Operations) -> dict:
+    return dict.fromkeys(("v", "last"), net.full_grad(x)) | dict.fromkeys(("h", "g", "h_gap", "g_gap"), 0 * x)
+
+
+@_register("BEER", _start_beer, fixed_graph=True, compressor="top_k:0.1", choco_step_size=0.2)
+def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> dict:
+    """BEER (Zhao, Li, Li, Richtárik, Chi, NeurIPS 2022, algorithm 1): gradient tracking with compressed differences.
+
+    `h` and `g` are the public copies of `x` and of the tracker `v`, and `h_gap` is `(W − I) h`.
+    """
+    x = s.x + choco_step_size * s.h_gap - step_size * s.v
+    gradient = net.grad(x)
+    v = s.v + choco_step_size * s.g_gap + gradient - s.last
+    dh, dg = net.compress(x - s.h), net.compress(v - s.g)
+    mixed_dh, mixed_dg = net.mix(dh, dg)
+    gaps = {"h_gap": s.h_gap + mixed_dh - dh, "g_gap": s.g_gap + mixed_dg - dg}
+    return {"x": x, "v": v, "last": gradient, "h": s.h + dh, "g": s.g + dg, **gaps}
+
+
+@_register("LEAD", "d h h_gap", fixed_graph=True, compressor="bits:4", choco_step_size=1.0, memory_step_size=0.5)
+def lead(s: Any, net: Operations, step_size: float, choco_step_size: float, memory_step_size: float) -> dict:
+    """LEAD (Liu, Li, Wang, Tang, Yan, ICLR 2021, algorithm 1), without the plain gradient step that precedes its loop.
+
+    `d` is the dual variable, `h` is the public copy, and `h_gap` is `(W − I) h`.
+    """
+    local = s.x - step_size * net.grad(s.x)
+    change = net.compress(local - step_size * s.d - s.h)
+    gap = net.mix(change) - change
+    d = s.d - choco_step_size / (2 * step_size) * (s.h_gap + gap)
+    copies = {"h": s.h + memory_step_size * change, "h_gap": s.h_gap + memory_step_size * gap}
+    return {"x": local - step_size * d, "d": d, **copies}
+
+
+@_register("L-SVRG", lambda x, net: {"w": x, "full": net.full_grad(x)}, coin_probability=0.1)
+def l_svrg(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
+    """Loopless SVRG (Kovalev, Horváth, Richtárik, ALT 2020), with a server that averages the devices' estimates."""
+    new, old = net.grad(s.x, s.w)
+    x = net.prox(s.x - step_size * net.average(new - old + s.full), step_size)
+    w, full = net.cond(net.coin(coin_probability), lambda: (s.x, net.full_grad(s.x)), lambda: (s.w, s.full))
+    return {"x": x, "w": w, "full": full}

@@ -1,0 +1,98 @@
+// Products of chosen rows of a CSR matrix with vectors. Vectors that meet the same rows, such as the models of one
+// device under several step sizes, are interleaved, so that one pass over the rows serves several of them.
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "c_interface.h"
+
+namespace {
+
+template <typename T>
+struct Rows {
+  const int32_t *starts, *columns;
+  const T* values;
+  const int32_t* numbers;
+  int64_t count, width;
+};
+
+// Computes out[l] = X in[l], or Xᵀ in[l], for the `used` first of `Lanes` vectors. `scratch` holds Lanes × width numbers.
+template <typename T, int Lanes, bool Transposed>
+void Multiply(const Rows<T> x, const T* const* in, T* const* out, int used, T* scratch) {
+  typedef T Vector __attribute__((vector_size(Lanes * sizeof(T)), aligned(sizeof(T)), may_alias));
+  if (Lanes == 1) scratch = Transposed ? out[0] : const_cast<T*>(in[0]);
+  Vector* wide = reinterpret_cast<Vector*>(scratch);
+  if (Transposed) memset(scratch, 0, x.width * sizeof(Vector));
+  if (!Transposed && Lanes > 1)
+    for (int64_t p = 0; p < x.width; ++p)
+      for (int l = 0; l < Lanes; ++l) scratch[p * Lanes + l] = in[l < used ? l : 0][p];
+  for (int64_t b = 0; b < x.count; ++b) {
+    if (b + 8 < x.count) {  // the rows of a device are scattered over the matrix
+      const int32_t ahead = x.starts[x.numbers[b + 8]];
+      __builtin_prefetch(x.columns + ahead), __builtin_prefetch(x.values + ahead);
+      __builtin_prefetch(x.values + ahead + 8);
+    }
+    const int64_t first = x.starts[x.numbers[b]], last = x.starts[x.numbers[b] + 1];
+    Vector sum = {};
+    if (Transposed) {
+#pragma GCC unroll 4
+      for (int l = 0; l < Lanes; ++l) sum[l] = in[l < used ? l : 0][b];
+      for (int64_t i = first; i < last; ++i) wide[x.columns[i]] += x.values[i] * sum;
+    } else {
+      for (int64_t i = first; i < last; ++i) sum += x.values[i] * wide[x.columns[i]];
+#pragma GCC unroll 4
+      for (int l = 0; l < Lanes; ++l)
+        if (l < used) out[l][b] = sum[l];
+    }
+  }
+  if (Transposed && Lanes > 1)
+    for (int64_t p = 0; p < x.width; ++p)
+      for (int l = 0; l < used; ++l) out[l][p] = scratch[p * Lanes + l];
+}
+
+// The operands are the three arrays of the matrix, the row numbers […, B], and the vectors […, P] or […, B]. Their
+// leading axes broadcast to those of the result.
+template <typename T, bool Transposed>
+void MultiplyAll(XLA_FFI_CallFrame* call) {
+  const auto &numbers = Operand(call, 3), &vectors = Operand(call, 4), &result = Result(call, 0);
+  const int axes = result.rank - 1;
+  int64_t groups = 1, members = 1;
+  for (int a = 0; a < axes; ++a) (numbers.dims[a] == 1 ? members : groups) *= result.dims[a];
+  Rows<T> x = {static_cast<int32_t*>(Operand(call, 0).data), static_cast<int32_t*>(Operand(call, 1).data),
+               static_cast<T*>(Operand(call, 2).data), nullptr, numbers.dims[axes],
+               (Transposed ? result : vectors).dims[axes]};
+  T* scratch = members > 1 ? static_cast<T*>(aligned_alloc(64, (x.width / 4 + 1) * 16 * sizeof(T))) : nullptr;
+  const int lanes = scratch ? 4 : 1;
+  for (int64_t group = 0; group < groups; ++group) {
+    x.numbers = static_cast<int32_t*>(numbers.data) + group * x.count;
+    for (int64_t member = 0; member < members;) {
+      const T* in[4];
+      T* out[4];
+      int used = 0;
+      for (; used < lanes && member < members; ++used, ++member) {
+        in[used] = static_cast<T*>(vectors.data), out[used] = static_cast<T*>(result.data);
+        int64_t g = group, m = member, in_stride = vectors.dims[axes], out_stride = result.dims[axes];
+        for (int a = axes - 1; a >= 0; --a) {
+          int64_t& rest = numbers.dims[a] == 1 ? m : g;
+          const int64_t index = rest % result.dims[a];
+          rest /= result.dims[a];
+          in[used] += index % vectors.dims[a] * in_stride, out[used] += index * out_stride;
+          in_stride *= vectors.dims[a], out_stride *= result.dims[a];
+        }
+      }
+      (used == 1 ? Multiply<T, 1, Transposed> : Multiply<T, 4, Transposed>)(x, in, out, used, scratch);
+    }
+  }
+  free(scratch);
+}
+
+template <bool Transposed>
+void MultiplyInAnyPrecision(XLA_FFI_CallFrame* call) {
+  const bool is_double = Result(call, 0).dtype == XLA_FFI_DataType_F64;
+  (is_double ? MultiplyAll<double, Transposed> : MultiplyAll<float, Transposed>)(call);
+}
+
+}  // namespace
+
+EXPORT(sparse_product, MultiplyInAnyPrecision<false>)
+EXPORT(sparse_transposed, MultiplyInAnyPrecision<true>)
