@@ -1,22 +1,34 @@
-"""Time two sweeps beside `sweep_by_hand.py`, as whole processes that run alternately.
+"""Time sweeps and studies beside `sweep_by_hand.py` and `study_by_hand.py`, as whole processes that run alternately.
 
     taskset -c 0 python benchmarks/sweeps.py tuning
     taskset -c 0 python benchmarks/sweeps.py sizes
+    taskset -c 0 python benchmarks/sweeps.py a9a      (or wide, or search)
 
-The second needs `fashion_mnist.npz` in the current folder. The output has CPU seconds, and their medians.
+They need `fashion_mnist.npz` and `a9a` in the current folder. The output has CPU seconds, and their medians.
 """
 
 import os
+import resource
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from statistics import median
 
+import numpy as np
+import scipy.sparse
+from sklearn.datasets import dump_svmlight_file
+
 FLAGS = "dataset", "devices", "seeds", "learning_rate", "rounds", "examples_per_device"  # in the order of the script
 SWEEPS = {
     "tuning": ("digits", "16", "8", "0.003,0.01,0.02,0.03,0.05,0.1,0.2,0.3", "200", "60"),
     "sizes": ("fashion_mnist.npz", "8,16,32,64,128,256,512", "3", "0.03", "200", "100"),
+}
+# The file, the rounds and the step sizes; for `search`, ddjax gets only their range, and also refines the best one.
+STUDIES = {
+    "a9a": ("a9a", "2000", "0.05,0.1,0.2,0.4"),
+    "wide": ("wide.libsvm", "300", "0.05,0.1,0.2,0.4"),
+    "search": ("a9a", "2000", ",".join(str(2.0**power) for power in range(-13, 3))),
 }
 REPEATS = 3
 
@@ -46,12 +58,35 @@ def compare_sweep(name: str) -> None:
                 seconds.append(
                     time_process(script if kind == "script" else [*sweep, f"--sweep_dir={folder}/{kind}"], folder)
                 )
+    print_times(name, times)
+
+
+def compare_study(name: str) -> None:
+    """Print the times of the script, and of ddjax with an empty cache."""
+    (file, rounds, steps), script = STUDIES[name], str(Path(__file__).with_name("study_by_hand.py"))
+    study = ["-m", "ddjax", "convergence", "--algorithm=gradient_tracking", "--models=logistic", "--partition=iid"]
+    study += ["--weight_decay=1e-3", "--target_error=1e-10", f"--dataset={file}", f"--rounds={rounds}"]
+    study.append(f"--step_sizes={2**-13}:4" if name == "search" else f"--learning_rate={steps}")
+    if name == "wide" and not Path(file).exists():  # with the shape of rcv1
+        x = scipy.sparse.random(20240, 47236, 0.0016, "csr", random_state=(rng := np.random.default_rng(0))) / 5
+        dump_svmlight_file(x, np.sign(x @ rng.normal(size=47236)), file, zero_based=False)
+    times: dict[str, list[float]] = {"script": [], "empty cache": []}
+    for _ in range(REPEATS):
+        with tempfile.TemporaryDirectory() as folder:
+            times["script"].append(time_process([script, file, rounds, steps], folder))
+            times["empty cache"].append(time_process([*study, f"--output_dir={folder}/study"], folder))
+    print_times(name, times)
+
+
+def print_times(name: str, times: dict[str, list[float]]) -> None:
+    """Print the times of each program, and the largest peak memory of any of them, as Linux reports it."""
     for kind, seconds in times.items():
         print(f"{name}, {kind}: {median(seconds):.1f} s, of {', '.join(f'{value:.1f}' for value in seconds)}")
+    print(f"{name}, peak memory: {resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024 / 1e6:.0f} MB")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2 or sys.argv[1] not in SWEEPS:
-        print(f"name one sweep: {' or '.join(SWEEPS)}", file=sys.stderr)
+    if len(sys.argv) != 2 or sys.argv[1] not in SWEEPS | STUDIES:
+        print(f"name one of these: {', '.join(SWEEPS | STUDIES)}", file=sys.stderr)
         sys.exit(2)
-    compare_sweep(sys.argv[1])
+    (compare_sweep if sys.argv[1] in SWEEPS else compare_study)(sys.argv[1])

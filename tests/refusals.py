@@ -58,6 +58,15 @@ EXPECTED = {
         fml gossip gradient_tracking idkd kt_pfl lg_fedavg quasi_global_momentum scaffold
     """,
 }
+for _words in (
+    "--audit does not work",
+    "--clock does not work",
+    "--epsilon does not work",
+    "all devices need the same architecture",
+):
+    EXPECTED[_words] += " beer diana ef21 extra l_svrg lead marina scaffnew"
+EXPECTED["needs an unbiased compressor"] = "diana marina"
+EXPECTED["needs all devices and all links"] = "beer extra lead"
 
 
 def check_refusal(algorithm, error):

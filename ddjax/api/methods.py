@@ -62,7 +62,7 @@ def method(
     if function is None:
         return partial(method, state=state, fixed_graph=fixed_graph, stochastic=stochastic, title=title)
     entry = make_method_entry(function, state, fixed_graph, stochastic, title=title)
-    defaults = {}
+    defaults: dict[str, Any] = {}
     for name, parameter in [*inspect.signature(function).parameters.items()][2:]:
         default = None if parameter.default is parameter.empty else parameter.default
         defaults |= _declare_parameter(entry, entry.settings[name], default)

@@ -17,6 +17,7 @@ from ddjax.backend.eager import abstract_key, is_eager
 from ddjax.backend.footprint import byte_counter_for, peak_bytes, unpadded_bytes
 from ddjax.backend.sharding import map_device_shards
 from ddjax.models import MODELS
+from ddjax.models.sparse import SparseEntry
 from ddjax.types import Learner, PyTree
 
 
@@ -122,6 +123,8 @@ def choose_chunk_size(model: str, learner: Learner, distills: bool = False) -> i
       >>> ddjax.Group(learner, 100, chunk=choose_chunk_size("mlp", learner)).chunk
       16
     """
+    if isinstance(MODELS[model], SparseEntry):
+        return None
     device = jax.eval_shape(learner.init, abstract_key())
     return strategies.choose_device_chunk(
         sharding.mesh_platform(),

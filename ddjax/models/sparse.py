@@ -1,6 +1,5 @@
 """Linear models whose inputs are the numbers of rows in a sparse matrix (see `data.sparse`)."""
 
-import dataclasses
 import functools
 from typing import Any
 
@@ -77,6 +76,10 @@ def _binary_cross_entropy(logits: jax.Array, labels: jax.Array) -> jax.Array:
     return _softplus(jnp.where(labels == 1, -1, 1) * (logits[:, 1] - logits[:, 0]))
 
 
+class SparseEntry(ModelEntry):
+    """Entry of a model whose kernel goes through the devices by itself, so that chunks would only add copies."""
+
+
 def on_sparse_rows(entry: ModelEntry, matrix: SparseMatrix, classifies: bool) -> ModelEntry:
     """Return the entry of a built-in linear model for the row numbers of `matrix`."""
 
@@ -85,4 +88,4 @@ def on_sparse_rows(entry: ModelEntry, matrix: SparseMatrix, classifies: bool) ->
         module._ddjax_loss = _binary_cross_entropy if classifies and outputs == 2 else None
         return module
 
-    return dataclasses.replace(entry, build=build)
+    return SparseEntry(entry.name, build)

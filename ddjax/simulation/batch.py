@@ -17,6 +17,8 @@ from ddjax.simulation.programs import Program
 from ddjax.simulation.runner import Evaluation, Progress, adapt_pace, close_interval, iterate
 from ddjax.simulation.simulation import Simulation, Snapshot, Totals, open_core
 
+RUNS = "runs"
+
 
 class _Programs(NamedTuple):
     advance: Program
@@ -33,8 +35,8 @@ class Batch:
     Args:
       simulations: one simulation per run, all made from the same one by `Simulation.with_problem`.
       keys: the key of each run.
-      observer: a function `(round, state, watch, constants) → watch` that updates `Totals.watch` after each round, and
-        its constants.
+      observer: a function `(round, state, totals, constants) → totals` that is called after each round, under `vmap`
+        over the axis `RUNS`, and its constants.
     """
 
     def __init__(
@@ -110,10 +112,10 @@ def _compile_batch(
         key = jax.random.fold_in(jax.random.wrap_key_data(bits), 1)
         state, added = step(key, jax.tree.unflatten(layout, leaves), totals, *arguments)
         if observe:
-            added = added._replace(watch=observe(round + 1, state, added.watch, inputs[1]))
+            added = observe(round + 1, state, added, inputs[1])
         return state, *jax.tree.map(partial(jnp.where, totals.failed.any()), (totals, end), (added, round + 1))
 
-    step_runs: Callable[..., tuple] = jax.vmap(step_run, (None, 0, 0, 0, (axes, None)))
+    step_runs: Callable[..., tuple] = jax.vmap(step_run, (None, 0, 0, 0, (axes, None)), axis_name=RUNS)
 
     def advance(states: Any, totals: Totals, start: jax.Array, until: jax.Array, inputs: tuple) -> tuple:
         initial: tuple = start, states, totals, jnp.full(len(totals.failed), start)

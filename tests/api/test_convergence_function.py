@@ -66,7 +66,7 @@ def test_the_tuned_rounds_are_those_of_a_loop_and_near_its_best(tuned):
         assert run.rounds_to_target <= 1.1 * min(count_rounds(run.dataset, rate) for rate in np.geomspace(0.01, 1, 40))
         assert run.bytes_to_target == run.rounds_to_target * 12 * 3 * 8
         assert run.gradient_evaluations_to_target == run.rounds_to_target * 6
-        assert run.seconds_to_target == pytest.approx(run.rounds_to_target * tuned.curves["seconds"][0])
+        assert run.seconds_to_target == pytest.approx(run.rounds_to_target * tuned.curves["seconds"][1])
 
 
 def test_the_report_has_the_exponent_and_the_table(tuned, folder):
@@ -96,7 +96,7 @@ def test_a_study_continues_on_dask_but_not_with_another_target(tuned, folder, tm
     [((9, 5, 7), ""), ((9, 5, 5), "upper edge"), ((4, 5, 7), "lower edge"), ([np.inf] * 3, "no step")],
 )
 def test_a_search_reports_edges_and_misses(rounds, note):
-    scores = {rate: (since, 0.0) for rate, since in zip((1, 2, 4), rounds, strict=True)}
+    scores = {(rate,): (since, 0.0) for rate, since in zip((1, 2, 4), rounds, strict=True)}
     text = describe_search(min(scores, key=scores.get), scores)
     assert note in text
     assert bool(note) == bool(text)
@@ -138,7 +138,7 @@ def test_gradient_noise_has_the_stated_variance_and_is_independent_between_devic
     result = study(
         algorithm="fedavg", dataset="quadratic:0:50:1:1", gradient_noise=8.0, learning_rate=1, rounds=99, points=99
     )
-    assert np.square(result.curves["distance_to_optimum"]).mean() == pytest.approx(8 / 16, rel=0.1)
+    assert np.square(result.curves["distance_to_optimum"][1:]).mean() == pytest.approx(8 / 16, rel=0.1)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from ddjax.experiments.studies import laws as laws_of
 def _restored(request, monkeypatch):
     """Only one study draws figures, which take a third of the time; the precision of a study ends with its test."""
     if "pictures" not in request.fixturenames:
-        monkeypatch.setattr(convergence.page, "write_figures_and_page", lambda *arguments: None)
+        monkeypatch.setattr(convergence.page, "write_rate_figures", lambda *arguments: {})
     yield
     jax.config.update("jax_enable_x64", False)
 
@@ -211,18 +211,18 @@ def test_devices_alone_have_a_derived_step_too(tmp_path):
 
 @pytest.mark.slow
 def test_an_interrupted_study_keeps_the_curves_that_are_done(tmp_path, monkeypatch):
-    out, run = tmp_path / "study", job.measure_run
+    out, run = tmp_path / "study", job.measure_runs
 
-    def second_is_interrupted(cell, *arguments):
-        if cell.settings.algorithm == "dsgd":
+    def second_is_interrupted(cells, *arguments):
+        if cells[0].settings.algorithm == "dsgd":
             raise KeyboardInterrupt
-        return run(cell, *arguments)
+        return run(cells, *arguments)
 
-    monkeypatch.setattr(job, "measure_run", second_is_interrupted)
+    monkeypatch.setattr(job, "measure_runs", second_is_interrupted)
     flags = ["--devices=4", "--rounds=20", "--learning_rate=0.05", "--points=5", "--algorithm=distillation,dsgd"]
     assert call(*flags, f"--output_dir={out}") == 130
     assert list(curves_of(out)) == ["distillation"]
-    assert len(table(out / "convergence.csv")) == 5
+    assert len(table(out / "convergence.csv")) == 6
 
 
 def test_laws_hold_where_their_conditions_do():

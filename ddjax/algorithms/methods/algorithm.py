@@ -164,13 +164,8 @@ def _run_dry(
         net.finish()
         return variables
 
-    try:
-        with mute_debugging():
-            shapes = infer_shapes(run)
-    except jax.errors.UnexpectedTracerError:
-        raise method.blame(
-            "an operation of net cannot be counted inside a branch or a loop of jax.lax; use net.cond or net.repeat"
-        ) from None
+    with mute_debugging():
+        shapes = infer_shapes(run)
     return runs[-1], shapes
 
 

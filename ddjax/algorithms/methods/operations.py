@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import get_opaque_trace_state
 
 from ddjax.errors import InputError
 from ddjax.learning.penalties import soft_threshold
@@ -106,9 +107,9 @@ class Operations:
         """`ω` of an unbiased compressor `C`, with `E‖C(x) − x‖² ≤ ω ‖x‖²`; any other compressor raises `InputError`."""
         if not self._compressor:
             return 0.0
-        if not hasattr(self._compressor, "variance"):
+        if not (variance := getattr(self._compressor, "variance", None)):
             raise InputError("this method needs an unbiased compressor: unbiased_random_k, unbiased_qsgd or bits")
-        return self._compressor.variance(self._shape[1])
+        return variance(self._shape[1])
 
     def key(self) -> jax.Array:
         """Return a new key for `jax.random`."""
@@ -192,6 +193,18 @@ class DryRun(Operations):
         self.sizes: dict[tuple[str, str], int] = {}
         self.used: set[str] = set()
         self._sent: list[jax.Array] = []
+        self._trace = get_opaque_trace_state()
+
+    def key(self) -> jax.Array:
+        """Check where the call is made."""
+        self._count("communications", 0)
+        return super().key()
+
+    def _count(self, name: str, number: int) -> None:
+        if get_opaque_trace_state() != self._trace:
+            raise InputError(
+                "an operation of net cannot be counted inside jax.lax or jax.vmap; use net.cond or net.repeat"
+            )
 
     def prox(self, x: jax.Array, step_size: Any) -> jax.Array:
         """Note the call."""
@@ -208,8 +221,7 @@ class DryRun(Operations):
         return jax.tree.map(jnp.copy, function(jax.tree.map(jnp.copy, x)))
 
     def finish(self) -> None:
-        """Raise an error if an operation could not be counted."""
-        jax.random.fold_in(self._ledger.key, sum(self._ledger.counts.values()))  # fails after a call in `lax.cond`
+        """Raise `InputError` if a compressed array was not sent."""
         self.used |= {"compress"} if self._compressed else set()
         if not {*map(id, self._compressed)} <= {*map(id, self._sent)}:
             raise InputError(

@@ -346,7 +346,7 @@ def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool, rea
         inputs = inputs[columns]
     as_table = as_table and kind_of(inputs) == "dataframe"
     is_sparse, y = scipy.sparse.issparse(inputs) and inputs.ndim == 2, np.atleast_1d(to_numpy(targets, True))
-    x = inputs if as_table else SparseRows(inputs) if is_sparse else np.atleast_1d(to_numpy(inputs, True))
+    x: Any = inputs if as_table else SparseRows(inputs) if is_sparse else np.atleast_1d(to_numpy(inputs, True))
     if len(x) != len(y):
         raise InputError(f"x and y must have the same number of examples, got {len(x)} and {len(y)}")
     if not as_table:

@@ -389,7 +389,8 @@ class Settings:
         "",
         "Compression of messages, by quantization or sparsification. K is the number of entries to keep or, if it is "
         "below 1, their fraction. Default: none, except that --mixing=choco uses top_k:0.01 for parameters, "
-        "top_k:0.1 for soft decisions, and sign for logits.",
+        "top_k:0.1 for soft decisions, and sign for logits. ef21 and beer use top_k:0.1, diana and marina use "
+        "unbiased_random_k:0.1, and lead uses bits:4.",
         registry=COMPRESSORS,
     )
     parameter_compressor: str = _mixing(

@@ -10,19 +10,21 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.flatten_util import ravel_pytree
 
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.studies.costs import CostMeter
 from ddjax.experiments.studies.device_loss import CONVEX_LOSS, LOSS
-from ddjax.experiments.studies.objectives import SolvedObjective, measure_errors
+from ddjax.experiments.studies.objectives import SolvedObjective, extract_model, measure_errors
 from ddjax.experiments.studies.settings import StudySettings
-from ddjax.simulation.batch import Batch, stack_totals
+from ddjax.simulation.batch import RUNS, Batch, stack_totals
 from ddjax.simulation.divergence import DivergenceMonitor
 from ddjax.simulation.runner import adapt_pace
-from ddjax.simulation.simulation import open_core, vary_hyperparameters
+from ddjax.simulation.simulation import Totals, open_core, vary_hyperparameters
 from ddjax.types import Info, working_dtype
 
 _DIVERGED = 1e6  # factor by which the error must grow for a run to count as diverged
+_REFRESH = 8  # checks after which the error is computed, even if `_bound_target` decides them
 _TRANSIENT = 10  # checks during which any error counts as initial, because a run may start at the optimum
 
 
@@ -30,14 +32,14 @@ class _Monitor(NamedTuple):
     """Monitor of a run in a study, which takes the place of its `DivergenceMonitor`.
 
     Attributes:
-      losses: that monitor.
+      losses: that monitor; `None` with a target.
       exchanges: number of rounds in which any message was sent.
-      error: the error at the latest check; 0 without a target.
+      error: the error as last computed; 0 without a target.
       start: the largest error up to the first few checks.
       since: the round from which all checks found the error below the target; −1 if the latest did not.
     """
 
-    losses: DivergenceMonitor
+    losses: DivergenceMonitor | None
     exchanges: Any
     error: Any
     start: Any
@@ -45,23 +47,45 @@ class _Monitor(NamedTuple):
 
     def follow(self, info: Info) -> "_Monitor":
         sends = reduce(operator.or_, [jnp.any(counts) for counts in jax.tree.leaves(info.messages)], False)
-        return self._replace(losses=self.losses.follow(info), exchanges=self.exchanges + sends)
+        return self._replace(losses=self.losses and self.losses.follow(info), exchanges=self.exchanges + sends)
 
     @property
     def diverged(self) -> Any:
-        return self.losses.diverged.any(-1) | ~(self.error / _DIVERGED <= self.start)
+        return self.losses.diverged.any(-1) if self.losses else ~(self.error / _DIVERGED < self.start)
 
 
-def _check_error(measure: Callable, name: str, round: jax.Array, state: Any, watch: Any, constants: tuple) -> Any:
-    objective, target, every, last = constants
+def _check_error(measure: Callable, name: str, round: jax.Array, state: Any, totals: Any, constants: tuple) -> Totals:
+    (objective, target, every, last, (inner, outer)), watch = constants, totals.watch
 
     def check() -> _Monitor:
-        error = measure(objective, state)[name].astype(watch.error.dtype)
-        since = jnp.where(error < target, jnp.where(watch.since < 0, round, watch.since), -1)
-        start = jnp.where(round <= _TRANSIENT * every, jnp.maximum(watch.start, error), watch.start)
-        return watch._replace(error=error, start=start, since=since)
+        distance = jnp.square(ravel_pytree(extract_model(state))[0] - objective.optimum).sum()
+        is_clear = jax.lax.pmin(jnp.int32((distance < inner) | (distance > outer) | totals.failed.any()), RUNS) > 0
+        is_early = round <= _TRANSIENT * every
+        skips = is_clear & ~is_early & (round % (_REFRESH * every) > 0) & (round < last)
+        error = jax.lax.cond(
+            skips, lambda: watch.error, lambda: measure(objective, state)[name].astype(watch.error.dtype)
+        )
+        since = jnp.where(
+            jnp.where(skips, distance < inner, error < target), jnp.where(watch.since < 0, round, watch.since), -1
+        )
+        return watch._replace(error=error, start=jnp.maximum(watch.start, jnp.where(is_early, error, 0)), since=since)
 
-    return jax.lax.cond((round % every == 0) | (round == last), check, lambda: watch)
+    # The error replaces the training loss, which the compiler can then leave out.
+    totals = totals._replace(failed=jnp.broadcast_to(watch.diverged, totals.failed.shape))
+    watch = jax.lax.cond((round % every == 0) | (round == last), check, lambda: watch)
+    return totals._replace(info=totals.info._replace(loss=jnp.zeros_like(totals.info.loss)), watch=watch)
+
+
+def _bound_target(experiment: Experiment, study: StudySettings, constants: dict[str, float]) -> tuple[float, float]:
+    """Return the squared distances to the optimum below which the target is certainly met, and above which it is not.
+
+    They follow from `μ/2 ‖θ − θ*‖² ≤ F(θ) − F(θ*) ≤ L/2 ‖θ − θ*‖²`, with a margin, and spare most passes over the data.
+    """
+    if (study.error, study.measure_at) != ("suboptimality", "mean") or experiment.settings.models == CONVEX_LOSS:
+        return 0.0, math.inf
+    least, most = constants["global_strong_convexity"], constants["global_smoothness"]
+    is_smooth = most and not experiment.settings.builtin("l1_penalty")
+    return study.target_error / most if is_smooth else 0.0, 4 * study.target_error / least if least > 0 else math.inf
 
 
 def count_rounds_between_checks(experiment: Experiment) -> int:
@@ -104,7 +128,8 @@ class Trials:
         error, target = initial_error if study.target_error else 0.0, study.target_error
         if solved and target:
             check = partial(_check_error, partial(measure_errors, solved.learner, study.measure_at), study.error)
-            constants = solved.objective, target, count_rounds_between_checks(experiment), rounds
+            radii, totals = _bound_target(experiment, study, solved.constants), totals._replace(watch=None)
+            constants = solved.objective, target, count_rounds_between_checks(experiment), rounds, radii
             observer = open_core(first).derived.setdefault((_check_error, study), check), constants
         elif experiment.settings.models not in (LOSS, CONVEX_LOSS):  # which may be negative
             totals = first.begin(states[0])

@@ -8,6 +8,8 @@
 
 namespace {
 
+constexpr size_t kCached = 1 << 18;  // bytes up to which interleaved vectors stay in the cache of a core
+
 template <typename T>
 struct Rows {
   const int32_t *starts, *columns;
@@ -16,10 +18,10 @@ struct Rows {
   int64_t count, width;
 };
 
-// Computes out[l] = X in[l], or Xᵀ in[l], for the `used` first of `Lanes` vectors. `scratch` holds Lanes × width numbers.
-template <typename T, int Lanes, bool Transposed>
+// Computes out[l] = X in[l], or Xᵀ in[l], in the first `used` lanes of a Vector. `scratch` holds a Vector per column.
+template <typename T, typename Vector, bool Transposed>
 void Multiply(const Rows<T> x, const T* const* in, T* const* out, int used, T* scratch) {
-  typedef T Vector __attribute__((vector_size(Lanes * sizeof(T)), aligned(sizeof(T)), may_alias));
+  constexpr int Lanes = sizeof(Vector) / sizeof(T);
   if (Lanes == 1) scratch = Transposed ? out[0] : const_cast<T*>(in[0]);
   Vector* wide = reinterpret_cast<Vector*>(scratch);
   if (Transposed) memset(scratch, 0, x.width * sizeof(Vector));
@@ -27,22 +29,32 @@ void Multiply(const Rows<T> x, const T* const* in, T* const* out, int used, T* s
     for (int64_t p = 0; p < x.width; ++p)
       for (int l = 0; l < Lanes; ++l) scratch[p * Lanes + l] = in[l < used ? l : 0][p];
   for (int64_t b = 0; b < x.count; ++b) {
-    if (b + 8 < x.count) {  // the rows of a device are scattered over the matrix
-      const int32_t ahead = x.starts[x.numbers[b + 8]];
-      __builtin_prefetch(x.columns + ahead), __builtin_prefetch(x.values + ahead);
-      __builtin_prefetch(x.values + ahead + 8);
+    if (b + 16 < x.count) {  // the rows of a device are scattered over the matrix
+      __builtin_prefetch(x.starts + x.numbers[b + 16]);
+      const int32_t* ahead = x.starts + x.numbers[b + 6];
+      for (int64_t i = ahead[0]; i < int64_t{ahead[1]} + 7; i += 8)
+        __builtin_prefetch(x.columns + i), __builtin_prefetch(x.values + i);
     }
     const int64_t first = x.starts[x.numbers[b]], last = x.starts[x.numbers[b] + 1];
     Vector sum = {};
+    T lanes[Lanes];
     if (Transposed) {
 #pragma GCC unroll 4
-      for (int l = 0; l < Lanes; ++l) sum[l] = in[l < used ? l : 0][b];
+      for (int l = 0; l < Lanes; ++l) lanes[l] = in[l < used ? l : 0][b];
+      memcpy(&sum, lanes, sizeof sum);
+#pragma GCC unroll 2
       for (int64_t i = first; i < last; ++i) wide[x.columns[i]] += x.values[i] * sum;
     } else {
-      for (int64_t i = first; i < last; ++i) sum += x.values[i] * wide[x.columns[i]];
+      Vector second = {};
+      int64_t i = first;
+      for (; i + 1 < last; i += 2)
+        sum += x.values[i] * wide[x.columns[i]], second += x.values[i + 1] * wide[x.columns[i + 1]];
+      if (i < last) sum += x.values[i] * wide[x.columns[i]];
+      sum += second;
+      memcpy(lanes, &sum, sizeof sum);
 #pragma GCC unroll 4
       for (int l = 0; l < Lanes; ++l)
-        if (l < used) out[l][b] = sum[l];
+        if (l < used) out[l][b] = lanes[l];
     }
   }
   if (Transposed && Lanes > 1)
@@ -55,13 +67,15 @@ void Multiply(const Rows<T> x, const T* const* in, T* const* out, int used, T* s
 template <typename T, bool Transposed>
 void MultiplyAll(XLA_FFI_CallFrame* call) {
   const auto &numbers = Operand(call, 3), &vectors = Operand(call, 4), &result = Result(call, 0);
+  typedef T Four __attribute__((vector_size(4 * sizeof(T))));
   const int axes = result.rank - 1;
   int64_t groups = 1, members = 1;
   for (int a = 0; a < axes; ++a) (numbers.dims[a] == 1 ? members : groups) *= result.dims[a];
   Rows<T> x = {static_cast<int32_t*>(Operand(call, 0).data), static_cast<int32_t*>(Operand(call, 1).data),
                static_cast<T*>(Operand(call, 2).data), nullptr, numbers.dims[axes],
                (Transposed ? result : vectors).dims[axes]};
-  T* scratch = members > 1 ? static_cast<T*>(aligned_alloc(64, (x.width / 4 + 1) * 16 * sizeof(T))) : nullptr;
+  const bool interleaves = members > 1 && 4 * x.width * sizeof(T) <= kCached;
+  T* scratch = interleaves ? static_cast<T*>(aligned_alloc(64, (x.width / 4 + 1) * 16 * sizeof(T))) : nullptr;
   const int lanes = scratch ? 4 : 1;
   for (int64_t group = 0; group < groups; ++group) {
     x.numbers = static_cast<int32_t*>(numbers.data) + group * x.count;
@@ -80,7 +94,7 @@ void MultiplyAll(XLA_FFI_CallFrame* call) {
           in_stride *= vectors.dims[a], out_stride *= result.dims[a];
         }
       }
-      (used == 1 ? Multiply<T, 1, Transposed> : Multiply<T, 4, Transposed>)(x, in, out, used, scratch);
+      (used == 1 ? Multiply<T, T, Transposed> : Multiply<T, Four, Transposed>)(x, in, out, used, scratch);
     }
   }
   free(scratch);
