@@ -31,12 +31,14 @@ def method(
     """Turn a function `(s, net, step_size, …) → dict`, which computes one round on flat arrays, into an algorithm.
 
     `s.x` `[N, P]` holds the trainable parameters of all `N` devices, `s.round` counts from 0, and the other attributes
-    of `s` are the variables of `state`. `net` has the `Operations`. The function returns the variables that change. JAX
-    compiles it, so it must use `jax.numpy`, and `net.cond` in place of `if`.
+    of `s` are the variables of `state`. The function returns the variables that change. `net` has the operations
+    `grad`, `full_grad`, `mix`, `upload`, `broadcast`, `average`, `compress`, `prox`, `coin`, `key`, `cond` and
+    `repeat`. JAX compiles the function, so it must use `jax.numpy`, and `net.cond` in place of `if`.
 
     `step_size` is the round's `learning_rate`; a third parameter without a default may have any name. Each further
     parameter becomes a keyword and a flag, with the type of its default, or a float without one. Running statistics, as
-    in BatchNorm, stay on their devices. A method refuses faults, attacks, privacy and simulated time.
+    in BatchNorm, stay on their devices. A method refuses partial participation, lost messages, attacks, privacy and
+    simulated time.
 
     Args:
       function: the method, if the decorator has no arguments.

@@ -24,8 +24,8 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     """Measure how fast algorithms minimize an objective, as the command `ddjax convergence` does.
 
     The keywords are those of `sweep`, with lists and Python objects, and the settings of a study. With `target_error`
-    and without `learning_rate`, each run searches the step size with which its error stays below the target from the
-    earliest round. By default, 16 devices with linear models use full-batch gradients. Files are written only if you
+    and without `learning_rate`, each run searches the step size with which it reaches the target soonest, and then
+    stays there. By default, 16 devices with linear models use full-batch gradients. Files are written only if you
     set `output_dir`; repeating the call then continues the study.
 
     The learning rate and an algorithm's other real-valued settings also take a range such as `"0.01:1"`, which is tuned

@@ -10,6 +10,7 @@ from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import (
     ADDED_SETTINGS,
@@ -129,11 +130,12 @@ def _check_name(keyword: str, accepted: Mapping[str, Field]) -> None:
     if (name := stored_name(keyword)) in accepted:
         return
     if name in _FIELDS and "target_error" in accepted:
-        raise InputError(f"{keyword} has no effect on a convergence study")
+        raise InputError(f"{keyword} has no effect on a convergence study" + "; use ddjax.train" * (name == "debug"))
     for function, settings in (("train", Settings), ("sweep", SweepSettings), ("convergence", StudySettings)):
         if name in setting_fields(settings):
             raise InputError(f"{keyword} is a keyword of ddjax.{function} only")
     flags = [field.flag for field in accepted.values()]
-    similar = difflib.get_close_matches(_USUAL_ELSEWHERE.get(keyword, keyword), flags, n=1)
+    of_users = {name: setting for entry in ALGORITHMS.additions() for name, setting in entry.settings.items()}
+    similar = difflib.get_close_matches((_USUAL_ELSEWHERE | of_users).get(keyword, keyword), flags, n=1)
     hint = f"did you mean {similar[0]!r}?" if similar else "help(ddjax.train) lists the keywords"
     raise InputError(f"unknown keyword {keyword!r}; {hint}")

@@ -72,10 +72,11 @@ def quote_line(path: str, line: int) -> str:
 
 
 @contextlib.contextmanager
-def explain_mistakes() -> Iterator[None]:
+def explain_mistakes(*special: tuple[str, str]) -> Iterator[None]:
     """Turn an error in a user's code into an `InputError` that names the line, the cause and what to write instead.
 
     If compilation is switched off, the original error is raised instead, with the explanation added as a note.
+    `special` has pairs of a pattern and an advice that precede the general ones.
     """
     try:
         yield
@@ -90,7 +91,7 @@ def explain_mistakes() -> Iterator[None]:
         in_torch = any("/torch/" in entry.filename for entry in traceback.extract_tb(error.__traceback__))
         symptoms = f"{'torch' * in_torch} {type(error).__name__}: {text}"
         advice = _explain_loop(frames) or next(
-            (a for pattern, a in _ADVICE.items() if re.search(pattern, symptoms)), ""
+            (a for pattern, a in (*special, *_ADVICE.items()) if re.search(pattern, symptoms)), ""
         )
         if is_eager():
             error.add_note(f"{place}: {advice}" if advice else place)
@@ -121,7 +122,8 @@ def check_repeatable(first: Any, second: Any) -> None:
         raise InputError(
             f"{place or 'your code'}: this computes something else on a second call, as np.random or a Python counter "
             "does, but JAX compiles it once, so all rounds would get the same value; give the hook the parameter `key` "
-            "for jax.random, or `round`, or keep the value in the state that the hook init creates"
+            "for jax.random, or `round`, or keep the value in the state that the hook init creates; a method has "
+            "net.key() and s.round"
         )
 
 

@@ -95,7 +95,8 @@ def uniform(adjacency: Adjacency) -> scipy.sparse.csr_array:
     into, out = adjacency.in_degree, adjacency.out_degree
     if np.unique(np.concatenate([into, out])).size > 1:
         remedy = (
-            "use column_uniform with --algorithm=push_sum, or with distillation and --mixing=push_sum"
+            "use column_uniform with --algorithm=push_sum, or with distillation and --mixing=push_sum; your own "
+            'method needs stochastic="column"'
             if adjacency.directed
             else "use metropolis_hastings"
         )

@@ -155,7 +155,11 @@ def make_local_descent():
 def test_parameters_are_listed_computed_and_tuned(tmp_path):
     """On ½ ‖θ − θ*‖², a round multiplies the distance by 1 − relaxation (1 − (1 − η)³)."""
     settings = {"algorithm": make_local_descent(), "dataset": "quadratic:1:2:1:1", "devices": N, "target_error": 1e-9}
-    settings |= {"learning_rate": lambda L: 0.5 / L, "relaxation": [0, 1, "mu/N", "0.1:10"], "output_dir": tmp_path}
+    settings |= {
+        "learning_rate": lambda L: 0.5 / L,
+        "relaxation": [0, 1, "min(1, mu/N)", "0.1:10"],
+        "output_dir": tmp_path,
+    }
     result = study(**settings)
     first = result.curves.query("round == 1")
     tuned = result.runs.relaxation_value[3]
@@ -211,6 +215,8 @@ def test_methods_keep_their_own_defaults_in_a_sweep():
     [
         (lambda s, net: {"x": net.average(s.x + net.compress(s.x))}, {}, "never sent"),
         (lambda s, net: {"x": jax.lax.cond(s.round > 0, net.average, abs, s.x)}, {}, "use net.cond"),
+        (lambda s, net: {} if net.coin(0.5) else {"x": s.x}, {}, "write net.cond"),
+        (lambda s, net: {"x": net.coin(1.5) * s.x}, {}, "probability of net.coin"),
         (lambda s, net: {"y": s.x}, {}, "no such variable"),
         (lambda s, net: {"x": net.upload(s.x)}, {}, "must keep the shape"),
         (lambda s, net: {"x": net.grad(s.x[0])}, {}, "a point for each device"),

@@ -125,16 +125,16 @@ def test_diminishing_steps_remove_the_bias_of_the_gradient_form(tmp_path):
 @pytest.mark.slow
 @pytest.mark.usefixtures("optimized")
 def test_stochastic_mlps_come_to_rest_on_every_device(tmp_path):
-    """Digits, GELU, falling steps, three seeds: the gradient of every device falls by far, the worst as the mean."""
+    """Digits, GELU, falling steps, five seeds: the gradient of every device falls by far, the worst as the mean."""
     out = tmp_path / "study"
     flags = ["--dataset=digits", "--models=mlp", "--devices=4", "--batch_size=16", "--reference_batch_size=64"]
-    flags += ["--partition=dirichlet", "--reference_size=200", "--learning_rate=0.2", "--rounds=2000", "--seeds=3"]
+    flags += ["--partition=dirichlet", "--reference_size=200", "--learning_rate=0.2", "--rounds=2000", "--seeds=5"]
     flags += [f"--{name}_schedule=inverse_power:0.75:500" for name in ("learning_rate", "consensus_step_size")]
     flags += ["--points=20", "--algorithm=distillation,dsgd", f"--output_dir={out}"]
     assert call(*flags) == 0
     rows = table(out / "convergence.csv")
     for label, curve in curves_of(out).items():
-        for seed in ("0", "1", "2"):
+        for seed in "01234":
             worst = [float(row["gradient_norm_sq_max"]) for row in rows if (row["curve"], row["seed"]) == (label, seed)]
             assert worst[-1] < 1e-3 * max(worst)
         assert curve["slopes"]["gradient_norm_sq_max"]["log-log"]["high"] < -0.5
@@ -151,7 +151,7 @@ def test_stochastic_mlps_come_to_rest_on_every_device(tmp_path):
         (["--algorithm=dsgd"], "can be derived only for distillation or local"),
         (["--models=mlp"], "can be derived only for distillation or local"),
         (["--batch_size=4"], "can be derived only for distillation or local"),
-        (["--topology=random_matching"], "a graph that does not change; give numbers"),
+        (["--topology=random_matching"], "a graph that does not change"),
         (["--local_steps=2"], "one sgd step of constant size"),
         (["--compressor=sign"], "uncompressed averaging"),
         (

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.methods.operations import COUNTS, DryRun, Ledger, Operations
 from ddjax.backend.eager import infer_shapes, mute_debugging
-from ddjax.backend.mistakes import locate_function
+from ddjax.backend.mistakes import explain_mistakes, locate_function
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.learning.gradients import compute_gradients
@@ -17,6 +17,16 @@ from ddjax.mixing import Compressor
 from ddjax.networks import Faulty, check_network
 from ddjax.stacked import fill_missing, flatten_stacked, subtract, unflatten_stacked
 from ddjax.types import Algorithm, Device, Info, Problem, PyTree, Traffic, working_dtype
+
+_ADVICE = {
+    "TracerBool": "Python cannot branch on an array in compiled code; write net.cond(condition, lambda: a, lambda: b), "
+    "which counts the costs of only one branch",
+    "TracerInteger": "Python cannot loop over this number in compiled code; write net.repeat(times, function, x)",
+    "SimpleNamespace' object has no": "s has only x, round and the variables in the decorator's argument `state`",
+    "DryRun' object has no": f"net has only {', '.join(name for name in vars(Operations) if name[0] != '_')}",
+    "Tracer' object is not callable": "an array cannot be called; net.cond takes functions, such as lambda: x",
+    "multiply sequence|'str'": "this value is a text or a list; a formula belongs into the call of ddjax.convergence",
+}
 
 
 class Method(NamedTuple):
@@ -59,7 +69,8 @@ class Method(NamedTuple):
             if name not in variables:
                 raise self.blame(f"the method returns {name!r}, but its `state` has no such variable")
             if jnp.shape(value) != (shape := variables[name].shape):
-                raise self.blame(f"{name} must keep the shape {[*shape]}, but got {[*jnp.shape(value)]}")
+                hint = "; net.broadcast sends an array of the server to the devices" * (jnp.shape(value) == shape[1:])
+                raise self.blame(f"{name} must keep the shape {[*shape]}, but got {[*jnp.shape(value)]}{hint}")
             if jnp.iscomplexobj(value):
                 raise self.blame(f"{name} must be real, but it is complex")
         return variables | {name: jnp.asarray(value, working_dtype()) for name, value in changes.items()}
@@ -134,7 +145,8 @@ def build_method(
 
     def check(problem: Problem) -> None:
         population.check(problem)
-        used = inspect()[0].used
+        with explain_mistakes(*_ADVICE.items()):
+            used = inspect()[0].used
         for operation in sorted(used.difference(method.operations)):
             raise method.blame(f"write net.{operation} in the method itself, or in a plain function that it calls")
         for setting, value, operation in ("compressor", compressor, "compress"), ("l1_penalty", l1_penalty, "prox"):

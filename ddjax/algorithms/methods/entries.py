@@ -54,9 +54,15 @@ def make_method_entry(
         weights=lambda mixer, settings: stochastic,
         traits={"method", "penalizes"},
         refuses=_REFUSED,
+        warnings=(_warn_of_silence,),
         family="optimization methods",
         **attributes,
     )
+
+
+def _warn_of_silence(run: Any) -> str:
+    text = f"{run.settings.algorithm} sends no message; an exchange such as x.mean(0) counts only as net.average(x)"
+    return "" if any(run.simulation.message_bytes) or run.settings.devices == 1 else text
 
 
 def _collect_names(functions: list[Any]) -> set[str]:

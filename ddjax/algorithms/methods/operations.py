@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import get_opaque_trace_state
 
-from ddjax.errors import InputError
+from ddjax.errors import InputError, check_number
 from ddjax.learning.penalties import soft_threshold
 from ddjax.mixing.base import compress_messages
 from ddjax.mixing.compression import Compressor, number_bytes
@@ -119,6 +119,7 @@ class Operations:
 
     def coin(self, probability: Any) -> jax.Array:
         """Draw one Boolean value for all devices, which share a seed and so need no message for it."""
+        check_number("the probability of net.coin", probability, 0, 1)
         return jax.random.uniform(self.key()) < probability
 
     def cond(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
@@ -127,8 +128,8 @@ class Operations:
         return result
 
     def repeat(self, times: Any, function: Callable[[Any], Any], x: Any) -> Any:
-        """Apply `function` to `x` repeatedly; unlike a loop in Python, this compiles the function only once."""
-        step = self._carry(function)
+        """Apply `function` to `x` repeatedly; a float `times`, which a study can tune or compute, is rounded up."""
+        step, times = self._carry(function), times if isinstance(times, int) else jnp.ceil(times).astype(int)
         self._ledger, x = jax.lax.fori_loop(0, times, lambda _, carried: step(*carried), (self._ledger, x))
         return x
 

@@ -126,7 +126,8 @@ class Field:
             expectation = (
                 "several texts, as in ('a.py',)" if self.kind is tuple else f"a value of type {self.kind.__name__}"
             )
-            raise InputError(f"{self.name} takes {expectation}, got {value!r}")
+            hint = "; a method's parameter has the type of its default, so write 1.0 for 1" * (self.default is None)
+            raise InputError(f"{self.name} takes {expectation}, got {value!r}{hint}")
         if self.minimum is not None:
             self._check_bounds(self.kind(value), self.minimum)
 

@@ -44,6 +44,7 @@ _DESTABILIZING = (
     *("distillation_weight", "consensus_step_size", "choco_step_size", "sharing_rate", "knowledge_step_size"),
     *("server_learning_rate", "server_step_size", "proximal_weight", "extra_loss_weight"),
 )
+_OF_METHODS = {"compressor": ", methods that call net.compress", "l1_penalty": ", methods that call net.prox"}
 _DEFAULT_CLOCK = "phones:1"
 IGNORED_NO_REFERENCE = "--reference_dataset=none is ignored, because the algorithm or a setting needs a reference set"
 _NAMING: tuple[Registry, ...] = (ALGORITHMS, DATASETS, *_CHOOSING.values())
@@ -269,7 +270,7 @@ def describe_setting_users(name: str) -> str:
     names += [f"--dataset={entry.usage}" for entry in DATASETS.entries() if name in entry.names]
     if name in ADDED_SETTINGS and not names:
         return "no algorithm or mixer, because no entry has it among its `settings`"
-    return ", ".join(names)
+    return ", ".join(names) + _OF_METHODS.get(name, "")
 
 
 def used_by(field: Field) -> str:
@@ -389,7 +390,7 @@ def check_settings(settings: Settings) -> ResolvedSettings:
             of_data = choices.startswith("--dataset=")
             without = f"--dataset={settings.dataset}" if of_data else _choice_ignoring(name, resolved)
             if without == settings.algorithm and "method" in resolved.entry.traits:
-                choices = textwrap.shorten(choices, 80, placeholder=" …")
+                choices = textwrap.shorten(choices, 80, placeholder=" …") + _OF_METHODS.get(name, "")
             elif without == settings.algorithm and resolved.entry is not ALGORITHMS.own.get(resolved.entry.name):
                 choices = (
                     f"{textwrap.shorten(choices, 80, placeholder=' …')}; to use it, add it to `settings` in your entry"

@@ -17,7 +17,7 @@ from ddjax.experiments.reports.tables import Table
 from ddjax.experiments.storage.files import write_atomically
 from ddjax.experiments.studies import page
 from ddjax.experiments.studies.curves import Curve
-from ddjax.experiments.studies.fits import converges_linearly, find_resolution, fit_power_law, list_final_values
+from ddjax.experiments.studies.fits import find_resolution, fit_power_law, list_final_values, suits_linear_axis
 from ddjax.experiments.studies.runs import CONDITIONS, RunTable
 from ddjax.experiments.studies.settings import COSTS, StudySettings
 from ddjax.experiments.sweeps.statistics import confidence_interval
@@ -45,7 +45,7 @@ class Study:
         that was tuned or given as a formula has the column `p_value`. With a target, there are also the costs such as
         `rounds_to_target` (NaN if it was missed), and a `note`.
       curves: one row per run and measured round, from round 0, with the varied settings, all errors and all costs. Its
-        errors are as computed, whereas tables, figures and fits leave out values that rounding decides.
+        errors are as computed, whereas tables, figures and fits leave out values at the level of rounding errors.
     """
 
     def __init__(self, curves: Sequence[Curve], settings: StudySettings):
@@ -173,7 +173,7 @@ class Study:
           error: the error.
           cost: the cost.
           width: as in `scaling_figure`.
-          xscale: `linear` or `log`; by default, the cost axis is linear if any curve converges linearly.
+          xscale: `linear` or `log`; by default, the cost axis is linear if a long curve converges linearly.
           panels: a varied setting whose values get a panel each, or `""` for one panel. By default, different problems
             get different panels, and different graphs share one.
         """
@@ -187,9 +187,7 @@ class Study:
         for name, (value, accepted) in choices.items():
             if value and value not in accepted:
                 raise unknown_name_error(name, value, accepted)
-        is_linear = xscale == "linear" or (
-            not xscale and any(converges_linearly(curve, _name_quantity(error)) for curve in self._curves)
-        )
+        is_linear = xscale == "linear" if xscale else suits_linear_axis(self._curves, _name_quantity(error))
         x, names, drawn = cost.replace("rounds", "round"), list[str](), dict[str, tuple[Panel, Sequence[str]]]()
         for head, label, rows in self._table.split_rows(self.curves, setting):
             usable = (
@@ -212,7 +210,9 @@ class Study:
 
     def __repr__(self) -> str:
         lines = [f"{self._describe_table('')}:", self.table().to_string()]
-        lines += [f"exponents of the {self._list_results('')[0]}:"] * bool(len(fits := self.exponents()))
+        lines += [f"exponents of the {self._list_results('')[0]}, with intervals over seeds:"] * bool(
+            len(fits := self.exponents())
+        )
         lines += [
             f"  {label_title(fit.curve)}: "
             + f"{fit.exponent:z.2f} ± {fit.half_interval:.2f}".removesuffix(" ± nan")
@@ -227,6 +227,10 @@ class Study:
             for series in self._table.list_series(against)
             if series.confounders
         ]
+        chosen = [name for name in self.runs if name.endswith("_value") and name not in self._table.varied]
+        for _, label, runs in self._table.split_rows(self.runs, ""):
+            values = [f"{name.removesuffix('_value')} = {x:.3g}" for name, x in runs[chosen].mean().dropna().items()]
+            lines += [f"{label_title(label)}: {', '.join(values)}{' on average' * (len(runs) > 1)}"] * bool(values)
         notes = zip(self._table.label_rows(self.runs), self.runs["note"], strict=True)
         return "\n".join([*lines, *{label: f"note: {label}: {note}" for label, note in notes if note}.values()])
 

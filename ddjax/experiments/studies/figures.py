@@ -27,13 +27,15 @@ def draw_study_figures(curves: Sequence[Curve], summary: dict[str, Any]) -> Iter
         {"color": COLORS[number % len(COLORS)], "linestyle": STYLES[number // len(COLORS) % len(STYLES)]}
         for number in range(len(curves))
     ]
+    varied = [curve for curve in curves if (np.ptp(curve.devices["gradient_norm_sq"], axis=-1) > 0).any()]
     for name, label in QUANTITIES.items():
         series = [_mask_nonpositive(mask_rounding_noise(curve, name)) for curve in curves]
         if name == "gradient_norm_sq_running" and not any(name in curve.facts["theory"] for curve in curves):
             continue
+        if name in ("gradient_norm_sq_mean", "gradient_norm_sq_max") and not varied:
+            label = "squared norm of the objective's gradient"
         if any(np.isfinite(values).all(0).any() for values in series):
             yield name, label.capitalize(), _draw_over_rounds(curves, summary, looks, series, name, label)
-    varied = [curve for curve in curves if (np.ptp(curve.devices["gradient_norm_sq"], axis=-1) > 0).any()]
     if 0 < len(varied) <= 12:  # a mean model has the same norm on all devices
         yield "gradient_norm_sq_devices", "Squared gradient norm of each device", _draw_device_gradients(varied)
     for x, groups in group_by_x(summary["dependence"]).items():
@@ -77,7 +79,7 @@ def _draw_over_rounds(
             axis.plot(x[in_window], np.exp(line), color="black", linestyle=":", linewidth=1)
     axis.set(xscale="log", yscale="log", xlabel="round", ylabel=quantity)
     axis.grid(alpha=0.3)
-    fig.legend(loc="outside lower center", ncols=1, fontsize="small")
+    fig.legend(loc="outside lower center", ncols=1, fontsize="small", title="dotted: fits", title_fontsize="small")
     return fig
 
 

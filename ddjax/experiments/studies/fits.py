@@ -63,10 +63,8 @@ def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
         fits[name]["log-log, late"] = fit_slope(curve.rounds, values, (math.sqrt(bounds[0] * bounds[1]), bounds[1]))
         law = curve.facts["theory"].get(name)
         is_predicted = law and not law["bound"]  # a bound does not exclude linear convergence
-        fits[name] |= {
-            "window": bounds,
-            "scale": law["scale"] if is_predicted else _choose_scale(curve.rounds, values, bounds),
-        }
+        scale, is_clear = (law["scale"], True) if is_predicted else _choose_scale(curve.rounds, values, bounds)
+        fits[name] |= {"window": bounds, "scale": scale, "clear": is_clear}
     mean, norms = fits["gradient_norm_sq_mean"], curve.devices["gradient_norm_sq"]
     norms = np.where(norms > find_resolution(curve, "gradient_norm_sq_mean"), norms, np.nan)
     device_slopes = [
@@ -76,23 +74,27 @@ def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
     return fits | {"of_devices": [[device and device["value"] for device in seed] for seed in device_slopes]}
 
 
-def converges_linearly(curve: Curve, name: str) -> bool:
-    """Return whether a quantity falls by orders of magnitude, and at a constant rate rather than by a power law."""
-    values = mask_rounding_noise(curve, name)
-    if not (resolved := np.isfinite(values).all(0)).any():
-        return False
-    falls = (values[:, resolved][:, -1] < 1e-3 * values[:, resolved].max(1)).all()
-    return bool(falls) and _choose_scale(curve.rounds, values, fit_window(curve.rounds[resolved], "")) == "semi-log"
+def suits_linear_axis(curves: Sequence[Curve], name: str) -> bool:
+    """Return whether a quantity converges linearly in some curve, over a visible part of the longest curve."""
+    longest = linear = 0
+    for curve in curves:
+        values = mask_rounding_noise(curve, name)
+        if (resolved := np.isfinite(values).all(0)).any():
+            window = fit_window(curve.rounds[resolved], "")
+            falls = (values[:, resolved][:, -1] < 1e-2 * values[:, resolved].max(1)).all()
+            is_linear = falls and _choose_scale(curve.rounds, values, window)[0] == "semi-log"
+            longest, linear = max(longest, window[1]), max(linear, window[1] * is_linear)
+    return bool(5 * linear > longest)
 
 
-def _choose_scale(rounds: np.ndarray, values: np.ndarray, window: tuple[int, int]) -> str:
-    """Return the scale on which the geometric mean of `values` `[S, T]` is nearer to a straight line."""
+def _choose_scale(rounds: np.ndarray, values: np.ndarray, window: tuple[int, int]) -> tuple[str, bool]:
+    """Return the scale on which the geometric mean of `values` `[S, T]` is straighter, and whether that is clear."""
     usable = np.isfinite(values).all(0) & (rounds >= window[0]) & (rounds <= window[1])
     if usable.sum() < 3:
-        return ""
+        return "", False
     x, y = rounds[usable], np.log(values[:, usable]).mean(0)
     linear, power = (np.polyfit(along, y, 1, full=True)[1].sum() for along in (x, np.log(x)))
-    return "semi-log" if linear < power else "log-log"
+    return "semi-log" if linear < power else "log-log", bool(9 * min(linear, power) < max(linear, power))
 
 
 def fit_power_law(series: Series, values: np.ndarray) -> dict | None:

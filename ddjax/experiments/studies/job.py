@@ -21,7 +21,7 @@ from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text
 from ddjax.experiments.studies.device_loss import CONVEX_LOSS, LOSS
 from ddjax.experiments.studies.measure import Measured, measure_runs, measured_rounds, with_objective
-from ddjax.experiments.studies.objectives import describe_objective, solve_objective
+from ddjax.experiments.studies.objectives import format_objective, solve_objective
 from ddjax.experiments.studies.rules import find_rules, takes_rule
 from ddjax.experiments.studies.search import choose_width
 from ddjax.experiments.studies.settings import COSTS, StudySettings, find_ranges
@@ -63,12 +63,12 @@ class StudyJob(NamedTuple):
             raise InputError("the algorithm branches on a hyperparameter, so it cannot be tuned; give --learning_rate")
         self._apply_formulas(run, experiment).check()
         uses_reference = learns_from_reference(experiment.resolved.entry)
-        is_loss = run.settings.models in (LOSS, CONVEX_LOSS)
+        is_loss = run.settings.models in (LOSS, CONVEX_LOSS) or run.settings.dataset.partition(":")[0] == "quadratic"
         return estimate._replace(
             lines=[
                 line for line in estimate.lines if not is_loss and (uses_reference or not line.startswith("reference"))
             ],
-            details=describe_objective(experiment, self.study),
+            details=format_objective(experiment, self.study, solve_objective(experiment, self.study)),
             width=choose_width(experiment, self.runs_at_once) if estimate.takes_hyperparameters else 1,
             overhead=estimate.overhead + estimate.compiling,  # a job does not report its compilation separately
             compiling=0.0,
@@ -110,13 +110,13 @@ class StudyJob(NamedTuple):
         text = ", ".join(
             f"{name.replace('learning_rate', 'step size')} {x:.3g}" for name, x in numbers.items() if x > 0
         )
-        text = text or "no step size"
+        text = text or "its own step sizes"
         if math.isfinite(result.get("rounds_to_target", math.nan)):
             text = f"{result['rounds_to_target']:,} rounds to the target, {text}"
         summary = {"status": "done", "rounds": run.settings.rounds, "device_steps_per_second": None}
         if not np.isfinite(values["objective"][-1]):
+            summary = {"status": "diverged", "reason": f"the error grew too large with {text}"}
             text = f"diverged with {text}"
-            summary = {"status": "diverged", "reason": text}
         config = records.build_config(experiment)
         config["flags"] |= {name: numbers[name] for name in find_ranges(run, self.study)}
         texts = {

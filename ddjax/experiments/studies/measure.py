@@ -30,7 +30,14 @@ from ddjax.experiments.studies.curves import (
 )
 from ddjax.experiments.studies.derive import consensus_rule
 from ddjax.experiments.studies.laws import predict_slopes
-from ddjax.experiments.studies.objectives import SolvedObjective, measure_errors, solve_objective, view_as_devices
+from ddjax.experiments.studies.objectives import (
+    SolvedObjective,
+    describe_other_weights,
+    format_objective,
+    measure_errors,
+    solve_objective,
+    view_as_devices,
+)
 from ddjax.experiments.studies.optimum import Objective
 from ddjax.experiments.studies.rules import find_rules
 from ddjax.experiments.studies.search import describe_search, search_hyperparameters
@@ -173,6 +180,8 @@ def measure_runs(
         if study.target_error:
             result |= {f"{name}_to_target": value for name, value in count_costs(trace).items()}
             note = "; ".join(filter(None, [note, _compare_with_devices(trace, study, measure)]))
+        note = "; ".join(filter(None, [note, describe_other_weights(experiment, study)]))
+        facts["objective"] = "\n".join(format_objective(experiment, study, solved))
         facts["result"] = {**result, **constants, "spectral_gap": next(iter(facts["spectral_gap"]), None), "note": note}
         facts["resolution"] = [solved.resolution if solved else {}]
         totals, devices = _collect_measurements(cell, experiment, points, trace[-2:], facts)

@@ -225,9 +225,17 @@ def _bound_curvatures(experiment: Experiment, oracle: Any, objective: Objective,
     return {name: x for name, x in bounds.items() if "smoothness" in name or not nonconvex} | {"dimension": len(point)}
 
 
-def describe_objective(experiment: Experiment, study: StudySettings) -> list[str]:
-    """Return lines with the formula and the constants of a run's objective; raise what `solve_objective` raises."""
-    if not (solved := solve_objective(experiment, study)):
+def describe_other_weights(experiment: Experiment, study: StudySettings) -> str:
+    """Return a note if the objective weighs the devices by their sizes, but the algorithm does not."""
+    entry, _, used = experiment.resolved
+    is_weighted = study.weigh_by_examples and np.ptp(np.asarray(experiment.problem.private_counts))
+    text = "this algorithm weighs all devices equally, so it does not minimize the weighted objective"
+    return text if is_weighted and (entry.mixes or "topology" in used or "method" in entry.traits) else ""
+
+
+def format_objective(experiment: Experiment, study: StudySettings, solved: SolvedObjective | None) -> list[str]:
+    """Return lines with the formula and the constants of a run's objective."""
+    if not solved:
         return []
     settings, counts = experiment.resolved.settings, np.asarray(experiment.problem.private_counts)
     mean = "weighted by their examples" if study.weigh_by_examples else "with equal weights"
@@ -248,9 +256,7 @@ def describe_objective(experiment: Experiment, study: StudySettings) -> list[str
         lines.append("note       L is large, because the data are not scaled; --standardize=columns scales them")
     if len(counts) < settings.devices:
         lines.append("note       the examples are pooled, so the constants are those of a single device")
-    if np.ptp(counts) and study.weigh_by_examples:
-        lines.append("note       algorithms that weigh all devices equally, such as D-SGD, do not minimize this F")
-    elif np.ptp(counts):
+    if np.ptp(counts) and not study.weigh_by_examples:
         lines.append("note       devices differ in size; for the objective of FedAvg, give --weigh_by_examples")
     return lines
 

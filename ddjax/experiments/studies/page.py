@@ -20,18 +20,19 @@ _FURTHER_ERRORS = ("suboptimality", "consensus_error", "distance_to_solution")
 _FALLING = -0.1  # a log-log slope that counts as falling
 _ABOUT_RATES = """\
 A slope `r` *per round* stands for linear convergence like `exp(r t)`, and a slope `p` *as a power* stands for `t^p`.
-Each entry has the law that theory predicts, or else the one that fits better. Fits leave out values that rounding
-decides; `summary.json` has their windows. Numbers are means over seeds, and brackets hold 95 % t-intervals.
+An entry shows the law that fits better, and says *law unclear* if the other one fits nearly as well, as in a short or
+noisy run. Fits leave out values at the level of rounding errors, and `summary.json` has their windows. Numbers are
+means over seeds, and brackets hold 95 % t-intervals, which cover only the variation between seeds.
 
-The theoretical slopes hold once transients are over. *At most* marks an upper bound; steeper slopes agree with it.
-
-For distillation, the table shows the gradient of each device's loss with the average soft decision z̄ as its target.
-For algorithms that average parameters, it shows the gradient of the mean loss at the mean model; the column `at their
-own targets` then shows the gradient of each device's own loss at its own model. For devices that train alone, it shows
-the gradient of each device's own loss. Distances are to the solution of the curve's own algorithm. If a graph is
-time-varying, its spectral gap is an average over rounds.
-
-Curves in the figures are geometric means over seeds; each band extends from the smallest to the largest value."""
+The gradient norm is that of the objective, and the local one belongs to each device's own loss and model. Figures show
+geometric means over seeds. If a graph is time-varying, its spectral gap is an average over rounds."""
+_ABOUT_THEORY = """\
+Where theory predicts a law, the entry shows that one. Its slope holds once transients are over. *At most* marks an
+upper bound; steeper slopes agree with it."""
+_ABOUT_OWN_MODELS = """\
+Without a common model, each device has its own gradient norm, and the table has their mean and their maximum. In
+distillation, that gradient has the average soft decision z̄ as its target, and the local one has the device's own
+target. Distances are to the solution of the curve's own algorithm."""
 _ABOUT_END_POINTS = """\
 Let κ be a thousandth of the largest curvature. If the curvature along the gradient `g` were κ, the best step along `g`
 would lower the loss by `‖g‖²/2κ`. A point is *undecided* if this is a thousandth of the loss or more. Most undecided
@@ -170,6 +171,12 @@ def write_page(folder: Path, summary: dict[str, Any], images: dict[str, str], re
         *_final_values_section(curves),
         *_rates_section(curves),
     ]
+    objectives = {curve["objective"]: curve["label"] for curve in curves[::-1] if curve.get("objective")}
+    lines += ["## Objectives", ""] * bool(objectives)
+    lines += [
+        textwrap.indent(f"{label}\n" * (len(objectives) > 1) + f"{text}\n", "    ")
+        for text, label in reversed(objectives.items())
+    ]
     if any(curve["endpoints"] for curve in curves):
         lines += ["## Classification of the final points", ""]
         head = ["curve", "verdicts", "smallest curvature of all points (± uncertainty)", "largest curvature"]
@@ -183,8 +190,8 @@ def write_page(folder: Path, summary: dict[str, Any], images: dict[str, str], re
 
 def _final_values_section(curves: Sequence[dict[str, Any]]) -> list[str]:
     """Return the Markdown section that lists each configuration's measurements after the last round."""
-    head = ["curve", "seeds", "rounds", "step size", "verdict", "squared gradient norm, mean / largest device"]
-    head += ["at their own targets", *map(_short_label, _FURTHER_ERRORS), "predicted distance"]
+    head = ["curve", "seeds", "rounds", "step size", "verdict", "squared gradient norm"]
+    head += ["squared local gradient norm", *map(_short_label, _FURTHER_ERRORS), "predicted distance"]
     rows = []
     for curve in curves:
         step = _format_number(_mean([result["step_size"] for result in curve["results"]]), ".3g")
@@ -204,7 +211,7 @@ def _final_values_section(curves: Sequence[dict[str, Any]]) -> list[str]:
 def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
     """Return the Markdown section that lists each configuration's fitted convergence rates."""
     head = ["curve", "squared gradient norm", "slopes of single devices, least to most steep", "averaged over rounds"]
-    head += [*map(_short_label, _FURTHER_ERRORS), "spectral gap", "decay of pure mixing, measured / theory"]
+    head += [*map(_short_label, _FURTHER_ERRORS), "spectral gap", "consensus factor of the graph, measured / theory"]
     rows = []
     for curve in curves:
         steep = sorted((value for seed in curve["slopes"]["of_devices"] for value in seed if value), reverse=True)
@@ -219,7 +226,9 @@ def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
             _format_number(_mean(gaps), ".4f") if gaps else "",
             mixing,
         ])  # fmt: skip
-    return ["## Rates", "", *_markdown_table(head, rows), _ABOUT_RATES, ""]
+    notes = [_ABOUT_RATES, ""] + [_ABOUT_THEORY, ""] * any(curve["theory"] for curve in curves)
+    notes += [_ABOUT_OWN_MODELS, ""] * (not all(curve.get("objective") for curve in curves))
+    return ["## Rates", "", *_markdown_table(head, rows), *notes]
 
 
 def _endpoints_row(curve: dict[str, Any]) -> list[str]:

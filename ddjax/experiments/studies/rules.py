@@ -83,7 +83,7 @@ def read_rule(name: str, value: Any) -> Any:
             rule = Rule(_describe_function(value))
             rule.symbols, rule.function, rule.digest = symbols, value, fingerprint_contents(value)
             return rule
-        if len(symbols) > 1 or f"{name}_schedule" not in LISTED:
+        if len(symbols) > 1 or symbols[0].startswith(("L", "mu", "kappa")) or f"{name}_schedule" not in LISTED:
             raise InputError(f"a function for {name} takes some of {', '.join(SYMBOLS)}, but got {', '.join(symbols)}")
     if type(value) is not str:
         return value
@@ -101,7 +101,7 @@ def read_rule(name: str, value: Any) -> Any:
             return rule
     raise InputError(
         f"--{name} takes a number, a range LOW:HIGH of valid positive values, or a formula of {', '.join(SYMBOLS)} "
-        f"such as sqrt(mu/L); got {value!r}"
+        f"in Python's notation, such as sqrt(mu)/(2*L**2); got {value!r}"
     )
 
 
@@ -121,6 +121,15 @@ def _describe_function(function: Any) -> str:
     )
 
 
+def _split_formulas(values: Any) -> list[Any]:
+    """Split a list as `split_list` does, but not within parentheses."""
+    texts: list[Any] = []
+    for text in split_list(values):
+        is_open = texts and type(texts[-1]) is str and texts[-1].count("(") > texts[-1].count(")")
+        texts.append(f"{texts.pop()},{text}" if is_open else text)
+    return texts
+
+
 class StandIns:
     """Distinct numbers that take the place of rules while a study is planned as a sweep."""
 
@@ -130,7 +139,7 @@ class StandIns:
     def insert(self, lists: Mapping[str, Any]) -> dict[str, Any]:
         """Return setting → texts, with a number for each rule."""
         return {
-            name: [self._choose_number(read_rule(name, text)) for text in split_list(texts)]
+            name: [self._choose_number(read_rule(name, text)) for text in _split_formulas(texts)]
             if takes_rule(name)
             else texts
             for name, texts in lists.items()

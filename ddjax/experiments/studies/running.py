@@ -45,6 +45,8 @@ from ddjax.experiments.sweeps import course, plan
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import Reporter
 from ddjax.experiments.sweeps.stored_presets import restore_presets
+from ddjax.experiments.sweeps.tables import read_configs
+from ddjax.models.linear import LINEAR_MODELS
 
 _OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
 _MOST_TUNED = 3
@@ -91,6 +93,10 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     ignored = {
         (run.settings.algorithm, name) for run in runs for name in _find_ignored(run, lists | {**run.grid.lists})
     }
+    if unused := [
+        name for name in lists.keys() - optional - ABSENT.keys() if all(run.values[name] is None for run in runs)
+    ]:
+        warn(f"not used: {', '.join(f'--{name}' for name in sorted(unused))}")
     for algorithm, name in sorted(ignored):
         warn(f"{algorithm} cannot apply --{name}, so it runs with {ABSENT[name]}")
     idle = [] if any(is_tuned(run, study) for run in runs) else ["step_sizes"]
@@ -204,11 +210,25 @@ def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> t
     except BaseException:
         _collect_curves(planned, study, folder, reporter.command)
         raise
+    if any(map(_has_wrong_objective, read_configs(folder).values())):
+        reporter.warn(
+            f"{str(folder)!r} has runs of an earlier version of ddjax, whose objective may differ from the printed one "
+            "(see CHANGELOG.md); repeat them in a new folder"
+        )
     curves, summary = _collect_curves(planned, study, folder, reporter.command)
     if not curves:
         reason = json.loads(min(folder.glob("failed/*.json")).read_text("utf-8"))["reason"]
         raise InputError(f"no configuration has finished, because a run failed: {reason}")
     return curves, summary, code
+
+
+def _has_wrong_objective(config: dict[str, Any]) -> bool:
+    """Return whether one of the corrections to studies in revision 2 may concern a stored run."""
+    flags, task = config.get("flags", {}), config.get("data", {}).get("task")
+    is_misread = LINEAR_MODELS.get(flags.get("models"), "") not in ("", task)
+    return config.get("revision", 0) < 2 and bool(
+        is_misread or flags.get("weight_decay") or flags.get("algorithm") == "centralized"
+    )
 
 
 def _keep_derived(curve: PlannedCurve, stored: list[dict[str, Any]]) -> PlannedCurve:

@@ -37,7 +37,7 @@ def format_slope(facts: dict[str, Any], name: str) -> str:
     if not law and late and abs(late["value"]) < 0.02:
         return "at rest"
     formats = {"semi-log": (".2e", "per round"), "log-log": (".2f", "as a power")}
-    text = f"{format_fit(fit, formats[scale][0])} {formats[scale][1]}"
+    text = f"{format_fit(fit, formats[scale][0])} {formats[scale][1]}" + ", law unclear" * (not fits.get("clear", True))
     if not law:
         return text
     unit = f" {formats[law['scale']][1]}" * (law["scale"] != scale)
