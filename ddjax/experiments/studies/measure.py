@@ -127,7 +127,8 @@ def assemble_curve(
     with contextlib.suppress(InputError):  # a schedule may have no two positive values to fit
         facts["theory"] = predict_slopes(cells[0], facts, points[1:], fit_window(points, study.window))
     values = {name: np.array([run.values[name] for run in runs]) for name in runs[0].values}
-    devices = {name: np.array([run.devices[name] for run in runs]) for name in runs[0].devices}
+    # Commit ff833ea3 stored a single device for `centralized`.
+    devices = {name: np.array(np.broadcast_arrays(*(run.devices[name] for run in runs))) for name in runs[0].devices}
     return Curve(label, list(cells), points, values, devices, facts)
 
 

@@ -2,7 +2,7 @@
 
 import dataclasses
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -89,19 +89,13 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
         runs = plan.make_runs((_apply_defaults(run, of_datasets, lists), run.grid) for run in runs)
     runs = [*map(stand_ins.remove, runs)]
     for run in runs:
-        _check_run(run, lists | {**run.grid.lists}, study)
-    ignored = {
-        (run.settings.algorithm, name) for run in runs for name in _find_ignored(run, lists | {**run.grid.lists})
-    }
-    if unused := [
-        name for name in lists.keys() - optional - ABSENT.keys() if all(run.values[name] is None for run in runs)
-    ]:
-        warn(f"not used: {', '.join(f'--{name}' for name in sorted(unused))}")
-    for algorithm, name in sorted(ignored):
-        warn(f"{algorithm} cannot apply --{name}, so it runs with {ABSENT[name]}")
-    idle = [] if any(is_tuned(run, study) for run in runs) else ["step_sizes"]
-    for name in sorted((request.present - request.inherited - ADDED_SETTINGS.keys()).intersection(idle)):
-        raise InputError(f"--{name} is used only with --target_error and without --learning_rate")
+        _check_run(run, lists, study)
+    for text in _describe_unused(runs, lists, optional):
+        warn(text)
+    if "step_sizes" in request.present - request.inherited - {*ADDED_SETTINGS} and not any(
+        is_tuned(run, study) for run in runs
+    ):
+        raise InputError("--step_sizes is used only with --target_error and without --learning_rate")
     clocks = {resolve_settings(run.settings).settings.clock for run in runs}
     if any("+" in clock for clock in clocks) or (study.cost == "seconds" and "" in clocks):
         raise InputError("simulated time in a study needs exactly one hardware profile, such as --clock=phones:1")
@@ -122,9 +116,21 @@ def _check_run(run: SweepRun, lists: dict[str, Any], study: StudySettings) -> No
 
 def _find_ignored(run: SweepRun, lists: dict[str, Any]) -> list[str]:
     """Return the conditions of a study, such as lost messages, that the algorithm of a run cannot apply."""
+    lists = lists | {**run.grid.lists}
     unused = [name for name in lists if run.values[name] is None and name not in ("mixing", *ADDED_SETTINGS)]
     escapes = partial(escapes_condition, run.settings.algorithm)
     return [name for name in unused if all(escapes(name, text) for text in split_list(lists[name]))]
+
+
+def _describe_unused(runs: list[SweepRun], lists: dict[str, Any], optional: Collection[str]) -> Iterator[str]:
+    """Yield warnings about settings that no run uses, and about conditions that some algorithms cannot apply."""
+    names = sorted(lists.keys() - {*optional, *ABSENT})
+    if unused := [f"--{name}" for name in names if all(run.values[name] is None for run in runs)]:
+        yield f"not used: {', '.join(unused)}"
+    for algorithm, name in sorted(
+        {(run.settings.algorithm, name) for run in runs for name in _find_ignored(run, lists)}
+    ):
+        yield f"{algorithm} cannot apply --{name}, so it runs with {ABSENT[name]}"
 
 
 def _apply_defaults(run: SweepRun, of_datasets: dict[str, dict[str, str]], lists: dict[str, Any]) -> Settings:
@@ -294,7 +300,7 @@ def plan_curves(
     """
     groups = [[cells[i] for i in indices] for indices in group_differing_in(cells, "seed")]
     if study.target_error:
-        fit_window(np.ones(1), study.window)
+        fit_window(np.ones(1), study.window)  # refuses a malformed window before any run
         return [PlannedCurve([_preset_rate(run, study) for run in runs], {}, []) for runs in groups]
     curves = [PlannedCurve(*prepare_curve(runs, describe_data)) for runs in groups]
     for curve in curves:
