@@ -1,6 +1,6 @@
 """Plain loops over devices in NumPy, which read like the papers' pseudocode.
 
-docs/algorithms.md shows the functions that end in `_round`, one for each family. In them, `models[n]` are the
+Each family of algorithms has a function that ends in `_round`. In these, `models[n]` are the
 parameters of device `n`, and `batches[n]` its minibatches. `step(model, batch)` takes one step of SGD.
 """
 
