@@ -51,7 +51,7 @@ def resolve_sparse(parts: Sequence[Examples], sparse_above: int) -> list[Example
         return [part._replace(x=x, source={**part.source, **source}) for part, x in zip(parts, numbers, strict=True)]
     if size > _LARGEST:
         raise InputError(
-            f"{path} has {columns:,} columns in {rows:,} rows, which need {size / 1e9:.0f} GB as a dense array; use "
+            f"{path}: a dense array of {columns:,} columns in {rows:,} rows needs {size / 1e9:.0f} GB; use "
             "fewer columns, or keep them sparse with a linear model and an algorithm that sends parameters"
         )
     check_memory(path, size)

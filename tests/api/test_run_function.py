@@ -114,4 +114,6 @@ def test_derivatives_through_every_compressor(float64, name):
     compress = COMPRESSORS.parse(name + {"random_k": ":90"}.get(name, ":2" * len(COMPRESSORS[name].arguments))).build()[
         0
     ]
-    check_derivative(optax.sgd, compress, name in ("sign", "top_classes", "top_k", "qsgd", "bits"), 0.03, 0.1)
+    check_derivative(
+        optax.sgd, compress, name in ("sign", "top_classes", "top_k", "qsgd", "unbiased_qsgd", "bits"), 0.03, 0.1
+    )

@@ -7,6 +7,7 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pandas as pd
 import pytest
 import scipy.sparse
 from released_files import unpacked
@@ -241,4 +242,4 @@ def test_a_large_sparse_file_trains_resumes_and_predicts_as_a_dense_one(tmp_path
     thin = train(rounds=10, output_dir=tmp_path / "run", resume=True)
     assert "stay sparse" in (tmp_path / "run/config.json").read_text()
     assert thin.summary["loss"] == pytest.approx(dense.summary["loss"], rel=1e-5)
-    np.testing.assert_array_equal(ddjax.load_run(tmp_path / "run").predict(path), dense.predict(path))
+    pd.testing.assert_frame_equal(ddjax.load_run(tmp_path / "run").predict(path), dense.predict(path))

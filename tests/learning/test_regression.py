@@ -253,7 +253,7 @@ def test_numbers_of_a_message_have_their_eight_bytes(name):
     with jax.enable_x64(True):
         double = compressor(spec).message_bytes((5, 4))
     numbers = {"identity": 20, "uint8": 2, "sign": 1, "top_classes": 15, "top_k": 2, "random_k": 2, "qsgd": 1}
-    numbers["bits"] = 2
+    numbers |= {"bits": 2, "unbiased_random_k": 2, "unbiased_qsgd": 1}
     assert double - single == 4 * numbers.get(name, 0)
 
 

@@ -79,6 +79,7 @@ REFUSED = {
     "relaysgd": "needs every sum",
     "student_distillation": "the same exact mean",
     **dict.fromkeys(("fedbuff", "fedasync", "ad_psgd", "async_distillation"), "does not work with faults"),
+    **{entry.name: "needs all devices" for entry in ALGORITHMS.entries() if "method" in entry.traits},
 }
 
 

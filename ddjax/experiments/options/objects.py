@@ -151,7 +151,7 @@ class ObjectNames:
             "compressor": self._name_compressor,
             "schedule": self._name_schedule,
         }
-        if kind not in namers:
+        if kind not in namers or (kind == "algorithm" and not callable(value)):
             return value
         # One object has one name, even if it is both the dataset and the reference dataset.
         key = "" if kind in ("dataset", "reference_dataset", "extra_test") else kind, id(value)
