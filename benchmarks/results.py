@@ -29,7 +29,6 @@ from scaling import scaling_mixed
 from students import own_architectures, students_on_cnns, students_on_speech, students_varied
 from studies import convergence_studies
 
-from ddjax.algorithms.dual_distillation import INGREDIENTS
 from ddjax.experiments.figures.figure_style import COLORS, STYLES, Axes, Figure, choose_looks, default_style
 from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.sweeps.statistics import confidence_interval
@@ -94,17 +93,6 @@ def one_bit_logits() -> None:
         results = run_sweep("soft_decisions_sign", f"--dataset={dataset}", *flags.split(), name=name)
         rows.append([problem, *format_cells(results, ("dsgd", "dual_distillation"), "dsgd")])
     write_table("one bit", ["data", "D-SGD", "dual distillation, one bit per logit"], rows)
-
-
-def ablation() -> None:
-    """Leave out each ingredient of dual distillation."""
-    problems = {"ablation_linear": "linear, Fashion-MNIST", "ablation": "MLPs, digits"}
-    accuracies = [final_by_seed(run_sweep(flagfile), by="ablate") for flagfile in problems]
-    rows = [
-        [f"`{name}`" if name else "nothing", *(format_against(accuracy, name, "") for accuracy in accuracies)]
-        for name in ("", *INGREDIENTS)
-    ]
-    write_table("ablation", ["left out", *problems.values()], rows)
 
 
 def convergence() -> None:
@@ -190,7 +178,7 @@ def tutorial() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(different_architectures, logits_against_dsgd, one_bit_logits, ablation, convergence),
+        *(different_architectures, logits_against_dsgd, one_bit_logits, convergence),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_speech, students_varied),
         *(asynchronous_server, convergence_studies),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial),

@@ -189,7 +189,7 @@ def test_combinations_run_and_their_links_add_up_to_what_the_tables_say(tmp_path
         (["--mixing=averge"], "did you mean 'average'"),
         (["--mixing=gossip", "--consensus=tracking"], "keeps the mean"),
         (["--mixing=push_sum", "--consensus=neighbors"], "keeps no estimate"),
-        (["--choco_step_size=0.2"], "--choco_step_size is not used by --mixing=average; it belongs to --mixing=choco"),
+        (["--choco_step_size=0.2"], "is not used by --mixing=average; it belongs to beer, lead, --mixing=choco"),
         (
             ["--algorithm=dsgd", "--mixing=median", "--message_delay=3"],
             "--message_delay is not used by --mixing=median",

@@ -16,7 +16,8 @@ def test_slopes_of_known_laws():
     powers = np.array([[c * rounds**-p for c, p in ((2.0, 0.4), (5.0, 0.5), (1.0, 0.6))]])[0]
     found = rates.fit_slope(rounds, powers, (10, 1000))
     assert found.value == pytest.approx(-0.5)
-    assert -0.6 - 1e-9 <= found.low < -0.5 < found.high <= -0.4 + 1e-9
+    half = 4.302653 * 0.1 / math.sqrt(3)  # Student's t with two degrees of freedom
+    assert (found.low, found.high) == pytest.approx((-0.5 - half, -0.5 + half))
     decaying = np.exp(-0.01 * rounds)[None]
     found = rates.fit_slope(rounds, decaying, (1, 1000), "semi-log")
     assert found.value == pytest.approx(-0.01)

@@ -37,12 +37,11 @@ COSTS = {
     "bits_down": "bits sent by the server",
 }
 _HELP = {
-    "learning_rate": "Learning rate, or a formula such as 1/L; 0 tunes it for --target_error, or else derives it. "
-    "Deriving needs "
-    "linear models, squared loss, one sgd step of constant size on all data per round, uncompressed averaging and a "
-    "graph that does not change.",
-    "rounds": "Communication rounds; 0 means 10,000 with --target_error, and is otherwise derived. A run then lasts "
-    "until theory predicts that the distance to the fixed point has shrunk by "
+    "learning_rate": "Learning rate, or a formula such as 1/L; 0 tunes or derives it. It is tuned if there is a "
+    "--target_error. Deriving needs linear models, squared loss, one sgd step of constant size on all data per round, "
+    "uncompressed averaging and a graph that does not change.",
+    "rounds": "Communication rounds; 0 chooses them. A run then has 10,000 rounds with --target_error, and otherwise "
+    "lasts until theory predicts that the distance to the fixed point has shrunk by "
     "a factor of 1e5 (1e10 in float64). This has the same requirements as --learning_rate=0, and needs a constant "
     "consensus step size.",
     "evaluate_on": "With training, the default for algorithms with one model, the devices keep all examples. With "
@@ -73,7 +72,7 @@ class StudySettings:
     output_dir: str = _study("", "Folder of a new study, or of one to continue; default runs/convergence-<time>.")
     target_error: float = _study(
         0.0,
-        "Error below which a run must stay; the study tunes the step size for it, unless you give --learning_rate. "
+        "Error below which a run must stay. The study tunes the step size for it, unless you give --learning_rate. "
         "With a target or a convex problem, the precision is float64 by default, except on a TPU.",
         minimum=0,
     )
