@@ -2,7 +2,7 @@
 
     taskset -c 0 python benchmarks/sweeps.py tuning
     taskset -c 0 python benchmarks/sweeps.py sizes
-    taskset -c 0 python benchmarks/sweeps.py a9a      (or wide, or search)
+    taskset -c 0 python benchmarks/sweeps.py a9a      (or wide, sixteen or search)
 
 They need `fashion_mnist.npz` and `a9a` in the current folder. The output has CPU seconds, and their medians.
 """
@@ -28,7 +28,7 @@ SWEEPS = {
 STUDIES = {
     "a9a": ("a9a", "2000", "0.05,0.1,0.2,0.4"),
     "wide": ("wide.libsvm", "300", "0.05,0.1,0.2,0.4"),
-    "search": ("a9a", "2000", ",".join(str(2.0**power) for power in range(-13, 3))),
+    **dict.fromkeys(("sixteen", "search"), ("a9a", "2000", ",".join(str(2.0**power) for power in range(-13, 3)))),
 }
 REPEATS = 3
 

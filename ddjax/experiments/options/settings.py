@@ -175,7 +175,7 @@ class Settings:
     )
     dirichlet_alpha: float = _data(
         0.5,
-        "α: concentration of the Dirichlet partitions; smaller values make the data more non-IID. It controls label "
+        "α of the Dirichlet partitions; a smaller α makes the data more non-IID. It controls label "
         "skew (dirichlet), quantity skew (quantity), or both (class_shares, as in PFLlib, NIID-Bench and Flower).",
         role=Role.DATA,
         shared=True,
