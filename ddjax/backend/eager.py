@@ -1,13 +1,12 @@
 """Eager execution (without compilation), in which a user's functions receive concrete arrays instead of tracers."""
 
 import contextlib
-import io
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import jax
 
+from ddjax.backend.muting import mute
 from ddjax.stacked import tree_shapes
 
 
@@ -16,15 +15,9 @@ def is_eager() -> bool:
     return bool(jax.config.values["jax_disable_jit"])
 
 
-@contextlib.contextmanager
-def mute_debugging() -> Iterator[None]:
+def mute_debugging() -> contextlib.AbstractContextManager[None]:
     """Suppress `print` and `breakpoint` inside this `with` block, for extra calls of user code such as shape checks."""
-    hook, sys.breakpointhook = sys.breakpointhook, lambda *arguments, **options: None
-    try:
-        with contextlib.redirect_stdout(io.StringIO()):
-            yield
-    finally:
-        sys.breakpointhook = hook
+    return mute("stdout", "breakpointhook")
 
 
 def abstract_key() -> Any:

@@ -5,6 +5,8 @@ import gc
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
+from ddjax.backend.muting import share_between_threads
+
 Observer = Callable[[str], contextlib.AbstractContextManager]
 _OBSERVER: ContextVar[Observer] = ContextVar("observer", default=contextlib.nullcontext)
 _YOUNG_OBJECTS = 100_000  # allocations between two garbage collections; Python's default is 700 or 2,000
@@ -30,10 +32,13 @@ def waiting_for(activity: str) -> Iterator[None]:
     Inside the block, the garbage collector runs less often, because tracing creates millions of objects but few
     unreachable reference cycles.
     """
+    with _collect_garbage_rarely(), _OBSERVER.get()(activity):
+        yield
+
+
+@share_between_threads
+def _collect_garbage_rarely() -> Iterator[None]:
     young, *older = gc.get_threshold()
     gc.set_threshold(young and max(young, _YOUNG_OBJECTS), *older)
-    try:
-        with _OBSERVER.get()(activity):
-            yield
-    finally:
-        gc.set_threshold(young, *older)
+    yield
+    gc.set_threshold(young, *older)

@@ -112,7 +112,6 @@ class WaitDisplay:
             stack.callback(self._waits.pop)
             if len(self._waits) == 1:
                 ended = threading.Event()
-                # The stream is fixed here, because a conversion redirects `sys.stderr`.
                 thread = threading.Thread(target=self._show, args=(ended, sys.stderr), daemon=True)
                 thread.start()
                 stack.callback(thread.join)

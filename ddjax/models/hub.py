@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import logging
 import math
 import re
 from collections.abc import Iterator, Sequence
@@ -11,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.backend.muting import mute
 from ddjax.errors import InputError
 from ddjax.models.hub_files import ModelFiles, Origin, find_origin
 from ddjax.phrases import install_hint
@@ -37,10 +37,9 @@ def is_pretrained(name: str) -> bool:
 @contextlib.contextmanager
 def _report_load_errors(name: str) -> Iterator[None]:
     """Turn errors raised while loading a model into `InputError`, and silence warnings, such as those on weights."""
-    level = logging.root.manager.disable
-    logging.disable(logging.WARNING)
     try:
-        yield
+        with mute("logging"):
+            yield
     except InputError:
         raise
     except ImportError as error:
@@ -50,8 +49,6 @@ def _report_load_errors(name: str) -> Iterator[None]:
     except Exception as error:  # of many types, from the libraries or from a damaged file
         reason = " ".join(str(error).strip().split("\n")[0].split()) or type(error).__name__
         raise InputError(f"model {name!r} cannot be loaded: {reason}") from error
-    finally:
-        logging.disable(level)
 
 
 def load_pretrained(name: str) -> "Pretrained":

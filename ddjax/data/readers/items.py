@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import itertools
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -13,6 +12,7 @@ from ddjax.data.preprocessing.arrays import as_array
 from ddjax.data.preprocessing.padding import infer_padding, may_be_tokens, pad_to_longest
 from ddjax.data.readers.containers import is_instance
 from ddjax.errors import InputError
+from ddjax.models.pytorch.state import torch_state
 
 _REPEATED = 200  # examples that are read twice, to notice random augmentation
 _MOST_CHANNELS = 4
@@ -54,7 +54,7 @@ def read_items(data: Any, predicting: bool = False, legacy: bool = False) -> lis
     Raises:
       InputError: there is no example, the examples differ in form, or they are drawn or augmented at random.
     """
-    with _forked_rng():
+    with torch_state():
         loader = data if is_loader(data) else None
         dataset = data if loader is None else loader.dataset
         if not hasattr(dataset, "__len__") or not len(dataset):
@@ -104,7 +104,7 @@ def find_batch_size(loaders: Sequence[Any]) -> int | str:
     for loader in loaders:
         if loader.batch_size is None and _batch_sampler(loader) is None:
             continue
-        with _forked_rng():
+        with torch_state():
             *complete, last = map(len, _select_batches(loader, predicting=False, legacy=True))
         if len({*complete}) > 1 or last > min(complete, default=last):
             return f"the DataLoader's batch_sampler {type(_batch_sampler(loader)).__name__} varies the batch size"
@@ -113,11 +113,6 @@ def find_batch_size(loaders: Sequence[Any]) -> int | str:
     if len(sizes) < 2 or limits == {max(sizes)}:
         return max(sizes, default="")
     return f"the DataLoaders have batch sizes from {min(sizes)} to {max(sizes)}" if limits else 0
-
-
-def _forked_rng() -> contextlib.AbstractContextManager:
-    torch = sys.modules.get("torch")
-    return torch.random.fork_rng(devices=[]) if torch else contextlib.nullcontext()
 
 
 def _are_equal(first: np.ndarray, second: np.ndarray) -> bool:

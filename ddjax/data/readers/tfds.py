@@ -2,18 +2,16 @@
 
 import contextlib
 import importlib.util
-import io
 import json
-import logging
 import os
 import shlex
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from ddjax.backend.muting import mute
 from ddjax.data.dataset import Column, Dataset, unlabeled_dataset
 from ddjax.data.labels import join_names, read_targets
 from ddjax.data.partitioning.clients import draw_test_rows
@@ -133,7 +131,7 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
 
 def _load_builder(request: ReadOptions, name: str) -> Any:
     """Return the `DatasetBuilder` of a dataset that TensorFlow Datasets has already prepared on disk."""
-    with _silence_tfds():
+    with mute("stdout", "stderr", "logging"):
         import tensorflow_datasets as tfds
 
         plain, _, version = name.partition(":")
@@ -196,18 +194,6 @@ def _check_feature_classes(folder: Path) -> None:
             json.loads(path.read_text(encoding="utf-8"), object_hook=check)
 
 
-@contextlib.contextmanager
-def _silence_tfds() -> Iterator[None]:
-    """Silence the output and the log of TensorFlow Datasets."""
-    output, level = io.StringIO(), logging.root.manager.disable
-    logging.disable(logging.WARNING)
-    try:
-        with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
-            yield
-    finally:
-        logging.disable(level)
-
-
 def _summarize_error(error: Exception) -> str:
     return " ".join(str(error).split())[:300] or type(error).__name__
 
@@ -239,7 +225,7 @@ def _select_keys(request: ReadOptions, name: str, info: Any) -> tuple[list[str],
 
 def _read_split(builder: Any, split: str, inputs: list[str], target: str, owner: str) -> _Examples:
     examples = _Examples({key: [] for key in inputs}, [], [])
-    with _silence_tfds():
+    with mute("stdout", "stderr", "logging"):
         try:
             for example in builder.as_data_source(split=split):
                 for key in inputs:

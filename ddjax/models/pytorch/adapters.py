@@ -5,7 +5,6 @@ import copy
 import functools
 import math
 import re
-import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
@@ -13,6 +12,7 @@ import torch
 from torch import nn
 from torch.nn.utils import parametrize
 
+from ddjax.backend.muting import mute
 from ddjax.errors import InputError
 from ddjax.phrases import install_hint
 
@@ -91,8 +91,7 @@ def with_lora(
     if layers:
         # `peft` takes the names in a list as suffixes, so that "1" would also select the layer "0.1".
         targets = layers if legacy else "|".join(map(re.escape, layers))
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # on the transposed weights of Conv1D, which `peft` handles itself
+        with mute("warnings"):  # on the transposed weights of Conv1D, which `peft` handles itself
             inject_adapter_in_model(LoraConfig(r=rank, lora_alpha=_ALPHA, target_modules=targets), adapted)
     for layer in () if legacy else map(adapted.get_submodule, layers):
         layer.__class__ = _with_adapted_weight(cast(Any, type(layer)))

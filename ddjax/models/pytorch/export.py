@@ -3,14 +3,11 @@
 import contextlib
 import dataclasses
 import functools
-import io
-import logging
 import math
 import operator
 import re
 import traceback
-import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, cast
 
@@ -19,6 +16,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
+from ddjax.backend.muting import mute
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
 from ddjax.models.pytorch.cache import find_cache_file, load_programs, store_programs
@@ -239,17 +237,9 @@ def _export_program(
         raise InputError(_explain_failure(error, name, example)) from error
 
 
-@contextlib.contextmanager
-def _without_messages() -> Iterator[None]:
+def _without_messages() -> contextlib.AbstractContextManager[None]:
     """Keep PyTorch from printing whole graphs and tracebacks beside the error that it raises."""
-    disabled = logging.root.manager.disable
-    logging.disable()
-    try:
-        with warnings.catch_warnings(), contextlib.redirect_stderr(io.StringIO()):
-            warnings.simplefilter("ignore")
-            yield
-    finally:
-        logging.disable(disabled)
+    return mute("stderr", "warnings", "logging")
 
 
 def _explain_failure(error: Exception, name: str, example: torch.Tensor) -> str:
