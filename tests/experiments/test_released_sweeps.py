@@ -32,14 +32,15 @@ def grown(request, tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch):
-    out = copied("0fe83f4", "sweeps/systems", tmp_path)
+@pytest.mark.parametrize("commit", ["0fe83f4", "ca758137"])
+def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
+    out = copied(commit, "sweeps/systems", tmp_path)
     monkeypatch.chdir(tmp_path)
     assert (
         call(*SYSTEMS, f"--algorithm={ALGORITHMS['442a648']}", "--private_test=0.3", "--seeds=3", f"--sweep_dir={out}")
         == 0
     )
-    columns, then = ["cell", "round", "disagreement"], unpacked("0fe83f4") / "undisturbed/sweeps/systems.csv"
+    columns, then = ["cell", "round", "disagreement"], unpacked(commit) / "undisturbed/sweeps/systems.csv"
     pd.testing.assert_frame_equal(pd.read_csv(out / "results.csv")[columns], pd.read_csv(then)[columns], rtol=1e-3)
 
 

@@ -43,6 +43,7 @@ FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # rel
         *(("0fe83f4", name, name) for name in ("clients", "indices", "krum", "dual")),
         ("9ea86058", "fedbuff", "fedbuff"),
         ("ff833ea3", "adaptive", "adaptive"),
+        ("ca758137", "distillation", "distillation"),
     ],
 )
 def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch, commit, name, twin):
