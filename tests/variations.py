@@ -148,7 +148,8 @@ UNCHECKED = {
     "adapters": "it needs PyTorch",
     **dict.fromkeys(("eval_every", "target_accuracy"), "it acts on the host, in the same way for all algorithms"),
     **dict.fromkeys(
-        ("output_dir", "checkpoint_every", "model_megabytes", "resume", "tensorboard"), "it concerns only the files"
+        ("output_dir", "checkpoint_every", "checkpoint_minutes", "model_megabytes", "resume", "tensorboard"),
+        "it concerns only the files",
     ),
     **dict.fromkeys(
         (

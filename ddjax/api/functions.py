@@ -8,19 +8,21 @@ import tempfile
 import textwrap
 import time
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Never, Unpack
 
 from ddjax.api.keywords import SweepKeywords, TrainKeywords
+from ddjax.api.sweep_callbacks import SweepCallbacks
 from ddjax.api.translation import errors_in_keywords, in_keywords, read_keywords
+from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import signals
 from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.cli.streams import write_encodable
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import Field, builtin_fields, stored_name
+from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, GivenSettings, builtin_fields, stored_name
 from ddjax.experiments.options.presets import read_with_presets
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, MetricsLogger
@@ -118,6 +120,8 @@ def train(
             models = bound_objects(request.values["models"], request.values["proxy"])
             return TrainedRun(outcome.folder, request.values["include"], objects=models)
     run = collector.run
+    if as_url(outcome.folder):  # its local copy is gone
+        run.path = None  # type: ignore[assignment]
     run.summary["seconds"] = outcome.seconds
     if outcome.status == "interrupted":
         hint = "; resume=True continues it" if outcome.folder else ""
@@ -142,13 +146,34 @@ class _Reporter(Reporter):
     def warn(self, text: str) -> None:
         _warn(text)
 
+    def defer_interrupts(self) -> contextlib.AbstractContextManager[Callable[[], bool]]:
+        return signals.defer_signals()
+
     def display(
         self, total: int, done: int, works: Mapping[str, float], stage: str
     ) -> contextlib.AbstractContextManager[SweepDisplay]:
         return Display(total, done, works, stage) if self._verbose else super().display(total, done, works, stage)
 
 
-def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeywords]) -> "pd.DataFrame":
+@contextlib.contextmanager
+def _save_on_signals(function: str, verbose: bool) -> Iterator[None]:
+    """Show the waits of a sweep or a study, and pass on a signal such as SIGTERM only after the `with` block."""
+    waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
+    try:
+        with signals.handle_signals(function, ends=False, second_raises=True), waits:
+            yield
+    except signals.Interrupted as interrupt:
+        if interrupt.number != signal.SIGINT:
+            signal.raise_signal(interrupt.number)
+        raise
+
+
+def sweep(
+    *positional: Never,
+    callbacks: Sequence[Callback | type[Callback] | Callable[[dict[str, Any]], Any]] = (),
+    verbose: bool = True,
+    **settings: Unpack[SweepKeywords],
+) -> "pd.DataFrame":
     """Train with every combination of the listed values of the settings, as the command `ddjax sweep` does.
 
     The keywords are those of `train`, but a list gives several values to try. An inner list counts as one value, and
@@ -156,12 +181,16 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
     devices have `mlp` with a run in which the devices are divided between `mlp` and `Net`. To give each algorithm
     its own settings, pass a list of dictionaries as `grid`; each dictionary overrides the other keywords.
 
-    Files are written only if you set `output_dir`; repeating the call then resumes the sweep. After an interrupt, the
-    function returns the finished runs with a warning, or re-raises `KeyboardInterrupt` if there are no results yet.
-    Runs that fail or diverge cause a warning, too.
+    Files are written only if you set `output_dir`; repeating the call then resumes the sweep from its checkpoints.
+    After an interrupt, the function returns the finished runs with a warning, or re-raises `KeyboardInterrupt` if there
+    are no results yet. Runs that fail or diverge cause a warning, too.
 
     Args:
       *positional: not accepted; every setting is a keyword.
+      callbacks: as in `train`, but the calls for different runs alternate; no two calls overlap. A function gets a row
+        of the table as a dictionary: the run's name `cell`, the settings that the run uses, and the metrics. A subclass
+        of `Callback` is instantiated for each run. An instance gets the events of all runs, and is closed at the end.
+        An exception in a callback fails only that run.
       verbose: whether to print which runs the sweep will make, and to show a progress bar.
       **settings: the settings; `flagfile` reads more settings from a flag file. `output_dir` is another name for
         `sweep_dir`.
@@ -169,7 +198,7 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
     Returns:
       The table of `results.csv`: a row for each run and evaluation, with a column for each setting and each metric. If
         the setting `select` is used to choose the best hyperparameters, the table has the test results of the chosen
-        configurations.
+        configurations. With `shard`, it has the runs that all shards have finished so far, and may be empty.
 
     Raises:
       InputError: a setting, the data or the output folder is unsuitable, or every run has failed.
@@ -182,28 +211,47 @@ def sweep(*positional: Never, verbose: bool = True, **settings: Unpack[SweepKeyw
     import pandas as pd  # slow to import, and `train` needs neither
 
     from ddjax.experiments.reports.sources import attach_sweep_files
-    from ddjax.experiments.sweeps.course import run_sweep
+    from ddjax.experiments.sweeps.course import open_sweep, run_sweep
 
     _refuse_positional("sweep", positional)
     keywords: dict[str, Any] = dict(settings)
-    folders = {Path(folder) for name in ("output_dir", "sweep_dir") if (folder := keywords.pop(name, None))}
+    folders = {as_url(x) or Path(x) for name in ("output_dir", "sweep_dir") if (x := keywords.pop(name, None))}
     if len(folders) > 1:
         raise InputError("output_dir and sweep_dir are the same setting; give only one")
-    if "callbacks" in keywords:
-        raise InputError("a sweep takes no callbacks, because its runs overlap in time; call ddjax.train in a loop")
-    with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
-        folder = Path(*folders or [temporary, "sweep"]).expanduser()
-        request = read_with_presets(lambda: read_keywords(keywords | {"sweep_dir": folder}, sweeping=True), {})
-        if not folders and (request.values["tensorboard"] or request.values["shard"] != "0/1"):
-            raise InputError("tensorboard and shard need a folder; set output_dir")
-        try:
-            with observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext():
-                run_sweep(request, _Reporter(verbose))
-        except KeyboardInterrupt:
-            if not (folder / "results.parquet").exists():
-                raise
-            warnings.warn("the sweep was interrupted; the table has only the finished runs", stacklevel=2)
-        return attach_sweep_files(pd.read_parquet(folder / "results.parquet"), folder, permanent=bool(folders))
+    with (
+        errors_in_keywords(),
+        tempfile.TemporaryDirectory(prefix="ddjax-") as temporary,
+        contextlib.closing(SweepCallbacks(callbacks)) as make_callbacks,
+    ):
+        keywords["sweep_dir"] = next(iter(folders), Path(temporary, "sweep"))
+        request = read_with_presets(lambda: read_keywords(keywords, sweeping=True), {})
+        if not folders:
+            _refuse_without_folder(request)
+        if callbacks and request.values["scheduler"]:
+            raise InputError("workers of a scheduler cannot call callbacks; use shard or tensorboard instead")
+        options: Any = {"is_temporary": not folders, "make_callbacks": make_callbacks if callbacks else None}
+        opening = open_sweep(request, _Reporter(verbose), **options)
+        with _save_on_signals("ddjax.sweep", verbose), opening as (request, context):
+            folder = Path(request.values["sweep_dir"]).expanduser()
+            try:
+                run_sweep(request, context)
+            except KeyboardInterrupt as interrupt:
+                is_ctrl_c = getattr(interrupt, "number", signal.SIGINT) == signal.SIGINT
+                if not (is_ctrl_c and (folder / "results.parquet").exists()):
+                    raise
+                warnings.warn("the sweep was interrupted; the table has only the finished runs", stacklevel=2)
+            if not (folder / "results.parquet").exists():  # other shards have trials left
+                return pd.DataFrame()
+            results = pd.read_parquet(folder / "results.parquet")
+            return attach_sweep_files(results, folder, permanent=bool(folders) and not context.mirror.url)
+
+
+def _refuse_without_folder(request: GivenSettings) -> None:
+    """Raise `InputError` if a sweep or a study that has no folder has a setting that needs one."""
+    fields = plan.sweep_fields()
+    for name in ("tensorboard", "shard", "checkpoint_minutes", "model_megabytes"):
+        if name in request.present - {*ADDED_SETTINGS} and request.values[name] not in (fields[name].default, 0):
+            raise InputError(f"{name} needs a folder; set output_dir")
 
 
 def report(*results: Any, x: str = "", target_accuracy: float | Sequence[float] = ()) -> "Report":

@@ -157,6 +157,7 @@ class TrainKeywords(_Keywords[int, float, Text, bool], total=False):
 
     debug: bool
     checkpoint_every: int
+    checkpoint_minutes: float
     model_megabytes: int
     resume: bool
     coordinator_address: str
@@ -182,3 +183,6 @@ class SweepKeywords(
     trials: int
     trial_seeds: int
     runs_at_once: int
+    all_accelerators: bool
+    checkpoint_minutes: float
+    model_megabytes: int

@@ -1,15 +1,12 @@
 """The function `ddjax.convergence`."""
 
-import contextlib
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ddjax.api.functions import _Reporter
+from ddjax.api.functions import _refuse_without_folder, _Reporter, _save_on_signals
 from ddjax.api.translation import errors_in_keywords, read_keywords
-from ddjax.backend.waits import observe_waits
-from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
 from ddjax.experiments.options.keywords import include_named_files
 from ddjax.experiments.options.presets import read_with_presets
@@ -18,6 +15,7 @@ from ddjax.experiments.studies.device_loss import DeviceLoss, convert_device_los
 from ddjax.experiments.studies.rules import read_rule, takes_rule
 from ddjax.experiments.studies.running import execute_study, prepare_study
 from ddjax.experiments.studies.settings import StudySettings, study_fields
+from ddjax.experiments.sweeps.course import open_sweep
 
 
 def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **settings: Any) -> Study:
@@ -38,7 +36,8 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
       **settings: the settings; `flagfile` reads more settings from a flag file.
 
     Returns:
-      A `Study`, with DataFrames and methods for tables and figures.
+      A `Study`, with DataFrames and methods for tables and figures. With `shard`, the result is `None` while other
+        shards have runs left.
 
     Raises:
       InputError: a setting is unsuitable, an algorithm has no model to measure, or the error needs an optimum that is
@@ -55,20 +54,20 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     if twice := sorted(implied.keys() & settings.keys()):
         raise InputError(f"loss determines {twice[0]}; leave {twice[0]} out")
     folder = settings.get("output_dir") or settings.pop("sweep_dir", None)
-    waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
-    with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary, waits:
-        path = Path(folder or temporary).expanduser()
+    with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
         include_named_files(settings)  # they may add settings
-        keywords, reporter = (
-            _read_rules(settings) | implied | {"output_dir": path},
-            _Reporter(verbose, "ddjax.convergence"),
-        )
+        keywords = _read_rules(settings) | implied | {"output_dir": folder or temporary}
         request = read_with_presets(lambda: read_keywords(keywords, sweeping=True, fields=study_fields), {})
-        request = prepare_study(request, path, reporter)
-        curves, summary, _ = execute_study(request, path, reporter)
-        if folder:
-            write_study(path, curves, summary, request.take(StudySettings))
-        return Study(curves, request.take(StudySettings))
+        if not folder:
+            _refuse_without_folder(request)
+        opening = open_sweep(request, _Reporter(verbose, "ddjax.convergence"), "output_dir")
+        with _save_on_signals("ddjax.convergence", verbose), opening as (request, context):
+            path = Path(request.values["output_dir"]).expanduser()
+            request = prepare_study(request, path, context.reporter)
+            curves, summary, _ = execute_study(request, path, context)
+            if folder and curves:
+                write_study(path, curves, summary, request.take(StudySettings))
+        return Study(curves, request.take(StudySettings)) if curves else None  # type: ignore[return-value]
 
 
 def _read_rules(value: Any, name: str = "grid") -> Any:

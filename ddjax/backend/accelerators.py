@@ -12,15 +12,19 @@ def free_accelerator_memory(accelerator: Any) -> int | None:
     return stats["bytes_limit"] - stats["bytes_in_use"] if "bytes_limit" in stats else None
 
 
+def current_accelerator() -> Any:
+    """Return the accelerator of this thread; each thread of a sweep has its own."""
+    default = jax.config.values["jax_default_device"]
+    return default if isinstance(default, jax.Device) else jax.local_devices()[0]
+
+
 def plannable_memory() -> int | None:
     """Return the memory budget, in bytes per accelerator, of the function being traced; `None` for a CPU.
 
     With one process, this is the accelerator's free memory. With several processes, it is JAX's memory limit, because
     free memory may differ between processes, and all of them must compile the same computation.
     """
-    config: Any = jax.config
-    default = config.jax_default_device  # each thread of a sweep has its own
-    accelerator = default if isinstance(default, jax.Device) else jax.local_devices()[0]
+    accelerator = current_accelerator()
     if jax.process_count() > 1:
         return (accelerator.memory_stats() or {}).get("bytes_limit")
     return free_accelerator_memory(accelerator)

@@ -12,6 +12,9 @@ import functools
 import shlex
 import sys
 from collections.abc import Sequence
+from pathlib import Path
+
+import jax
 
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import sweep
@@ -26,7 +29,7 @@ from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files
 from ddjax.experiments.sweeps import plan, selection
-from ddjax.experiments.sweeps.course import plan_from_command_line, read_stored_runs
+from ddjax.experiments.sweeps.course import Context, open_sweep, plan_from_command_line, read_stored_runs, select
 from ddjax.experiments.sweeps.plan import LISTED, SweepRun, SweepSettings
 from ddjax.experiments.sweeps.recommendation import (
     Limits,
@@ -103,8 +106,17 @@ def run_advise(command_line: CommandLine) -> int:
     for name, field in setting_fields(limits).items():
         field.check(getattr(limits, name))
     line = add_search_defaults(command_line)
-    execution.configure_jax(Settings(host_devices=line.values["host_devices"]))
-    settings = line.take(SweepSettings, select="accuracy_mean@validation", select_megabytes="inf")
+    line = line._replace(values=line.values | {"select": "accuracy_mean@validation", "select_megabytes": "inf"})
+    if line.values["scheduler"]:  # the accelerators belong to the workers, which do not inherit this option
+        jax.config.update("jax_platforms", "cpu")
+    execution.configure_jax(Settings(host_devices=line.values["host_devices"]), shares_run=False)
+    with observe_waits(WaitDisplay()), open_sweep(line, sweep._Console()) as (line, context):
+        return _search(command_line, line, limits, context)
+
+
+def _search(command_line: CommandLine, line: CommandLine, limits: Limits, context: Context) -> int:
+    """Run the search; `line` is the `command_line` with the defaults of the search space."""
+    settings = line.take(SweepSettings)
     runs = plan_from_command_line(
         line,
         settings,
@@ -120,8 +132,7 @@ def run_advise(command_line: CommandLine) -> int:
     settings = dataclasses.replace(settings, select=f"{metric}_mean@validation")
     column = plan.selection_column(settings, runs)
     print(describe_search(runs, settings, seconds), flush=True)
-    with observe_waits(WaitDisplay()):
-        selected = sweep.select(runs, column, line, settings)
+    selected = select(runs, column, line, settings, context)
     answers = collect_answers(selected.path, selected.choices, selected.tested, selection.seeds_of(runs), metric)
     if not (answers := [answer for answer in answers if answer.settings.algorithm in eligible]):
         raise InputError(f"no run of {', '.join(sorted(eligible))} finished; see failures.csv in {selected.path}")
@@ -134,6 +145,9 @@ def run_advise(command_line: CommandLine) -> int:
     stopped = (best.settings.rounds + 1) * best.settings.local_steps > limits.steps
     reason = f", because runs end after {limits.steps:,} steps (--steps)" if stopped else ""
     print(f"The last algorithm used {format_number(best.megabytes)} of the {allowed} MB allowed{reason}.")
+    if context.mirror.url:
+        print(f"advice.flags is in {context.mirror.url}; download it for the following command.")
+        path = Path(path.name)
     print(f"{verdict}: {command_invocation('train')} --flagfile={shlex.quote(str(path))}")
     return selected.code
 

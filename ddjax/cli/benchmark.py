@@ -58,6 +58,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
@@ -84,6 +85,8 @@ def run_benchmark(command_line: CommandLine) -> int:
     baseline = comparison.load_baseline(settings.compare, planned) if settings.compare else []
     output = Path(settings.output or f"runs/benchmark-{datetime.datetime.now():%Y%m%d-%H%M%S}.json").expanduser()
     save_path = Path(settings.save).expanduser() if settings.save else output
+    if url := as_url(output) or as_url(save_path):
+        raise InputError(f"a benchmark writes only local files, but {url!r} is a URL")
     if output.exists():
         raise InputError(f"output {str(output)!r} exists; name a new file")
     if save_path.is_dir():

@@ -22,19 +22,21 @@ from ddjax.cli.console import tolerate_figure_errors
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
 from ddjax.commands import command_invocation, message_prefix
+from ddjax.errors import InputError
 from ddjax.experiments.reports.study import Study, write_study
 from ddjax.experiments.storage.files import FolderLock
 from ddjax.experiments.studies import page, running
 from ddjax.experiments.studies.settings import StudySettings, study_fields
+from ddjax.experiments.sweeps.course import open_sweep
 from ddjax.experiments.sweeps.plan import SweepRun
 
 
 class _Console(sweep._Console):
     name = "convergence"
 
-    def conclude(self, path: Path, finished: int, total: int, failures: pd.DataFrame) -> None:
-        if finished < total:
-            self.warn(f"{total - finished} of {total} runs failed; {path}/failures.csv says why")
+    def conclude(self, path: Path | str, finished: int, total: int, failures: pd.DataFrame) -> None:
+        if failed := sum(failures["status"] == "failed"):
+            self.warn(f"{failed} of {total} runs failed; {path}/failures.csv says why")
 
 
 def plan_study_runs(command_line: CommandLine) -> list[SweepRun]:
@@ -49,24 +51,29 @@ def run_study(command_line: CommandLine) -> int:
     """Run the convergence study that the command line describes, and return the exit code."""
     settings, console = command_line.take(StudySettings), _Console()
     with contextlib.ExitStack() as stack:
-        folder = Path(os.path.expanduser(settings.output_dir))
+        stack.enter_context(observe_waits(WaitDisplay()))
+        if not settings.output_dir and command_line.values["shard"] != "0/1":
+            raise InputError("--shard needs an --output_dir that all shards share")
+        command_line, context = stack.enter_context(open_sweep(command_line, console, "output_dir"))
+        folder = Path(os.path.expanduser(command_line.values["output_dir"]))
         if not settings.output_dir:
             lock = FolderLock("", f"runs/convergence-{datetime.datetime.now():%Y%m%d-%H%M%S}")
             stack.callback(lock.release)
             folder = lock.path
-        stack.enter_context(observe_waits(WaitDisplay()))
         command_line = running.prepare_study(command_line, folder, console)
-        settings = command_line.take(StudySettings)
-        curves, summary, code = running.execute_study(command_line, folder, console)
+        settings, location = command_line.take(StudySettings), context.mirror.locate(folder)
+        curves, summary, code = running.execute_study(command_line, folder, context)
+        if not curves:
+            return code
         with (
             waiting_for("drawing the figures"),
-            tolerate_figure_errors(message_prefix("convergence"), "the figures", f"all numbers are in {folder}"),
+            tolerate_figure_errors(message_prefix("convergence"), "the figures", f"all numbers are in {location}"),
         ):
             write_study(folder, curves, summary, settings)
     lines = [*map(page.describe_curve, summary["curves"]), ""] * (not settings.target_error) + [
         repr(Study(curves, settings))
     ]
-    print("", *lines, "", f"written to {folder}; summary.md has the tables and the figures", sep="\n")
+    print("", *lines, "", f"written to {location}; summary.md has the tables and the figures", sep="\n")
     if diverged := "; ".join(curve.label for curve in curves if running.has_diverged(curve)):
         console.warn(f"these curves diverged; try a smaller step size: {diverged}")
     return code

@@ -20,6 +20,7 @@ from ddjax.commands import command_invocation
 from ddjax.errors import InputError
 from ddjax.experiments.figures.run_figures import plot, plot_confusion, plot_network, plot_partition, plot_timeline
 from ddjax.experiments.options.fields import setting, setting_fields
+from ddjax.experiments.storage.mirror import download_folder
 
 _OF_ONE_RUN = {
     "network": plot_network,
@@ -65,7 +66,7 @@ def _run_plots(command_line: CommandLine) -> None:
         raise InputError(f"usage: {line} FIGURE.png RUN_DIR..., or {line} --network FIGURE.png RUN_DIR")
     if len(kinds) > 1:
         raise InputError(f"--{kinds[0]} and --{kinds[1]} are different figures; give only one of them")
-    figure, *runs = map(Path, arguments)
+    figure, runs = Path(arguments[0]), [download_folder(run, r"[^/]*\.(csv|json)") for run in arguments[1:]]
     if kinds and settings.clock:
         raise InputError(f"--clock is for learning curves; leave it out with --{kinds[0]}")
     if kinds:

@@ -17,7 +17,6 @@ import dataclasses
 import sys
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.commands import command_invocation
@@ -67,13 +66,12 @@ def run_report(command_line: CommandLine) -> None:
             "name the folder of a sweep, or several folders and --output: "
             f"{command_invocation('report')} SWEEP_DIR... --output=FOLDER"
         )
-    folders = [Path(argument).expanduser() for argument in arguments]
-    output = Path(settings.output).expanduser() if settings.output else folders[0] / "report"
+    output = settings.output or f"{arguments[0].rstrip('/')}/report"
     goals = Settings(target_accuracy=settings.target_accuracy).target_accuracies()
     options = {
         name: value for name in ("rows", "columns", "metric", "spread", "width") if (value := getattr(settings, name))
     }
-    page = write_report(folders, output, settings.x, goals, say=print, **options)
+    page = write_report(arguments, output, settings.x, goals, say=print, **options)
     print(f"written to {page}")
 
 

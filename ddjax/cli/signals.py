@@ -10,7 +10,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 _NUMBERS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1") if hasattr(signal, name)]
@@ -55,6 +55,18 @@ def pending_signal() -> int:
     """
     _state.polls = True
     return _state.number
+
+
+@contextlib.contextmanager
+def defer_signals() -> Iterator[Callable[[], bool]]:
+    """Yield a function that says whether a signal has arrived; `Interrupted` is raised only after the `with` block."""
+    polls, _state.polls = _state.polls, True
+    try:
+        yield lambda: bool(_state.number)
+    finally:
+        _state.polls = polls
+    if _state.number:
+        raise Interrupted(_state.number)
 
 
 def set_interrupt_message(text: str) -> None:
@@ -105,6 +117,7 @@ def handle_signals(script: str, ends: bool, second_raises: bool = False) -> Iter
                 signal.signal(number, handle)
             yield
         finally:
+            _state.number = 0
             for number, old in former_handlers.items():
                 # Python's own handler of SIGINT would show a traceback while the process ends.
                 signal.signal(number, signal.SIG_DFL if ends and number == signal.SIGINT else old)

@@ -12,13 +12,14 @@ import functools
 import shlex
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import pandas as pd
 from tqdm import tqdm
 
 from ddjax.backend.waits import observe_waits
+from ddjax.cli import signals
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
 from ddjax.cli.sweep_progress import Display
@@ -44,12 +45,15 @@ class _Console(Reporter):
     def warn(self, text: str) -> None:
         tqdm.write(f"{message_prefix(self.name)}: {text}", file=sys.stderr)  # above the progress bar, if there is one
 
+    def defer_interrupts(self) -> contextlib.AbstractContextManager[Callable[[], bool]]:
+        return signals.defer_signals()
+
     def display(
         self, total: int, done: int, works: Mapping[str, float], stage: str
     ) -> contextlib.AbstractContextManager[SweepDisplay]:
         return Display(total, done, works, stage)
 
-    def conclude(self, path: Path, finished: int, total: int, failures: pd.DataFrame) -> None:
+    def conclude(self, path: Path | str, finished: int, total: int, failures: pd.DataFrame) -> None:
         draws = f"{command_invocation('report')} {shlex.quote(str(path))} plots the results"
         self.say(f"{finished} of {format_count(total, 'run')} in {path}; {draws}")
         if len(failures):
@@ -57,16 +61,16 @@ class _Console(Reporter):
             self.warn(f"{reasons}; {path}/failures.csv says why")
 
 
-select = functools.partial(course.select, reporter=_Console())
-execute = functools.partial(course.execute, reporter=_Console())
+select = functools.partial(course.select, context=course.Context(_Console()))
+execute = functools.partial(course.execute, context=course.Context(_Console()))
 
 
 def sweep(command_line: CommandLine, began: float | None = None) -> int:
     """Run the sweep that the command line describes, and return the exit code; see `Reporter` for `began`."""
     console = _Console()
     console.began = began or time.monotonic()
-    with observe_waits(WaitDisplay()):
-        return course.run_sweep(command_line, console)
+    with observe_waits(WaitDisplay()), course.open_sweep(command_line, console) as opened:
+        return course.run_sweep(*opened)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -76,7 +80,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         f"  {command_invocation('sweep')} --algorithm=local,dsgd,distillation --devices=8,16 --seeds=3\n\n"
         'Give each algorithm its own settings with --grid="algorithm=fedavg local_steps=4"; see --help=grid.'
     )
-    hint = "finished runs are kept, and the same command continues the sweep"
+    hint = "finished runs and checkpoints are kept, and the same command continues the sweep"
     began = time.monotonic() - (process_age() if argv is None else 0)
     return run_with_flags(functools.partial(sweep, began=began), plan.sweep_fields, summary, argv, hint=hint)
 

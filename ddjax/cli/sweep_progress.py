@@ -198,6 +198,11 @@ class Display(SweepDisplay):
             self._running[batch.name] = f"{batch.label}: starting"
             self._draw()
 
+    def resume_batch(self, batch: RunBatch, number: int) -> None:
+        """Show that a batch continues from its checkpoint of round `number`."""
+        with self._lock:
+            self._say(f"{batch.label}: resumed at round {number:,}")
+
     def follow_batch(self, batch: RunBatch, number: int, compiling: float) -> None:
         """Show that a batch has finished round `number`, after `compiling` seconds of compilation."""
         with self._lock:

@@ -13,6 +13,7 @@ from functools import partial
 
 import jax
 
+from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import console, signals
 from ddjax.cli.flags import CommandLine, one_line, run_with_flags
@@ -32,12 +33,16 @@ class _Console(Callback):
 
     It also keeps up to date the message that tells the user how to resume the run after an interruption.
 
+    Args:
+      url: URL of the run's folder; empty if it is local.
+
     Attributes:
       started: whether the run has begun.
       width: width of the first column of the results.
     """
 
-    started, width = False, 14
+    def __init__(self, url: str = ""):
+        self._url, self.started, self.width = url, False, 14
 
     def on_start(self, run: RunState) -> None:
         self.started = True
@@ -49,7 +54,7 @@ class _Console(Callback):
     def on_interrupt(self, run: RunState) -> None:
         assert run.folder
         round = Checkpoints(run.folder / "checkpoints").latest() or 0
-        flags = [f"--output_dir={shlex.quote(str(run.folder))}"]
+        flags = [f"--output_dir={shlex.quote(self._url or str(run.folder))}"]
         flags += [f"--include={shlex.quote(file)}" for file in run.experiment.settings.include]
         signals.set_interrupt_message(f"continue from round {round:,} with --resume {' '.join(flags)}")
 
@@ -67,7 +72,7 @@ def train(command_line: CommandLine, clock: Clock) -> None:
     """Run the experiment that the command line describes."""
     signals.set_interrupt_message("no round is lost; repeat the command")
     caller = Caller(partial(print, flush=True), _warn, lambda: bool(signals.pending_signal()), own_process=True)
-    output = _Console()
+    output = _Console(as_url(command_line.values["output_dir"]))
     try:
         with observe_waits(WaitDisplay()):
             outcome = run_training(command_line, [ProgressBar(), output], caller, clock)

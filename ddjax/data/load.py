@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.data.dataset import Dataset
 from ddjax.data.examples import Splits
 from ddjax.data.labels import check_classes
@@ -55,6 +56,8 @@ def find_dataset(spec: Any) -> DatasetEntry:
     """
     if not isinstance(spec, str | Path):
         return DATASETS[find_object_format(spec)]
+    if as_url(spec):
+        return find_dataset(find_local_copy(spec, refresh=False))
     spec = as_spec(spec)
     by_name = {entry.name: entry for entry in DATASETS.entries() if not entry.form}
     if bound_objects(name := spec.partition(":")[0]) and not DATASETS[name].form:
@@ -97,8 +100,9 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
 
     Args:
       spec: the data, in one of these forms: a name in `DATASETS` with its arguments (such as `digits` or
-        `synthetic_classification:4:60:0.5`), a path (such as `mine.npz`), a pandas `DataFrame`, arrays `(x, y)` or
-        `(x_train, y_train, x_test, y_test)`, a `Dataset`, or any other object that `ddjax.train` takes as its dataset.
+        `synthetic_classification:4:60:0.5`), a path (such as `mine.npz`), the fsspec URL of a file, a pandas
+        `DataFrame`, arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`, a `Dataset`, or any other object that
+        `ddjax.train` takes as its dataset.
       **attributes: values for attributes of `ReadOptions`, such as `task="regression"`.
 
     Raises:
@@ -130,7 +134,7 @@ def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
             raise InputError(f"--{name} is not used by {source}; it belongs to {', '.join(takers)}")
     with report_memory_errors(source):
         if entry.form:
-            dataset = entry.build(options, str(spec) if isinstance(spec, Path) else spec)
+            dataset = entry.build(options, _find_source(spec))
         else:
             dataset = DATASETS.parse(as_spec(spec)).build(options)
     refuse_masks(*dataset[:4])
@@ -146,10 +150,13 @@ def open_dataset(spec: Any, options: ReadOptions) -> Splits | None:
     entry = find_dataset(spec)
     if not entry.read:
         return None
-    arguments = (
-        [str(spec) if isinstance(spec, Path) else spec] if entry.form else DATASETS.parse(as_spec(spec)).arguments
-    )
+    arguments = [_find_source(spec)] if entry.form else DATASETS.parse(as_spec(spec)).arguments
     return entry.read(_with_column_names(options), *arguments)
+
+
+def _find_source(spec: Any) -> Any:
+    """Return what the reader of a format opens: the path of a local file, or an object."""
+    return find_local_copy(str(spec) if isinstance(spec, Path) else spec)
 
 
 def _with_column_names(options: ReadOptions) -> ReadOptions:

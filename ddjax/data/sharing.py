@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.backend.memo import compute_once, is_computed, is_sharing
+from ddjax.backend.remote import find_local_copy
 from ddjax.data.dataset import Dataset
 from ddjax.data.digests import digest_path
 from ddjax.data.load import find_dataset, read_dataset
@@ -42,7 +43,7 @@ def load_shared_dataset(spec: str, options: ReadOptions) -> Dataset:
 
 def digest_shared_path(path: str | Path) -> str:
     """Return `digest_path(path)`; the files are read again only if their sizes or times have changed."""
-    root = Path(path).expanduser()
+    root = Path(find_local_copy(path)).expanduser()
     states = [(str(file), file.stat()) for file in (root, *root.rglob("*")) if file.is_file()]
     version = hash(tuple((name, state.st_size, state.st_mtime_ns, state.st_ctime_ns) for name, state in states))
-    return compute_once((digest_path, str(root), version), lambda: digest_path(path))
+    return compute_once((digest_path, str(root), version), lambda: digest_path(root))

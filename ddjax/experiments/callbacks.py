@@ -11,7 +11,7 @@ from ddjax.experiments.storage.partition_table import partition_rows
 from ddjax.experiments.storage.run_folder import RunFolder
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.trained.storage import collect_models, select_models
-from ddjax.simulation import Checkpoints, accounting
+from ddjax.simulation import accounting
 
 
 class FolderWriter(Callback):
@@ -24,6 +24,7 @@ class FolderWriter(Callback):
         """Write `config.json` and `partition.csv`."""
         self._folder.create(run.experiment, run.evaluation.round if run.evaluation else 0)
         self._folder.add_partition(partition_rows(run.experiment))
+        self._folder.upload()
 
     def on_evaluation(self, run: RunState) -> None:
         """Add rows to `metrics.csv` and `devices.csv`."""
@@ -59,14 +60,24 @@ class FolderWriter(Callback):
 class Checkpointer(Callback):
     """Save a checkpoint every `checkpoint_every` rounds, and whenever a run ends unfinished."""
 
-    def __init__(self, checkpoints: Checkpoints):
-        self._checkpoints = checkpoints
+    def __init__(self, folder: RunFolder):
+        self._folder, self._was_paused = folder, False
+
+    def _save(self, run: RunState) -> None:
+        self._folder.checkpoints.save(run.snapshot, run.evaluation)
+        self._folder.upload()
+
+    def save_during_pause(self, run: RunState) -> None:
+        """Save one of the checkpoints of `checkpoint_minutes`."""
+        self._was_paused = True
+        self._save(run)
 
     def on_evaluation(self, run: RunState) -> None:
-        """Save a checkpoint if one is due."""
-        round, every = int(run.snapshot.state.round), run.experiment.settings.checkpoint_every
-        if 0 < every <= round and round % every == 0:
-            self._checkpoints.save(run.snapshot, run.evaluation)
+        """Save a checkpoint if one is due; after those of `checkpoint_minutes`, so that `resume` repeats nothing."""
+        round, settings = int(run.snapshot.state.round), run.experiment.settings
+        every = settings.checkpoint_every
+        if (0 < every <= round and round % every == 0) or (self._was_paused and round == settings.rounds):
+            self._save(run)
 
     def on_interrupt(self, run: RunState) -> None:
         """Save a checkpoint.
@@ -75,7 +86,7 @@ class Checkpointer(Callback):
         may never call `on_interrupt`.
         """
         if not run.summary or jax.process_count() == 1:
-            self._checkpoints.save(run.snapshot, run.evaluation)
+            self._save(run)
 
 
 class TensorBoardWriter(Callback):

@@ -1,8 +1,10 @@
 """The training loop that runs every experiment. Saving, displaying and early stopping are done by its callbacks."""
 
 import dataclasses
+import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +32,7 @@ class RunState:
       evaluation: latest evaluation, with the score of each device. `None` in `on_start`, unless the run is resumed.
       summary: content of `summary.json`; empty until training has ended.
       finished: whether training and the final measurements after it (such as a membership-inference attack) have ended.
+      name: name of a run of a sweep, as in the column `cell` of its table; empty for a single run.
     """
 
     experiment: Experiment
@@ -40,6 +43,7 @@ class RunState:
     evaluation: Evaluation = None  # type: ignore[assignment]
     summary: dict[str, Any] = dataclasses.field(default_factory=dict)
     finished: bool = False
+    name: str = ""
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -100,40 +104,44 @@ class MetricsLogger(Callback):
             self._function(run.metrics)
 
 
-def run_experiment(
-    experiment: Experiment,
-    callbacks: Sequence[Callback] = (),
-    *,
-    folder: Path | None = None,
-    resume: tuple[Snapshot, Evaluation] | None = None,
-    earlier_rows: Sequence[Mapping[str, Any]] = (),
-    interrupted: Callable[[], bool] = lambda: False,
-    steps: Iterator[tuple[Snapshot, Evaluation]] | None = None,
-) -> RunState:
-    """Train until the last round or until a callback stops training, then take any final measurements.
-
-    Final measurements, such as the membership-inference attack of `audit`, are taken only if the settings ask for them.
+class Run:
+    """Course of one run, alone or in a batch: its rows, its summary, and the events of its callbacks.
 
     Args:
       experiment: the experiment.
       callbacks: notified of each event, in this order.
-      folder: output folder of the run, which callbacks see as `RunState.folder`; `None` if there is none.
       resume: snapshot and last evaluation from which to continue.
       earlier_rows: rows of `metrics.csv` before the evaluation in `resume`.
-      interrupted: polled about every half second; if it returns true, the run ends unfinished.
-      steps: what `Experiment.iterate` would yield, for a run that was already trained in a batch.
+      **attributes: further attributes of `RunState`.
 
-    Raises:
-      DivergedError: a device diverged (see `simulation.iterate`).
+    Attributes:
+      state: what the callbacks see.
+      trained: whether training has ended, after the last round or because a callback has stopped it.
     """
-    settings, reference = experiment.settings, reference_bytes(experiment)
-    run = RunState(experiment, [*map(dict, earlier_rows)], Progress(0, 0.0, 0.0), folder)
-    if resume:
-        run.snapshot, run.evaluation = resume
-        run.progress = Progress(int(run.snapshot.state.round), run.snapshot.seconds_train, 0.0)
 
-    def notify(event: str) -> bool:
-        answers = [getattr(callback, event)(run) for callback in callbacks]
+    def __init__(
+        self,
+        experiment: Experiment,
+        callbacks: Sequence[Callback] = (),
+        resume: tuple[Snapshot, Evaluation] | None = None,
+        earlier_rows: Sequence[Mapping[str, Any]] = (),
+        **attributes: Any,
+    ):
+        self.state = run = RunState(experiment, [*map(dict, earlier_rows)], Progress(0, 0.0, 0.0), **attributes)
+        self.trained, self._callbacks, self._reference = False, callbacks, reference_bytes(experiment)
+        self._recorded: Evaluation | None = None
+        if resume:
+            run.snapshot, run.evaluation = resume
+            run.progress = Progress(int(run.snapshot.state.round), run.snapshot.seconds_train, 0.0)
+
+    @property
+    def checkpoint(self) -> tuple[Snapshot, Evaluation] | None:
+        """Snapshot and last evaluation from which the run continues; `None` if it has not begun."""
+        return (self.state.snapshot, self.state.evaluation) if self.state.snapshot else None
+
+    def notify(self, event: str) -> bool:
+        """Call the method `event` of all callbacks, and return whether one asks to stop."""
+        answers = [getattr(callback, event)(self.state) for callback in self._callbacks]
         # Loggers may return handles of their own, which must not stop a run.
         scalars = (
             answer.item() if math.prod(getattr(answer, "shape", [0])) == 1 and hasattr(answer, "item") else answer
@@ -141,39 +149,78 @@ def run_experiment(
         )
         return any(answer is True for answer in scalars)
 
-    def advance(progress: Progress) -> None:
-        run.progress = progress
-        notify("on_progress")
+    def advance(self, progress: Progress) -> None:
+        """Take note of the progress; after a pause, which compiles nothing, the earlier times stay."""
+        before = self.state.progress
+        self.state.progress = progress._replace(
+            seconds_compile=max(progress.seconds_compile, before.seconds_compile),
+            seconds_evaluate=max(progress.seconds_evaluate, before.seconds_evaluate),
+        )
+        self.notify("on_progress")
 
-    def summarize() -> dict[str, Any]:
-        summary = records.build_summary(experiment, run.evaluation, run.progress.seconds_compile, run.rows, reference)
-        return summary | ({"stopped_early": True} if run.evaluation.round < settings.rounds else {})
+    def record(self, snapshot: Snapshot, evaluation: Evaluation) -> None:
+        """Take what `iterate` has yielded; a snapshot between two evaluations adds no row."""
+        run = self.state
+        run.snapshot, run.evaluation = snapshot, evaluation
+        if evaluation is not self._recorded:
+            self._recorded = evaluation
+            run.rows.append(records.metrics_row(run.experiment.settings, evaluation, self._reference))
+            is_last = int(snapshot.state.round) >= run.experiment.settings.rounds
+            self.trained = self.notify("on_evaluation") or is_last
 
-    try:
-        notify("on_start")
-        recorded = None
-        for run.snapshot, run.evaluation in steps or experiment.iterate(resume, advance, interrupted, measure=False):
-            if run.evaluation is recorded:  # a snapshot between two evaluations
-                notify("on_interrupt")
-                return run
-            recorded = run.evaluation
-            run.rows.append(records.metrics_row(settings, run.evaluation, reference))
-            if notify("on_evaluation"):
-                break
+    def train(self, pauses: Callable[[], bool]) -> None:
+        """Train until the end, or until `pauses`, which is polled about every half second, returns true."""
+        for step in self.state.experiment.iterate(self.checkpoint, self.advance, pauses, measure=False):
+            self.record(*step)
+            if self.trained:
+                return
+
+    def finish(self) -> None:
+        """Summarize the trained run, and take the final measurements that its settings ask for, such as `audit`."""
+        run, settings = self.state, self.state.experiment.settings
+
+        def summarize() -> dict[str, Any]:
+            compiling = run.progress.seconds_compile
+            summary = records.build_summary(run.experiment, run.evaluation, compiling, run.rows, self._reference)
+            return summary | ({"stopped_early": True} if run.evaluation.round < settings.rounds else {})
+
         try:
             pending = [choice.spec for choice in enabled_measurements(settings)]
             run.summary = summarize() | ({"unfinished_measurements": pending} if pending else {})
-            notify("on_training_end")
+            self.notify("on_training_end")
             with waiting_for(f"measuring {', '.join(pending)}"):
-                run.evaluation = experiment.measure(run.snapshot.state, run.evaluation)
-            run.rows[-1] = records.metrics_row(settings, run.evaluation, reference)
+                run.evaluation = run.experiment.measure(run.snapshot.state, run.evaluation)
+            run.rows[-1] = records.metrics_row(settings, run.evaluation, self._reference)
             run.summary = summarize() | {name: run.summary[name] for name in ("models",) if name in run.summary}
-            notify("on_end")
+            self.notify("on_end")
         except (Exception, KeyboardInterrupt):
-            notify("on_interrupt")
+            self.notify("on_interrupt")
             raise
         run.finished = True
-        return run
-    finally:
-        for callback in callbacks:
+
+    def close(self) -> None:
+        """Let the callbacks release their resources."""
+        for callback in self._callbacks:
             callback.close()
+
+
+class SaveTimer:
+    """Timer for the checkpoints that a run or a batch writes every `minutes`; 0 for none."""
+
+    def __init__(self, minutes: float):
+        self._seconds, self._start = 60 * minutes or math.inf, time.monotonic()
+        self._is_paused = False
+
+    def train_until_due(
+        self, runs: Sequence[Run], train: Callable[[Callable[[], bool]], None], interrupted: Callable[[], bool]
+    ) -> bool:
+        """Call `train`, such as `Run.train`, until a checkpoint is due or `interrupted` returns true.
+
+        Returns:
+          Whether all `runs` are trained. If not, the caller saves them, and the next call starts the timer again.
+        """
+        self._start = time.monotonic() if self._is_paused else self._start
+        polls = itertools.count()  # a round lies between two checkpoints, however short the interval is
+        train(lambda: interrupted() or (next(polls) > 0 and time.monotonic() - self._start > self._seconds))
+        self._is_paused = not all(run.trained for run in runs)
+        return not self._is_paused

@@ -1,5 +1,6 @@
 """Execution of one training run, used by both the function `ddjax.train` and the command `ddjax train`."""
 
+import contextlib
 import gc
 import shlex
 import warnings
@@ -11,6 +12,7 @@ from typing import Any, NamedTuple
 import jax
 
 from ddjax.backend import host, sharding
+from ddjax.backend.processes import max_over_processes
 from ddjax.commands import command_invocation
 from ddjax.errors import InputError
 from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
@@ -32,8 +34,9 @@ from ddjax.experiments.options.resolution import (
 )
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.overview import describe_experiment
-from ddjax.experiments.runner import Callback, RunState, run_experiment
+from ddjax.experiments.runner import Callback, Run, RunState, SaveTimer
 from ddjax.experiments.stopwatch import Clock
+from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.storage.resuming import (
     note_changed_messages,
     recorded_models,
@@ -73,13 +76,13 @@ class Outcome(NamedTuple):
 
     Attributes:
       status: `finished`, `interrupted` or `complete`. `complete` means that the run to be resumed had already finished.
-      folder: folder of the run; `None` if it has none.
+      folder: path or URL of the run's folder; `None` if it has none.
       seconds: wall time in seconds of each stage of the run, such as `compiling` or `training`. The key `total` holds
         the sum.
     """
 
     status: str
-    folder: Path | None
+    folder: Path | str | None
     seconds: dict[str, float]
 
 
@@ -114,6 +117,21 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
       InputError: a setting, a file or the folder is unsuitable.
       DivergedError: training diverged on a device.
     """
+    with open_mirror(request.values["output_dir"], caller.warn) as mirror:
+        if not mirror.url:
+            return _open_and_train(request, mirror, callbacks, caller, clock)
+        # A new run needs only to see that the folder is not empty.
+        mirror.attach(Path(mirror.local), r"config\.json", ".*" if request.values["resume"] else r"[^/]*\.json")
+        request = request._replace(values=request.values | {"output_dir": mirror.local})
+        say, warn = caller.say, caller.warn
+        caller = caller._replace(say=lambda text: say(mirror.locate(text)), warn=lambda text: warn(mirror.locate(text)))
+        return _open_and_train(request, mirror, callbacks, caller, clock)._replace(folder=mirror.url)
+
+
+def _open_and_train(
+    request: GivenSettings, mirror: Mirror, callbacks: Sequence[Callback], caller: Caller, clock: Clock
+) -> Outcome:
+    """Complete and check the settings, start JAX, and train while the folder is locked."""
     settings = bind_components(request.take(Settings))
     if settings.builtin("recommended"):
         values = ", ".join(f"--{name}={value}" for name, value in list_recommended(settings, request.present).items())
@@ -133,12 +151,19 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
         for name in ("resume", "checkpoint_every", "tensorboard"):
             if getattr(settings, name) and not stores:
                 raise InputError(f"--{name} needs a folder; set --output_dir")
+        if settings.builtin("checkpoint_minutes") not in (0, Settings.checkpoint_minutes) and not stores:
+            raise InputError("--checkpoint_minutes needs a folder; set --output_dir")
         if settings.tensorboard:
             check_tensorboard(settings.output_dir)
         execution.configure_jax(settings, caller.warn, own_process=caller.own_process)
         if jax.process_count() > 1:
+            if stores and not jax.distributed.is_initialized():  # the hosts of a TPU pod find each other without it
+                raise InputError(
+                    f"this run spans {jax.process_count()} processes, which cannot save a checkpoint without "
+                    "jax.distributed; give --coordinator_address=auto on every host"
+                )
             caller.interrupted()  # from now on, no process ends alone; they agree on a round
-        folder = RunFolder(settings) if stores else None
+        folder = RunFolder(settings, mirror) if stores else None
         try:
             if folder and request.values["resume"] and not settings.resume:
                 caller.say(f"{str(folder.path)!r} holds no run to resume, so a new run starts there")
@@ -196,15 +221,14 @@ def _train(
     path, summary = folder.path if folder else None, None
     writes = folder if jax.process_index() == 0 else None
     scalars = Scalars(writes.path / "tensorboard" if writes and settings.tensorboard else None, settings.values())
-    stored = [FolderWriter(folder), TensorBoardWriter(scalars), Checkpointer(folder.checkpoints)] if folder else []
-    options: dict[str, Any] = {"resume": resume, "earlier_rows": earlier_rows, "interrupted": caller.interrupted}
+    saver = Checkpointer(folder) if folder else None
+    stored = [FolderWriter(folder), TensorBoardWriter(scalars), saver] if folder and saver else []
+    observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), *stored, *callbacks]
+    run = Run(experiment, observers, resume, earlier_rows, folder=path)
     try:
-        observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), *stored, *callbacks]
-        run = run_experiment(experiment, observers, folder=path, **options)
-        summary = run.summary if run.finished else None
-        del run
+        summary = _run_to_end(run, saver, caller.interrupted)
     finally:
-        del experiment, resume, options
+        del experiment, resume, run
         if writes and (writes.path / "metrics.csv").exists():
             _draw(writes, caller.warn)
         scalars.close(writes.path.glob("*.png") if writes else ())
@@ -212,6 +236,21 @@ def _train(
     if summary and folder:
         folder.summarize(summary | {"seconds": seconds})
     return Outcome("finished" if summary else "interrupted", path, seconds)
+
+
+def _run_to_end(run: Run, saver: Checkpointer | None, interrupted: Callable[[], bool]) -> dict[str, Any] | None:
+    """Train a run and take its final measurements; return its summary, or `None` if it was interrupted."""
+    experiment = run.state.experiment
+    timer = SaveTimer(experiment.settings.builtin("checkpoint_minutes") if saver else 0)
+    with contextlib.closing(run):
+        run.notify("on_start")
+        while not timer.train_until_due([run], run.train, interrupted):
+            if not saver or max_over_processes(interrupted(), experiment.simulation.mesh):
+                run.notify("on_interrupt")
+                return None
+            saver.save_during_pause(run.state)
+        run.finish()
+        return run.state.summary
 
 
 def _mesh_as_in_command(settings: Settings) -> tuple[jax.sharding.Mesh | None, str]:

@@ -2,7 +2,7 @@
 
 import operator
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -141,68 +141,78 @@ def stack_totals(totals: Sequence[Totals]) -> Totals:
     return jax.tree.map(lambda *leaves: np.stack(leaves), *totals)
 
 
-class History(NamedTuple):
-    """Results of one run of a batch.
-
-    Attributes:
-      snapshot: the run at its last evaluation.
-      evaluations: all evaluations.
-      error: how the run diverged; `None` if it did not.
-    """
-
-    snapshot: Snapshot
-    evaluations: list[Evaluation]
-    error: DivergedError | None = None
-
-
-def run_batch(
+def iterate_batch(
     simulations: Sequence[Simulation],
     keys: Sequence[jax.Array],
     *,
     rounds: int,
     eval_every: int,
     width: int = 0,
+    resume: Mapping[int, tuple[Snapshot, Evaluation]] | None = None,
+    has_ended: Callable[[int], bool] = lambda run: False,
     progress: Callable[[Progress], None] = lambda progress: None,
-) -> list[History]:
-    """Train the runs of a `Batch` together, and evaluate each as `iterate` does.
+    interrupted: Callable[[], bool] = lambda: False,
+) -> Iterator[tuple[int, tuple[Snapshot, Evaluation] | DivergedError]]:
+    """Train the runs of a `Batch` together; yield a run's number with what `iterate` would yield or raise for it.
 
-    A batch with fewer runs than `width` is filled with copies, so that it needs no program of its own. Each run is
-    charged an equal share of the training time, whereas `progress` gets the times of the whole batch.
+    Each run is charged an equal share of the training time, whereas `progress` gets the times of the whole batch.
+
+    Args:
+      simulations: one simulation per run.
+      keys: the key of each run.
+      rounds: number of rounds of each run.
+      eval_every: number of rounds between two evaluations.
+      width: a batch with fewer runs is filled with copies, so that it needs no program of its own.
+      resume: for each run that continues, its snapshot and last evaluation; all are of the same round.
+      has_ended: function that says whether a run needs no further results.
+      progress: as in `iterate`.
+      interrupted: as in `iterate`.
     """
+    count, start = len(simulations), time.perf_counter()
+    latest = dict(resume or {})
+    for run in () if resume else range(count):
+        latest[run] = next(iterate(simulations[run], key=keys[run], rounds=0, eval_every=eval_every))
+    yield from [*latest.items()]
+    first = next(iter(latest.values()))
+    done, seconds, pace = int(first[0].state.round), first[0].seconds_train * count, 1
+    # The places of ended runs stay in the batch, because its program must not change.
+    places = [*range(count), *[0] * (width - count)]
 
-    def fill(values: Sequence[Any]) -> list[Any]:
-        return [*values, *[values[0]] * (width - len(values))]
+    def list_snapshots() -> list[Snapshot]:
+        return [latest.get(run, first)[0] for run in places]
 
-    start = time.perf_counter()
-    starts = (
-        next(iterate(run, key=key, rounds=0, eval_every=eval_every)) for run, key in zip(simulations, keys, strict=True)
-    )
-    histories = [History(snapshot, [evaluation]) for snapshot, evaluation in starts]
-    batch = Batch(fill(simulations), fill(keys))
-    states = batch.stack(fill([history.snapshot.state for history in histories]))
-    totals = stack_totals(fill([history.snapshot.totals for history in histories]))
-    states, totals, ends = batch.advance(states, totals, 0, 0)  # compiles, and runs no round
-    compiling, seconds, done, pace = time.perf_counter() - start, 0.0, 0, 1
+    def list_active() -> list[int]:
+        return [run for run in latest if not has_ended(run)]
+
+    def take_snapshot(run: int) -> Snapshot:
+        sums = jax.tree.map(operator.itemgetter(run), totals)
+        sums.check(ends[run])
+        return Snapshot(batch.take(states, run), latest[run][0].messages, sums, seconds / count)
+
+    batch = Batch([simulations[run] for run in places], [keys[run] for run in places])
+    states = batch.stack([snapshot.state for snapshot in list_snapshots()])
+    totals = stack_totals([snapshot.totals for snapshot in list_snapshots()])
+    states, totals, ends = batch.advance(states, totals, done, done)  # compiles, and runs no round
+    compiling = time.perf_counter() - start
     progress(Progress(done, seconds, compiling))
-    while done < rounds and not all(history.error for history in histories):
+    while done < rounds and list_active():
+        if interrupted():
+            yield from [(run, (take_snapshot(run), latest[run][1])) for run in list_active()]
+            return
         stop = min((done // eval_every + 1) * eval_every, rounds)
         start, until = time.perf_counter(), min(done + pace, stop)
         states, totals, ends = batch.advance(states, totals, done, until)
         elapsed = time.perf_counter() - start
         seconds, done, pace = seconds + elapsed, until, adapt_pace(until - done, elapsed)
-        for run, (snapshot, evaluations, error) in enumerate(histories):
-            if error or not (done == stop or totals.failed[run].any()):
-                continue
-            sums = jax.tree.map(operator.itemgetter(run), totals)
-            try:
-                sums.check(ends[run])
-                snapshot = Snapshot(batch.take(states, run), snapshot.messages, sums, seconds / len(histories))
-                snapshot, evaluation = close_interval(simulations[run], snapshot, done, evaluations[-1])
-                evaluations.append(evaluation)
-                histories[run] = History(snapshot, evaluations)
-            except DivergedError as error:
-                histories[run] = History(snapshot, evaluations, error.with_traceback(None))
-        if done == stop:
-            totals = stack_totals(fill([history.snapshot.totals for history in histories]))
         progress(Progress(done, seconds, compiling))
-    return histories
+        for run in [run for run in list_active() if done == stop or totals.failed[run].any()]:
+            try:
+                latest[run] = close_interval(simulations[run], take_snapshot(run), done, latest[run][1])
+            except DivergedError as error:
+                del latest[run]
+                yield run, error.with_traceback(None)
+            else:
+                yield run, latest[run]
+        if done == stop:
+            first = next(iter(latest.values()), first)
+            totals = stack_totals([snapshot.totals for snapshot in list_snapshots()])

@@ -3,10 +3,12 @@
 A checkpoint holds the whole state, so that a resumed run gives the same numbers as an uninterrupted run.
 """
 
+import contextlib
 import functools
 import math
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend import sharding
+from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.errors import InputError
 from ddjax.simulation.accounting import Bytes
 from ddjax.simulation.metrics import Measures
@@ -22,6 +26,8 @@ from ddjax.simulation.simulation import Simulation, Snapshot
 from ddjax.version import __version__
 
 _FORMAT = 2  # incremented with each change of the saved arrays
+_BLOCK = 2**28  # bytes
+_ORBAX = threading.RLock()  # Orbax numbers its operations for the whole process
 
 
 class Checkpoints:
@@ -36,13 +42,7 @@ class Checkpoints:
 
     @functools.cached_property
     def _manager(self) -> Any:
-        ocp = _import_orbax()
-        options = ocp.CheckpointManagerOptions(
-            max_to_keep=2,
-            enable_async_checkpointing=False,
-            cleanup_tmp_directories=True,  # a killed process may leave an unfinished checkpoint
-        )
-        return ocp.CheckpointManager(self.directory.absolute(), options=options)
+        return open_manager(self.directory)
 
     def latest(self) -> int | None:
         """Return the round of the last checkpoint; `None` if there is no complete checkpoint."""
@@ -54,32 +54,21 @@ class Checkpoints:
         Raises:
           InputError: if the checkpoint cannot be written, for example because the disk is full.
         """
-        round = int(snapshot.state.round)
-        if self.latest() == round:
-            return
-        args = _import_orbax().args
-        progress = {
-            "format": _FORMAT,
-            "version": __version__,
-            "seconds_train": snapshot.seconds_train,
-            "shapes": {name: leaf.shape for name, leaf in _arrays_by_path(snapshot).items()},
-            "evaluation": {
-                name: value.tolist() if isinstance(value, np.ndarray) else value
-                for name, value in evaluation._asdict().items()
-                if name != "measured"  # taken after the last round, which may differ in a resumed run
-            }
-            | {"bytes": evaluation.bytes._asdict()}
-            | {"further_scores": {name: scores.tolist() for name, scores in evaluation.further_scores.items()}},
-        }
-        contents = args.Composite(state=args.StandardSave(_arrays_by_path(snapshot)), progress=args.JsonSave(progress))
+        if self.latest() != (round := int(snapshot.state.round)):
+            self._write(round, arrays_by_path(snapshot), describe_checkpoint(snapshot, evaluation))
+
+    def _write(self, step: int, arrays: dict[str, Any], progress: dict[str, Any]) -> None:
         try:
-            self._manager.save(round, args=contents)
-        except Exception as error:  # Orbax and TensorStore raise many kinds of errors
-            reason = str(error).partition("\n")[0].rpartition(": ")[2] or type(error).__name__
+            write_checkpoint(self._manager, step, arrays, progress)
+        except OSError as error:
             raise InputError(
-                f"cannot write {self._name(round)} ({reason}); --resume continues from the checkpoint before it or, if "
+                f"cannot write {self._name(step)} ({error}); --resume continues from the checkpoint before it or, if "
                 "there is none, from round 0"
             ) from None
+
+    def _read(self, step: int, shapes: dict[str, Any]) -> dict[str, Any]:
+        args = _import_orbax().args
+        return self._manager.restore(step, args=args.Composite(state=args.StandardRestore(shapes))).state
 
     def restore(
         self, simulation: Simulation, upgrade: Callable[[Any], Any] = lambda state: state
@@ -97,12 +86,15 @@ class Checkpoints:
         step = self.latest()
         if step is None:
             raise InputError(f"there is no checkpoint in {str(self.directory)!r}")
-        hook = sys.unraisablehook
-        sys.unraisablehook = _ignore_closed_loop_errors(hook)
         try:
-            checkpoint = self._restore(step, simulation, upgrade)
-            sys.unraisablehook = hook
-            return checkpoint
+            with _reading():
+                progress = self._progress(step)
+                read = functools.partial(self._read, step)
+                snapshot, evaluation = rebuild_checkpoint(self._name(step), progress, simulation, read)
+            if progress["format"] == 1:
+                self._check(step, simulation.measure(snapshot.state), evaluation)
+                snapshot = snapshot._replace(state=upgrade(snapshot.state), totals=simulation.begin(snapshot.state))
+            return snapshot, evaluation
         except InputError:
             raise
         except Exception as error:  # Orbax and TensorStore raise many kinds of errors
@@ -112,54 +104,6 @@ class Checkpoints:
             if earlier_steps:
                 remedy = f"move it away to continue from round {earlier_steps[-1]}"
             raise InputError(f"{self._name(step)} is damaged ({reason[:120]}); {remedy}") from None
-
-    def _restore(self, step: int, simulation: Simulation, upgrade: Callable[[Any], Any]) -> tuple[Snapshot, Evaluation]:
-        args, progress = _import_orbax().args, self._progress(step)
-        if progress["format"] not in (1, _FORMAT):
-            raise InputError(
-                f"{self._name(step)} was written by ddjax {progress['version']}; ddjax {__version__} cannot read it"
-            )
-        # Counts stay on the host; other arrays are laid out for this mesh, which may differ from the mesh of the saved
-        # run.
-        counts = jax.tree.map(lambda leaf: np.zeros(leaf.shape, np.int64), simulation.shapes.messages)
-        totals_layout = jax.tree.map(lambda leaf: leaf.sharding, simulation.zeros())
-        state, totals = jax.tree.map(
-            lambda shape, place: jax.ShapeDtypeStruct(shape.shape, shape.dtype, sharding=place),
-            (simulation.shapes.state, simulation.shapes.totals),
-            (simulation.layout, totals_layout),
-        )
-        if progress["format"] == 1:
-            totals = None  # such checkpoints were written only at evaluations, where the totals are reset
-        elif ".totals.trained" not in progress["shapes"]:  # as in commit de43cb1
-            totals = totals._replace(trained=None)
-        template = Snapshot(state, counts, totals, progress["seconds_train"])
-        arrays, new = _arrays_by_path(template), {}
-        for name, leaf in arrays.items():
-            if (saved_shape := progress["shapes"].get(name)) is None:
-                if ".rows" in name:  # up to commit de43cb1, no residuals of error feedback were stored
-                    new[name] = jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding)
-                    continue
-                raise InputError(f"{self._name(step)} lacks the array {name}, which this run needs")
-            if saved_shape != list(leaf.shape):
-                raise InputError(
-                    f"{self._name(step)} is from another run: {name} has shape {saved_shape}, not {list(leaf.shape)}"
-                )
-        leaves = args.StandardRestore({name: leaf for name, leaf in arrays.items() if name not in new})
-        restored = self._manager.restore(step, args=args.Composite(state=leaves)).state | new
-        snapshot = jax.tree_util.tree_map_with_path(
-            lambda path, leaf: restored.get(jax.tree_util.keystr(path), leaf), template
-        )
-        last: Any = {name: value for name, value in progress["evaluation"].items() if name in Evaluation._fields}
-        scores = {name: np.array(last[name]) for name in ("score", "private_score") if last.get(name)}
-        further = {name: np.array(values) for name, values in last.get("further_scores", {}).items()}
-        evaluation = Evaluation(**last | scores | {"bytes": _bytes_from_json(last["bytes"]), "further_scores": further})
-        if totals and totals.trained is None and simulation.timing:
-            steps, rounds = snapshot.totals.info.steps, int(snapshot.state.round) - evaluation.round
-            snapshot = snapshot._replace(totals=snapshot.totals._replace(trained=(steps > 0) * rounds))
-        if progress["format"] == 1:
-            self._check(step, simulation.measure(snapshot.state), evaluation)
-            snapshot = snapshot._replace(state=upgrade(snapshot.state), totals=simulation.begin(snapshot.state))
-        return snapshot, evaluation
 
     def _progress(self, step: int) -> dict[str, Any]:
         """Read the metadata of a checkpoint: its format, training time, array shapes and last evaluation.
@@ -198,23 +142,191 @@ class Checkpoints:
         return f"checkpoint {str(self.directory / str(step))!r}"
 
 
-def _arrays_by_path(snapshot: Snapshot) -> dict[str, Any]:
+class HostCheckpoints(Checkpoints):
+    """Checkpoints of processes that have no folder in common.
+
+    Process 0 collects the arrays in its host memory and writes them. Each process reads its own copy of the folder.
+    """
+
+    def __init__(self, directory: Path):
+        super().__init__(directory)
+        self._latest = super().latest()
+
+    @functools.cached_property
+    def _manager(self) -> Any:
+        return open_manager(self.directory, alone=True)
+
+    def latest(self) -> int | None:
+        """Return the round of the last checkpoint, which the folders of the other processes do not show."""
+        return self._latest
+
+    def _write(self, step: int, arrays: dict[str, Any], progress: dict[str, Any]) -> None:
+        arrays = {name: copy_to_host(leaf) for name, leaf in arrays.items()}
+        write = super()._write
+        broadcast_from_first_process(lambda: write(step, arrays, progress) or "")
+        self._latest = step
+
+    def _read(self, step: int, shapes: dict[str, Any]) -> dict[str, Any]:
+        stored = {name: jax.eval_shape(_unwrap_keys, leaf) if _is_key(leaf) else leaf for name, leaf in shapes.items()}
+        arrays = super()._read(step, {name: np.empty(leaf.shape, leaf.dtype) for name, leaf in stored.items()})
+        return place_arrays(arrays, shapes)
+
+
+def open_manager(directory: Path, alone: bool = False) -> Any:
+    """Return Orbax's `CheckpointManager`; if `alone`, it waits for no other process, and takes only NumPy arrays."""
+    ocp, process = _import_orbax(), jax.process_index()
+    processes = {"primary_host": process, "active_processes": {process}} if alone else {}
+    if alone:
+        directory.mkdir(parents=True, exist_ok=True)
+    options = ocp.CheckpointManagerOptions(
+        max_to_keep=2,
+        create=not alone,
+        enable_async_checkpointing=False,
+        cleanup_tmp_directories=True,  # a killed process may leave an unfinished checkpoint
+        multiprocessing_options=ocp.options.MultiprocessingOptions(**processes),
+    )
+    return ocp.CheckpointManager(directory.absolute(), options=options)
+
+
+def write_checkpoint(manager: Any, step: int, arrays: dict[str, Any], progress: dict[str, Any]) -> None:
+    """Write arrays and JSON metadata; raise `OSError` with the reason if that fails."""
+    args = _import_orbax().args
+    try:
+        with _ORBAX:
+            manager.save(step, args=args.Composite(state=args.StandardSave(arrays), progress=args.JsonSave(progress)))
+    except Exception as error:  # Orbax and TensorStore raise many kinds of errors
+        raise OSError(str(error).partition("\n")[0].rpartition(": ")[2] or type(error).__name__) from None
+
+
+def read_checkpoint(manager: Any, step: int) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+    """Read the NumPy arrays and the metadata that `write_checkpoint` wrote."""
+    args = _import_orbax().args
+    with _reading():
+        content = manager.restore(step, args=args.Composite(state=args.StandardRestore(), progress=args.JsonRestore()))
+    return content.state, content.progress
+
+
+def describe_checkpoint(snapshot: Snapshot, evaluation: Evaluation) -> dict[str, Any]:
+    """Return the metadata of a checkpoint, for JSON."""
+    return {
+        "format": _FORMAT,
+        "version": __version__,
+        "seconds_train": snapshot.seconds_train,
+        "shapes": {name: leaf.shape for name, leaf in arrays_by_path(snapshot).items()},
+        "evaluation": {
+            name: value.tolist() if isinstance(value, np.ndarray) else value
+            for name, value in evaluation._asdict().items()
+            if name != "measured"  # taken after the last round, which may differ in a resumed run
+        }
+        | {"bytes": evaluation.bytes._asdict()}
+        | {"further_scores": {name: scores.tolist() for name, scores in evaluation.further_scores.items()}},
+    }
+
+
+def rebuild_checkpoint(
+    source: str, progress: dict[str, Any], simulation: Simulation, read: Callable[[dict[str, Any]], dict[str, Any]]
+) -> tuple[Snapshot, Evaluation]:
+    """Rebuild a snapshot and its evaluation.
+
+    Args:
+      source: name of the checkpoint, for errors.
+      progress: result of `describe_checkpoint`.
+      simulation: simulation whose state was saved.
+      read: function that maps path → shape with its sharding to path → array.
+
+    Raises:
+      InputError: the checkpoint was written by an incompatible version or for another simulation.
+    """
+    if progress["format"] not in (1, _FORMAT):
+        raise InputError(f"{source} was written by ddjax {progress['version']}; ddjax {__version__} cannot read it")
+    # Counts stay on the host; other arrays are laid out for this mesh, which may differ from the mesh of the saved
+    # run.
+    counts = jax.tree.map(lambda leaf: np.zeros(leaf.shape, np.int64), simulation.shapes.messages)
+    totals_layout = jax.tree.map(lambda leaf: leaf.sharding, simulation.zeros())
+    state, totals = jax.tree.map(
+        lambda shape, place: jax.ShapeDtypeStruct(shape.shape, shape.dtype, sharding=place),
+        (simulation.shapes.state, simulation.shapes.totals),
+        (simulation.layout, totals_layout),
+    )
+    if progress["format"] == 1:
+        totals = None  # such checkpoints were written only at evaluations, where the totals are reset
+    elif ".totals.trained" not in progress["shapes"]:  # as in commit de43cb1
+        totals = totals._replace(trained=None)
+    template = Snapshot(state, counts, totals, progress["seconds_train"])
+    arrays, new = arrays_by_path(template), {}
+    for name, leaf in arrays.items():
+        if (saved_shape := progress["shapes"].get(name)) is None:
+            if ".rows" in name:  # up to commit de43cb1, no residuals of error feedback were stored
+                new[name] = jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding)
+                continue
+            raise InputError(f"{source} lacks the array {name}, which this run needs")
+        if saved_shape != list(leaf.shape):
+            raise InputError(f"{source} is from another run: {name} has shape {saved_shape}, not {list(leaf.shape)}")
+    restored = read({name: leaf for name, leaf in arrays.items() if name not in new}) | new
+    snapshot = jax.tree_util.tree_map_with_path(
+        lambda path, leaf: restored.get(jax.tree_util.keystr(path), leaf), template
+    )
+    last: Any = {name: value for name, value in progress["evaluation"].items() if name in Evaluation._fields}
+    scores = {name: np.array(last[name]) for name in ("score", "private_score") if last.get(name)}
+    further = {name: np.array(values) for name, values in last.get("further_scores", {}).items()}
+    evaluation = Evaluation(**last | scores | {"bytes": _bytes_from_json(last["bytes"]), "further_scores": further})
+    if totals and totals.trained is None and simulation.timing:
+        steps, rounds = snapshot.totals.info.steps, int(snapshot.state.round) - evaluation.round
+        snapshot = snapshot._replace(totals=snapshot.totals._replace(trained=(steps > 0) * rounds))
+    return snapshot, evaluation
+
+
+def arrays_by_path(snapshot: Snapshot) -> dict[str, Any]:
     """Map the path of each array in a snapshot to the array."""
     leaves = jax.tree_util.tree_leaves_with_path(snapshot)
     return {jax.tree_util.keystr(path): leaf for path, leaf in leaves if not isinstance(leaf, float)}
 
 
-def _ignore_closed_loop_errors(hook: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Wrap a `sys.unraisablehook` so that it ignores "Event loop is closed" errors.
+def _is_key(leaf: Any) -> bool:
+    return jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
-    When one of several concurrent reads of a checkpoint fails, the others raise this error.
+
+def _unwrap_keys(leaf: Any) -> Any:
+    return jax.random.key_data(leaf) if _is_key(leaf) else leaf
+
+
+def copy_to_host(leaf: Any) -> np.ndarray:
+    """Copy an array to NumPy; other processes send their parts in blocks, so that no accelerator holds the whole."""
+    leaf = _unwrap_keys(leaf)
+    if leaf.nbytes <= _BLOCK or getattr(leaf, "is_fully_addressable", True):
+        return sharding.to_host(leaf)
+    rows, width = leaf.reshape(len(leaf), -1), max(_BLOCK // (len(leaf) * leaf.dtype.itemsize), 1)
+    blocks = [sharding.to_host(rows[:, start : start + width]) for start in range(0, rows.shape[1], width)]
+    return np.concatenate(blocks, 1).reshape(leaf.shape)
+
+
+def place_arrays(arrays: Mapping[str, np.ndarray], shapes: Mapping[str, Any]) -> dict[str, Any]:
+    """Put the results of `copy_to_host` where the `shapes` of the same names lie, on a mesh or on the host."""
+
+    def place(array: np.ndarray, shape: Any) -> Any:
+        if isinstance(shape, np.ndarray):
+            return array
+        placed = sharding.place_on_mesh(array, shape.sharding)
+        return jax.random.wrap_key_data(placed) if _is_key(shape) else placed
+
+    return {name: place(arrays[name], shape) for name, shape in shapes.items()}
+
+
+@contextlib.contextmanager
+def _reading() -> Iterator[None]:
+    """Use Orbax in this thread, and ignore the errors "Event loop is closed".
+
+    When one of several concurrent reads fails, the others raise this error, also later. The filter then stays.
     """
 
     def filtered(report: Any) -> None:
         if str(report.exc_value) != "Event loop is closed":
             hook(report)
 
-    return filtered
+    with _ORBAX:
+        hook, sys.unraisablehook = sys.unraisablehook, filtered
+        yield
+        sys.unraisablehook = hook
 
 
 def _bytes_from_json(counts: dict[str, Any]) -> Bytes:

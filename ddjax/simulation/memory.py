@@ -3,6 +3,7 @@
 import jax
 
 from ddjax.backend import host, sharding
+from ddjax.backend.accelerators import current_accelerator, free_accelerator_memory
 from ddjax.backend.footprint import byte_counter_for, peak_bytes
 from ddjax.backend.memo import compute_once
 from ddjax.simulation.simulation import Simulation
@@ -32,7 +33,5 @@ def estimate_run_memory(simulation: Simulation) -> tuple[int, int]:
 
 def available_run_memory() -> int:
     """Return the bytes available to a run: free memory of an accelerator, or else of the host."""
-    stats = jax.local_devices()[0].memory_stats()
-    if stats and "bytes_limit" in stats:
-        return stats["bytes_limit"] - stats["bytes_in_use"]
-    return host.available_host_memory()
+    free = free_accelerator_memory(current_accelerator())
+    return host.available_host_memory() if free is None else free

@@ -173,7 +173,7 @@ def iterate(
     while rounds_done < rounds:
         stop = min((last.round // eval_every + 1) * eval_every, rounds)
         while rounds_done < stop:
-            until, ended = _synchronize_stop(min(rounds_done + pace, stop), interrupted())
+            until, ended = _synchronize_stop(min(rounds_done + pace, stop), interrupted(), simulation.mesh)
             if ended:
                 yield Snapshot(state, messages, totals, seconds), last
                 return
@@ -232,12 +232,12 @@ def evaluate_snapshot(simulation: Simulation, snapshot: Snapshot, last: Evaluati
     return last if round == last.round else close_interval(simulation, snapshot, round, last)[1]
 
 
-def _synchronize_stop(until: int, ended: bool) -> tuple[int, bool]:
+def _synchronize_stop(until: int, ended: bool, mesh: jax.sharding.Mesh) -> tuple[int, bool]:
     """Make all processes agree on the round `until` at which to pause next, and on whether the run was interrupted.
 
     The processes could otherwise disagree, because each has its own clock and receives its own signals.
     """
-    if jax.process_count() == 1:
+    if not mesh.is_multi_process:
         return until, ended
     proposals = multihost_utils.process_allgather(np.array([until, ended], np.int32))
     return int(proposals[0, 0]), bool(proposals[:, 1].any())

@@ -57,7 +57,10 @@ def test_runs_that_diverge_cause_a_warning():
     [
         ({"devices": []}, "devices is an empty list"),
         ({"resume": True}, "resume is a keyword of ddjax.train only"),
-        ({"callbacks": [print]}, "a sweep takes no callbacks"),
+        ({"callbacks": [int]}, "callbacks takes a list of functions"),
+        ({"callbacks": [print], "scheduler": "local"}, "cannot call callbacks"),
+        ({"model_megabytes": 5}, "model_megabytes needs a folder"),
+        ({"all_accelerators": True, "runs_at_once": 2}, "one at a time"),
         ({"algorithm": "local", "compressor": ["sign"]}, "uses compressor"),
         ({"seed": [1, 2], "rounds": [1, 2, 3], "zip": [("devices", "rounds")]}, "lists of the same length"),
     ],

@@ -25,7 +25,7 @@ from ddjax.experiments.construction import factory
 from ddjax.experiments.storage.records import metrics_row
 from ddjax.learning.optimizers import OPTIMIZERS, infer_learning_rate
 from ddjax.schedules import Schedule
-from ddjax.simulation.batch import run_batch
+from ddjax.simulation.batch import iterate_batch
 
 # Changes that must not change a run. A robust rule gives devices equal weights, so all devices hold equally much.
 NEUTRAL = {
@@ -97,11 +97,12 @@ def test_each_run_of_a_batch_has_the_numbers_of_that_run_alone(base_run):
     runs = first, build(**base | {"seed": 1, "learning_rate": 0.0625}, like=first.simulation)
     assert runs[1].simulation.traced is first.simulation.traced
     keys = [jax.random.key(run.settings.seed) for run in runs]
-    histories = run_batch([run.simulation for run in runs], keys, rounds=base["rounds"], eval_every=base["eval_every"])
+    simulations = [run.simulation for run in runs]
+    last = dict(iterate_batch(simulations, keys, rounds=base["rounds"], eval_every=base["eval_every"]))
     alone = [*map(measure, runs)]
     assert list_changed_columns(*alone)
-    for run, expected, history in zip(runs, alone, histories, strict=True):
-        assert not list_changed_columns(expected, measure(run, history.evaluations[-1]))
+    for run, expected, (_, evaluation) in zip(runs, alone, last.values(), strict=True):
+        assert not list_changed_columns(expected, measure(run, evaluation))
 
 
 @pytest.mark.slow

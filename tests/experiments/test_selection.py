@@ -244,7 +244,6 @@ def test_what_is_picked_is_trained_as_it_was_tried(tmp_path, capsys):
             "measured only after the last round",
         ),
         ([BY, "--evaluate_on=validation"], "leave --evaluate_on out"),
-        ([BY, "--shard=0/2"], "instead of --shard"),
         ([BY, "--trials=-1"], "at least 0"),
         ([BY, "--select_megabytes=5,many"], "as in 5,20,100, got '5,many'"),
         ([BY, "--select_per=topologie"], "topology"),

@@ -121,7 +121,7 @@ def autotune(default: E, rebuild: Callable[[Strategies], E], options: TuningOpti
     if options.recorded is not None:
         return reuse(options.recorded, "as before the resume")
     path = _cache_path(default, names)
-    if text := broadcast_from_first_process(lambda: _read_cache(path)):
+    if text := broadcast_from_first_process(lambda: _read_cache(path), default.simulation.mesh):
         with contextlib.suppress(InputError):  # the strategies may need memory that is no longer free
             experiment, tuning = reuse(json.loads(text), f"as timed before ({path})")
             check_and_describe_memory(experiment.simulation)
@@ -154,6 +154,7 @@ class _Search(Generic[E]):
         self._rebuild, self._names, self._options = rebuild, names, options
         self._start, self._speedup, self._timed, self._cut_short = time.monotonic(), 1.0, 0, False
         self._tried: list[Strategies] = []
+        self._mesh = default.simulation.mesh
         self._programs = {_identify_program(default)}
         self._state = default.simulation.init(jax.random.key(default.resolved.settings.seed))
         self._copy = jax.jit(lambda state: jax.tree.map(jnp.copy, state), out_shardings=default.simulation.layout)
@@ -174,11 +175,12 @@ class _Search(Generic[E]):
         state, totals = jax.block_until_ready((self._copy(self._state), simulation.zeros()))
         start = time.perf_counter()
         jax.block_until_ready(simulation.advance(key, state, totals, rounds))
-        return max_over_processes(time.perf_counter() - start)
+        return max_over_processes(time.perf_counter() - start, simulation.mesh)
 
     def _elapsed(self) -> float:
         """Return the seconds since the search began, equal in all processes; infinite after an interrupt."""
-        return max_over_processes(math.inf if self._options.interrupted() else time.monotonic() - self._start)
+        seconds = math.inf if self._options.interrupted() else time.monotonic() - self._start
+        return max_over_processes(seconds, self._mesh)
 
     def challenge(self, **changes: Any) -> bool:
         """Apply `changes` to the best strategies so far; if that is at least 2 % faster, keep them and return true."""
@@ -238,7 +240,7 @@ class _Search(Generic[E]):
 
     def store(self, path: Path | None) -> None:
         """Write the strategies into the cache, unless the search was interrupted; ignore write errors."""
-        if math.isfinite(self._elapsed()) and path and jax.process_index() == 0:
+        if math.isfinite(self._elapsed()) and path and not (self._mesh.is_multi_process and jax.process_index()):
             with contextlib.suppress(OSError):
                 path.write_text(json.dumps(self.strategies) + "\n")
 
@@ -311,7 +313,7 @@ def _cache_path(default: _Experiment, names: list[str]) -> Path | None:
     """
     mesh = default.simulation.mesh
     accelerator = mesh.local_devices[0]
-    hardware = accelerator.device_kind, mesh.size, jax.process_count(), host.cpu_name(), host.available_cores()
+    hardware = accelerator.device_kind, mesh.size, len(mesh.local_devices), host.cpu_name(), host.available_cores()
     software = __version__, jaxlib.__version__, accelerator.client.platform_version, os.environ.get("XLA_FLAGS")
     digest = hashlib.sha256(repr((_identify_program(default), names, hardware, software)).encode()).hexdigest()
     folder = host.cache_folder()

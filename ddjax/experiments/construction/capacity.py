@@ -28,6 +28,10 @@ _SMALLER_RUN = "fewer devices, fewer examples, a smaller model or a smaller refe
 _SMALLER_ROUND = "a smaller --device_chunk or --micro_batch, fewer devices, a smaller model, or more accelerators"
 
 
+class TooLargeError(InputError):
+    """Refusal of a run that does not fit into memory."""
+
+
 def check_and_describe_memory(simulation: Simulation) -> str:
     """Describe a run's memory needs in one line; raise `InputError` if the run does not fit at its peak.
 
@@ -62,7 +66,7 @@ def _available_memory(simulation: Simulation) -> float:
     free = free_accelerator_memory(shards[0])
     parts = (part for leaf in jax.tree.leaves(simulation.problem) for part in leaf.addressable_shards)
     placed = sum(part.data.nbytes for part in parts if part.device in shards)
-    return -max_over_processes(-placed - (memory.available_run_memory() if free is None else free))
+    return -max_over_processes(-placed - (memory.available_run_memory() if free is None else free), simulation.mesh)
 
 
 def _planned_temporaries(simulation: Simulation, program: str) -> int:
@@ -72,7 +76,7 @@ def _planned_temporaries(simulation: Simulation, program: str) -> int:
     except jax.errors.JaxRuntimeError as error:
         if "RESOURCE_EXHAUSTED" not in str(error):
             raise
-        raise InputError(
+        raise TooLargeError(
             f"the compiler cannot fit this run into an accelerator's memory; use {_SMALLER_ROUND}"
         ) from None
     per_shard = sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
@@ -82,8 +86,8 @@ def _planned_temporaries(simulation: Simulation, program: str) -> int:
 def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, groups: list[DeviceGroup]) -> None:
     """Reject a run that does not fit into host memory, before its dataset is generated.
 
-    Only large synthetic datasets in single-process runs are checked. Host memory must hold both the dataset and the
-    devices' copy of it. On a CPU, it must later hold the problem and the state of the algorithm.
+    Only large synthetic datasets are checked, unless each of several processes generates a part. Host memory must hold
+    both the dataset and the devices' copy of it. On a CPU, it must later hold the problem and the algorithm's state.
 
     Args:
       resolved: settings of the run.
@@ -94,7 +98,7 @@ def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, 
       InputError: there is not enough memory.
     """
     settings = resolved.settings
-    if not find_dataset(settings.dataset).generated or jax.process_count() > 1:  # each process generates a part
+    if not find_dataset(settings.dataset).generated or jax.process_count() > 1:
         return
     minimal: Any = {"devices": 1, "examples_per_device": 1, "reference_size": 1, "validation_examples": 0}
     sample = inputs.load_device_dataset(dataclasses.replace(settings, **minimal))
@@ -140,7 +144,7 @@ def _tree_bytes(tree: object) -> int:
 
 def _check_fits(needed: float, free: float, place: str, remedy: str = _SMALLER_RUN) -> None:
     if needed > free:
-        raise InputError(
+        raise TooLargeError(
             f"this run needs at least {format_bytes(needed)} of memory, but only {format_bytes(free)} is {place}; use "
             f"{remedy}"
         )

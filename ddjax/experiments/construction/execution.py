@@ -13,6 +13,7 @@ from typing import Any
 
 import jax
 import jaxlib
+from jax.experimental.compilation_cache import compilation_cache
 
 from ddjax.backend import sharding, strategies
 from ddjax.backend.accelerators import cuda_compute_capability
@@ -29,7 +30,17 @@ PRECISIONS = ("float32", "tf32", "bfloat16", "float64")
 _AMPERE = 8.0  # compute capability from which XLA multiplies in tf32 and bfloat16
 
 
-def configure_jax(settings: Settings, warn: Callable[[str], None] = warnings.warn, *, own_process: bool = True) -> None:
+class JoinError(InputError):
+    """Failure to start `jax.distributed`."""
+
+
+def configure_jax(
+    settings: Settings,
+    warn: Callable[[str], None] = warnings.warn,
+    *,
+    own_process: bool = True,
+    shares_run: bool = True,
+) -> None:
     """Configure JAX before anything is computed: cores, processes, precision and cache.
 
     Args:
@@ -37,6 +48,7 @@ def configure_jax(settings: Settings, warn: Callable[[str], None] = warnings.war
       warn: function that is called with each warning about the machine.
       own_process: whether the process belongs to a ddjax command. If false, the precision and the stdout of the process
         are left unchanged.
+      shares_run: whether the processes of `jax.distributed` compute one run together; in a sweep, they do not.
 
     Raises:
       InputError: a setting is wrong, or this backend does not support it.
@@ -55,7 +67,7 @@ def configure_jax(settings: Settings, warn: Callable[[str], None] = warnings.war
     _extend_collective_timeout()
     _host_devices(settings.host_devices or available_cores())
     if address:
-        _init_distributed(address, processes, process, warn, own_process)
+        _init_distributed(address, processes, process, warn, own_process and shares_run)
     try:
         jax.devices()
     except (RuntimeError, AssertionError) as error:
@@ -64,11 +76,13 @@ def configure_jax(settings: Settings, warn: Callable[[str], None] = warnings.war
             f"JAX cannot run with JAX_PLATFORMS={platforms!r}: {str(error) or 'there is no such backend here'}"
         ) from None
     check_backend(settings)
+    if shares_run and jax.process_count() > 1:
+        _disable_compilation_cache()
     if not own_process:
         return
     jax.config.update("jax_default_matmul_precision", _matmul_precision(settings))
     jax.config.update("jax_enable_x64", settings.precision == "float64")
-    if jax.process_index():
+    if shares_run and jax.process_index():
         silence_stdout()
 
 
@@ -108,32 +122,31 @@ def check_backend(settings: Settings) -> None:
             )
 
 
-def _init_distributed(
-    address: str, processes: int, process: int, warn: Callable[[str], None], own_process: bool
-) -> None:
-    if jax.distributed.is_initialized():  # by an earlier run of a user's program
+def _init_distributed(address: str, processes: int, process: int, warn: Callable[[str], None], silences: bool) -> None:
+    if jax.distributed.is_initialized():  # by a user's program, or by its earlier run
         return
-    if process > 0 and own_process:
+    if process > 0 and silences:
         silence_stdout()
     jax.config.update("jax_enable_preemption_service", False)  # it would catch SIGTERM, which the commands handle
     try:
-        if address == "auto":
-            jax.distributed.initialize(local_device_ids=_devices_here(warn))
-        else:
-            jax.distributed.initialize(address, processes, process)
+        arguments: Any = () if address == "auto" else (address, processes, process)
+        jax.distributed.initialize(*arguments, local_device_ids=_devices_here(warn))
     except (ValueError, RuntimeError) as error:
-        raise InputError(f"cannot join the processes of --coordinator_address={address}: {error}") from None
+        raise JoinError(f"cannot join the processes of --coordinator_address={address}: {error}") from None
 
 
 def _devices_here(warn: Callable[[str], None]) -> list[int] | None:
     """Return the `local_device_ids` for `jax.distributed`: `[]` for all of the node's GPUs, `None` for JAX's choice.
 
-    Under Slurm and Open MPI, JAX's choice is one GPU per process, even if only one process runs on a node.
+    Under Slurm and Open MPI, JAX's choice is one GPU per process, even if only one process runs on a node, and even
+    with an explicit address. That GPU has the process's number on its node, which is wrong if Slurm shows each process
+    only its own GPUs, as with `--gpus-per-task`.
     """
     if "JAX_LOCAL_DEVICE_IDS" in os.environ:
         return None
     processes = _processes_here()
-    if processes == 1:
+    visible = len([*filter(None, os.environ.get("CUDA_VISIBLE_DEVICES", "").split(","))])
+    if processes == 1 or "SLURM_GPUS_PER_TASK" in os.environ or 0 < visible < processes:
         return []
     idle = int(os.environ.get("SLURM_GPUS_ON_NODE") or 0) - processes
     if processes and idle > 0 and os.environ.get("SLURM_LOCALID") == "0":  # said once per node
@@ -178,6 +191,18 @@ def _enable_compilation_cache() -> None:
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.03)  # below, reading takes as long
     if not jax.config.values["jax_compilation_cache_dir"] and (folder := cache_folder()):
         jax.config.update("jax_compilation_cache_dir", str(folder))
+
+
+def _disable_compilation_cache() -> None:
+    """Let every process compile its programs itself.
+
+    JAX stores programs only from process 0, and on a CPU, every process has its own keys. With a filled cache, process
+    0 thus loads a program that the others compile. With JAX 0.12.1, the collectives of these two programs then wait
+    for each other without end. On GPUs, processes that compile wait for all others, with which they share XLA's
+    autotuning.
+    """
+    jax.config.update("jax_enable_compilation_cache", False)
+    compilation_cache.reset_cache()  # JAX reads that option only once
 
 
 def _extend_collective_timeout() -> None:

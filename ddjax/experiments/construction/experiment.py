@@ -201,7 +201,7 @@ def _build_experiment(
     mesh = mesh or sharding.make_device_mesh()
     if settings.builtin("debug"):
         mesh = sharding.make_device_mesh(jax.local_devices()[:1])
-    elif sharding.mesh_platform(mesh) == "cpu" and jax.process_count() == 1:  # the kernels use the remaining cores
+    elif sharding.mesh_platform(mesh) == "cpu" and not mesh.is_multi_process:  # the kernels use the remaining cores
         mesh = sharding.make_device_mesh(list(mesh.devices.flat)[: 1 if "pooled" in entry.traits else settings.devices])
     capacity.check_memory_before_loading(resolved, topology, groups)
     entering("data")

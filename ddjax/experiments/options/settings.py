@@ -851,8 +851,17 @@ class Settings:
     )
     checkpoint_every: int = _output(
         0,
-        "Rounds between two checkpoints, a multiple of --eval_every; 0 means no checkpoints.",
+        "Rounds between two checkpoints, a multiple of --eval_every; 0 leaves them to --checkpoint_minutes.",
         unit="rounds",
+        minimum=0,
+        sweep=Sweep.NEVER,
+    )
+    checkpoint_minutes: float = _output(
+        10.0,
+        "Minutes after which a run with a folder writes its next checkpoint; 0 switches this off.",
+        kw_only=True,
+        yields=True,
+        unit="minutes",
         minimum=0,
         sweep=Sweep.NEVER,
     )

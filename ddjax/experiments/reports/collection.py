@@ -4,6 +4,7 @@ import base64
 import functools
 import html
 import re
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,7 @@ from ddjax.experiments.reports.panels import build_panels, has_different_devices
 from ddjax.experiments.reports.read import Sweep, read_example_counts
 from ddjax.experiments.reports.tables import build_tables
 from ddjax.experiments.storage.files import write_atomically
+from ddjax.experiments.storage.mirror import open_mirror
 from ddjax.experiments.sweeps.tables import csv_text
 
 
@@ -190,18 +192,24 @@ class Report:
             raise unknown_name_error("figure", name, {panel.name.partition("-")[0] for panel in self._panels})
         return draw_figure(panels, looks, width)
 
-    def save(self, folder: str | Path, width: str | float = "column", **options: Any) -> Path:
-        """Write an HTML page, all figures as PDF and PNG, and all tables as LaTeX; return the path of the page.
+    def save(self, folder: str | Path, width: str | float = "column", **options: Any) -> Any:
+        """Write an HTML page, all figures as PDF and PNG, and all tables as LaTeX; return the page's path or URL.
 
         Args:
-          folder: must be new or hold only an earlier report, which is replaced.
+          folder: path or fsspec URL; the folder must be new or hold only an earlier report, which is replaced.
           width: width of the figures, as in `figure`.
           **options: arguments of `table`, for the files `table.tex`, `table.md` and `table.csv`.
 
         Raises:
           InputError: the folder holds other files, or an option is wrong.
         """
-        sweep, curves, output = self._sweep, self._curves, Path(folder).expanduser()
+        with open_mirror(folder, warnings.warn) as mirror:
+            mirror.attach(output := Path(mirror.local).expanduser(), r".*\.(html|tex|png|pdf)", "[^/]*")
+            page = self._write_files(output, width, options)
+        return mirror.locate(page) if mirror.url else page
+
+    def _write_files(self, output: Path, width: str | float, options: dict[str, Any]) -> Path:
+        sweep, curves = self._sweep, self._curves
         comparison, inches, previous_files = (
             self._compare(**options),
             parse_width(width),

@@ -16,6 +16,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.sweeps.corrections import describe_corrections
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED
 from ddjax.experiments.sweeps.tables import csv_text, read_configs
@@ -59,7 +60,7 @@ def as_sweep_files(source: Any) -> tuple[Path, dict[str, str]]:
     also have the result of `summarize_configs`, under the name `configs`.
     """
     if isinstance(source, str | os.PathLike):
-        folder = Path(source).expanduser()
+        folder = download_folder(source, r"[^/]*\.(csv|json)|cells/[^/]+/[^/]+")
         if not (folder / "config.json").exists():
             return folder, {}
         source = TrainedRun(folder, say=lambda text: None)

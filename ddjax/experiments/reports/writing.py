@@ -9,17 +9,17 @@ from ddjax.experiments.reports.read import read_sweeps
 
 
 def write_report(
-    folders: Sequence[Path],
-    output: Path,
+    folders: Sequence[Path | str],
+    output: Path | str,
     x: str = "",
     target_accuracies: Sequence[float] = (),
     say: Callable[[str], None] = lambda line: None,
     **options: Any,
-) -> Path:
+) -> Path | str:
     """Write a report on one or several sweeps.
 
     Args:
-      folders: folders of the sweeps.
+      folders: paths or URLs of the sweeps.
       output: folder to write into; it must be new or hold only an earlier report, which is replaced.
       x: numeric setting on the x axis; empty to choose one automatically.
       target_accuracies: targets for the mean accuracy over devices; the report gives the traffic needed to reach each.
@@ -28,7 +28,7 @@ def write_report(
       **options: further arguments of `Report.save`.
 
     Returns:
-      The path of the HTML page.
+      The path or the URL of the HTML page.
 
     Raises:
       InputError: a sweep cannot be read, `output` holds other files, or `x` or the targets do not apply to the sweeps.

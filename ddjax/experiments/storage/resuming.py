@@ -88,7 +88,8 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
             f"{strange[0]!r}, which this version, {__version__}, does not know; if your code adds it, include that "
             "file or call add_setting first"
         )
-    free, followed = (Role.OUTPUT, Role.EXECUTION), ("target_accuracy", "checkpoint_every", "autotune")
+    free = Role.OUTPUT, Role.EXECUTION
+    followed = "target_accuracy", "checkpoint_every", "checkpoint_minutes", "autotune"
     values: dict[str, Any] = {
         name: value
         for name, value in config["flags"].items()

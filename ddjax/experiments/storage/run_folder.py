@@ -25,10 +25,12 @@ from ddjax.experiments.storage.files import (
     truncate_file,
     write_atomically,
 )
+from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.resuming import check_data, check_files, check_resume, saved_config
 from ddjax.experiments.trained.storage import Trained, remove_models, save_models
 from ddjax.phrases import format_count
 from ddjax.simulation import Checkpoints
+from ddjax.simulation.checkpoint import HostCheckpoints
 
 
 class RunFolder:
@@ -36,6 +38,10 @@ class RunFolder:
 
     If there are several processes, only process 0 checks the folder and writes into it. It broadcasts the results of
     its checks to the other processes.
+
+    Args:
+      settings: settings of the run, whose `output_dir` is local.
+      mirror: the mirror of which `output_dir` is the local copy, if the user has given a URL.
 
     Attributes:
       path: path of the folder.
@@ -46,14 +52,16 @@ class RunFolder:
         holds no run that matches `settings`.
     """
 
-    def __init__(self, settings: Settings):
+    def __init__(self, settings: Settings, mirror: Mirror | None = None):
         if settings.resume and not settings.output_dir:
             raise InputError("--resume needs the --output_dir of the run to continue")
-        self._settings = settings
+        self._settings, self._mirror = settings, mirror or Mirror()
         self._writes = jax.process_index() == 0
         self._lock: FolderLock | None = None
         self.path = Path(broadcast_from_first_process(self._acquire))
-        self.checkpoints = Checkpoints(self.path / "checkpoints")
+        self.path = Path(settings.output_dir) if self._mirror.url else self.path  # each process has its own copy
+        is_apart = self._mirror.url and jax.process_count() > 1
+        self.checkpoints = (HostCheckpoints if is_apart else Checkpoints)(self.path / "checkpoints")
         self._metrics, self._devices = self.path / "metrics.csv", self.path / "devices.csv"
 
     def _acquire(self) -> str:
@@ -114,6 +122,11 @@ class RunFolder:
             return summary["rounds"] if summary.get("stopped_early") else None
         return None
 
+    def upload(self) -> None:
+        """Bring the folder at the user's URL up to date, if there is one."""
+        if self._writes:
+            self._mirror.push(self.path)
+
     def close(self) -> None:
         """Release the folder, and remove it if nothing was written into it."""
         if self._lock:
@@ -153,8 +166,11 @@ class RunFolder:
         """
         if not self._writes:
             return
+        self._mirror.drop_incomplete(self.path)
+        config = records.build_config(experiment)
+        config["flags"]["output_dir"] = self._mirror.url or self._settings.output_dir
         try:
-            write_atomically(self.path / "config.json", json.dumps(records.build_config(experiment), indent=2) + "\n")
+            write_atomically(self.path / "config.json", json.dumps(config, indent=2) + "\n")
             if self._settings.resume:
                 remove_models(self.path)
                 for name in ("summary.json", "links.csv", "confusion.csv", "timeline.csv"):

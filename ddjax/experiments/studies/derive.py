@@ -5,8 +5,10 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import jax
 import numpy as np
 
+from ddjax.backend.sharding import make_device_mesh
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.construction.sparse import is_sparse
@@ -37,7 +39,9 @@ def prepare_curve(
     steps, rounds, lines = [], [], []
     for cell in cells if names or describe_data else ():
         settings, step = cell.settings, cell.settings.learning_rate
-        experiment = build(dataclasses.replace(settings, learning_rate=step or 1.0))
+        experiment = build(
+            dataclasses.replace(settings, learning_rate=step or 1.0), make_device_mesh(jax.local_devices())
+        )
         lines += describe_data(experiment) if describe_data else []
         if not names:
             continue

@@ -38,11 +38,16 @@ class StudyJob(NamedTuple):
     study: StudySettings
     runs_at_once: int
 
+    @property
+    def spreading(self) -> tuple[bool, ...]:
+        """A run uses one accelerator, because step sizes are tried in batches."""
+        return (False,)
+
     def prepare(self, run: SweepRun) -> SweepRun:
         """Give a run the objective of the study."""
         return run._replace(settings=with_objective(run.settings, self.study))
 
-    def divide(self, runs: Sequence[SweepRun], estimate: Estimate) -> list[RunBatch]:
+    def divide(self, runs: Sequence[SweepRun], estimate: Estimate, total: int) -> list[RunBatch]:
         """Put runs together that differ only in given numbers of the algorithm; a search fills a batch by itself."""
         groups: dict[str, list[SweepRun]] = {}
         for run in runs:

@@ -42,11 +42,13 @@ from ddjax.experiments.studies.settings import (
 )
 from ddjax.experiments.studies.wording import QUANTITIES
 from ddjax.experiments.sweeps import course, plan
+from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import Reporter
 from ddjax.experiments.sweeps.stored_presets import restore_presets
 from ddjax.experiments.sweeps.tables import read_configs
 from ddjax.models.linear import LINEAR_MODELS
+from ddjax.phrases import format_count
 
 _OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
 _MOST_TUNED = 3
@@ -152,7 +154,7 @@ def _choose_defaults(lists: dict[str, Any], grids: Sequence[Grid], study: StudyS
                 check_algorithm(spec)
     defaults = {"rounds": "10000"} if study.target_error else {}
     is_precise = study.target_error or any(all(map(is_convex, spec.split("+"))) for spec in models)
-    defaults |= {"precision": "float64"} if is_precise and jax.default_backend() != "tpu" else {}
+    defaults |= {"precision": "float64"} if is_precise else {}
     one_model = all(has_one_model(ALGORITHMS.parse(spec).entry) for spec in algorithms)
 
     def choose(dataset: str) -> dict[str, str]:
@@ -173,49 +175,72 @@ def _read_stored_runs(folder: Path) -> list[dict[str, Any]]:
         return []
 
 
+def _call_with_jax(request: GivenSettings, reporter: Reporter, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function that needs JAX where the runs are executed; a client must not take its workers' accelerators."""
+    scheduler, threads = request.take(plan.SweepSettings).scheduler, request.values["host_devices"]
+    if not scheduler:
+        execution.configure_jax(Settings(host_devices=threads), own_process=False, shares_run=False)
+        return function(*arguments)
+    with connect_cluster(
+        scheduler, threads or execution.available_cores(), (), lambda files: None, reporter.warn
+    ) as pool:
+        return pool.call(function, *arguments)
+
+
 def prepare_study(request: GivenSettings, folder: Path, reporter: Reporter) -> GivenSettings:
-    """Start JAX, whose backend decides the default precision; return the request with the defaults of its folder."""
-    plan.check_scheduler(request.take(plan.SweepSettings), request.values["host_devices"])
-    execution.configure_jax(Settings(host_devices=request.values["host_devices"]), own_process=False)
+    """Return the request with the defaults of its folder and of its backend."""
     request = restore_presets(
         request, [folder], lambda variant: bool(plan_study(variant, lambda text: None)), reporter.say
     )
-    if "precision" in request.present or {run.get("precision") for run in _read_stored_runs(folder)} != {"float32"}:
+    if "precision" in request.present:
         return request
-    reporter.say("note: this study continues in float32, in which it began")
+    if {run.get("precision") for run in _read_stored_runs(folder)} == {"float32"}:
+        reporter.say("note: this study continues in float32, in which it began")
+    elif _call_with_jax(request, reporter, jax.default_backend) == "tpu":
+        reporter.say("note: this study uses float32, because TPUs support float64 only in part")
+    else:
+        return request
     return request._replace(values=request.values | {"precision": "float32"}, present=request.present | {"precision"})
 
 
-def execute_study(request: GivenSettings, folder: Path, reporter: Reporter) -> tuple[list[Curve], dict[str, Any], int]:
+def execute_study(
+    request: GivenSettings, folder: Path, context: course.Context
+) -> tuple[list[Curve], dict[str, Any], int]:
     """Execute the runs that `folder` lacks, and write the tables of all finished runs, even after an interruption.
 
     Returns:
       The curves, the contents of `summary.json`, and the exit code: 3 if a run failed or diverged, and otherwise 0.
+      There are no curves while other shards have runs left.
 
     Raises:
       InputError: a setting or the folder is unsuitable, or all runs have failed.
     """
-    study, sweep = request.take(StudySettings), request.take(plan.SweepSettings)
+    study, sweep, reporter = request.take(StudySettings), request.take(plan.SweepSettings), context.reporter
     runs = plan_study(request, reporter.warn)
     for note in describe_grids(request.grids, request.present - request.inherited):
         reporter.say(note)
-    if "precision" not in request.present and jax.default_backend() == "tpu":
-        reporter.say("note: this study uses float32, because TPUs support float64 only in part")
     if folder.is_dir() and any(folder.glob("[!.]*")) and not (folder / "sweep.json").exists():
         raise InputError(f"output_dir {str(folder)!r} is not empty, and holds no study to continue; name a new folder")
     process = Settings(host_devices=request.values["host_devices"], precision=plan.process_precision(runs))
-    execution.configure_jax(process, own_process=reporter.own_process)
+    if not sweep.scheduler:
+        execution.configure_jax(process, own_process=reporter.own_process, shares_run=False)
     with waiting_for("planning the runs"):
         stored = _read_stored_runs(folder)
-        planned = [_name_runs(_keep_derived(curve, stored), study) for curve in plan_curves(runs, study)]
+        derives = not study.target_error and not all(run.settings.learning_rate and run.settings.rounds for run in runs)
+        drafts = _call_with_jax(request, reporter, plan_curves, runs, study) if derives else plan_curves(runs, study)
+        planned = [_name_runs(_keep_derived(curve, stored), study) for curve in drafts]
     runs, job = [run for curve in planned for run in curve.cells], StudyJob(study, sweep.runs_at_once)
     try:
-        code, _ = course.execute(runs, folder, request, sweep, reporter=reporter, job=job)
+        code, store = course.execute(runs, folder, request, sweep, context, job=job)
     except InputError as error:
         raise InputError(str(error).replace("sweep_dir", "output_dir")) from None
     except BaseException:
-        _collect_curves(planned, study, folder, reporter.command)
+        if context.shard.total == 1:  # another shard may be writing the complete tables
+            _collect_curves(planned, study, folder, reporter.command)
         raise
+    if waiting := store.count_waiting():
+        reporter.say(f"the last shard to end writes the tables; others have {format_count(waiting, 'run')} left")
+        return [], {}, code
     if any(map(_has_wrong_objective, read_configs(folder).values())):
         reporter.warn(
             f"{str(folder)!r} has runs of an earlier version of ddjax, whose objective may differ from the printed one "

@@ -69,7 +69,9 @@ class StudySettings:
         "average their parameters, the mean model is classified.",
         minimum=0,
     )
-    output_dir: str = _study("", "Folder of a new study, or of one to continue; default runs/convergence-<time>.")
+    output_dir: str = _study(
+        "", "Folder or URL of a new study, or of one to continue; default runs/convergence-<time>."
+    )
     target_error: float = _study(
         0.0,
         "Error below which a run must stay. The study tunes the step size for it, unless you give --learning_rate. "
@@ -154,7 +156,7 @@ def study_fields() -> dict[str, Field]:
     sweep = {
         name: field
         for name, field in setting_fields(SweepSettings).items()
-        if name in ("seeds", "grid", "zip", "exclude", "scheduler", "runs_at_once")
+        if name in ("seeds", "grid", "zip", "exclude", "shard", "scheduler", "runs_at_once")
     }
     used = {name for algorithm in measurable_algorithms() for name in ALGORITHMS[algorithm].names}
     used |= {name for entry in CONSENSUS.entries() for name in entry.names}

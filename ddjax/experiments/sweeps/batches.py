@@ -4,6 +4,7 @@ Batching changes results by rounding. The division therefore depends only on the
 accelerator, and never on timings, free memory, the number of workers or the runs that have finished.
 """
 
+import hashlib
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -28,15 +29,24 @@ class RunBatch(NamedTuple):
     Attributes:
       runs: the runs, which share a program.
       width: number of runs for which that program is compiled; at least the number of `runs`.
+      is_spread: whether the batch uses all accelerators of its process.
+      work: nominal seconds of the batch, by which shards divide a sweep (see `Estimate.work`).
     """
 
     runs: Sequence[SweepRun]
     width: int = 1
+    is_spread: bool = False
+    work: float = 0.0
 
     @property
     def name(self) -> str:
         """Name of the first run."""
         return self.runs[0].name
+
+    @property
+    def key(self) -> str:
+        """Name of the batch's checkpoints, which another batch with the same first run must not continue."""
+        return f"{self.name}-{hashlib.sha256(repr([run.name for run in self.runs]).encode()).hexdigest()[:6]}"
 
     @property
     def label(self) -> str:
@@ -56,6 +66,8 @@ def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested:
     Raises:
       InputError: the requested number of runs does not fit into memory.
     """
+    if estimate.is_spread:
+        return [RunBatch([run]) for run in runs]
     groups = _group_by_roles(runs, {*Role} - {Role.HYPERPARAMETER})
     bytes_each = estimate.memory if len(groups) > 1 else estimate.round_memory
     if requested or estimate.accelerator_memory:  # on a CPU, runs on different data gain nothing from a batch

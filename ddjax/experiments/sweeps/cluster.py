@@ -6,6 +6,7 @@ import logging
 import pickle
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from functools import partial
 from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
@@ -31,7 +32,7 @@ class _Topic(NamedTuple):
     def __call__(self, cell_name: str, report: Report) -> None:
         """Send a run's progress report to the Dask client.
 
-        Raise `Stopped` if the client has cancelled the run or has disconnected.
+        Raise `Stopped` if the client has stopped the sweep, has cancelled the run or has disconnected.
         """
         from distributed import get_worker  # an optional extra
 
@@ -40,6 +41,12 @@ class _Topic(NamedTuple):
         if task is None or task.state != "executing":  # Dask cannot end a thread
             raise Stopped
         dask_worker.log_event(self.name, pickle.dumps((cell_name, report)))
+        if getattr(dask_worker, "stopped_ddjax_topic", None) == self.name:
+            raise Stopped
+
+    def stop(self, dask_worker: Any) -> None:
+        """Stop the runs that report through this topic; unlike cancelling them, this lets the client wait for them."""
+        dask_worker.stopped_ddjax_topic = self.name
 
 
 @contextlib.contextmanager
@@ -109,7 +116,8 @@ def connect_cluster(
             return client.get_executor(workers=[name], allow_other_workers=False, pure=False)
 
         sample = list({tuple(getattr(run.settings, name) for name in _FILES): run for run in todo}.values())
-        pool = Pool(place, list_processes, connect, topic, sample, check, _RESTART if local else PATIENCE, warn)
+        patience, stop = _RESTART if local else PATIENCE, partial(client.run, topic.stop, on_error="ignore")
+        pool = Pool(place, list_processes, connect, topic, sample, check, patience, warn, stop)
         client.subscribe_topic(topic.name, lambda event: pool.hear(*pickle.loads(event[1])))
         yield pool
 

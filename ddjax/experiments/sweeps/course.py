@@ -1,16 +1,18 @@
 """Driver of a sweep: plans its runs, optionally tunes hyperparameters, and executes the unfinished runs."""
 
 import collections
+import contextlib
 import dataclasses
 import functools
 import hashlib
 import itertools
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import jax
 import pandas as pd
 
 from ddjax.backend.waits import waiting_for
@@ -20,25 +22,78 @@ from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.autotuning import LONG_RUN
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.conditions import BINDING
-from ddjax.experiments.options.fields import GivenSettings, builtin_fields
+from ddjax.experiments.options.fields import GivenSettings
 from ddjax.experiments.options.grids import blaming, describe_grids
 from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.runner import Callback
 from ddjax.experiments.storage import files
+from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.storage.scalars import check_tensorboard
 from ddjax.experiments.sweeps import estimates, legacy, plan
-from ddjax.experiments.sweeps.batches import divide_into_batches
+from ddjax.experiments.sweeps.cells import TrainingJob
+from ddjax.experiments.sweeps.checkpoints import CheckpointFolder
 from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.corrections import describe_corrections
 from ddjax.experiments.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings
 from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
-from ddjax.experiments.sweeps.store import Store
+from ddjax.experiments.sweeps.shards import Shard, find_shard
+from ddjax.experiments.sweeps.store import Store, attach_sweep
 from ddjax.experiments.sweeps.stored_presets import restore_presets
 from ddjax.experiments.sweeps.tables import csv_text, read_configs
 from ddjax.experiments.sweeps.worker import Job
 from ddjax.phrases import format_count
+
+
+class Context(NamedTuple):
+    """What all stages of a sweep share in this process.
+
+    Attributes:
+      reporter: receiver of notes and progress.
+      shard: the share of the runs that this process executes.
+      mirror: mirror of the sweep's folder.
+      is_temporary: whether the folder is deleted after the sweep, so that checkpoints would be useless.
+      make_callbacks: function that returns the user's callbacks for a run.
+    """
+
+    reporter: Reporter = SILENT
+    shard: Shard = Shard()
+    mirror: Mirror = Mirror()
+    is_temporary: bool = False
+    make_callbacks: Callable[[SweepRun], Sequence[Callback]] | None = None
+
+
+@contextlib.contextmanager
+def open_sweep(
+    request: GivenSettings, reporter: Reporter, folder: str = "sweep_dir", **attributes: Any
+) -> Iterator[tuple[GivenSettings, Context]]:
+    """Find this process's shard and, if the setting `folder` is a URL, mirror it while the `with` block runs.
+
+    Yields:
+      The request, in which that setting is a local path, and the context with the further `attributes`.
+    """
+    settings, threads = request.take(SweepSettings), request.values["host_devices"]
+    settings.check()
+    plan.check_scheduler(settings, threads)
+    shard = find_shard(settings.shard, threads, reporter.warn)
+    if shard.total == 1 and jax.distributed.is_initialized() and jax.process_count() > 1:
+        reporter.warn(f"each of the {jax.process_count()} processes executes all runs; --shard=auto divides them")
+    with open_mirror(request.values[folder], reporter.warn) as mirror:
+        if mirror.url:
+            request = _replace_value(request, folder, mirror.local)
+            attach_sweep(mirror, Path(mirror.local))
+            if settings.select:
+                attach_sweep(mirror, Path(f"{mirror.local}-trials"))
+        yield request, Context(reporter, shard, mirror, **attributes)
+
+
+def _replace_value(request: GivenSettings, name: str, value: Any) -> GivenSettings:
+    """Replace a setting, also for the case that the request is read again with other presets."""
+    read: Any = request.reread
+    reread = read and (lambda presets: _replace_value(read(presets), name, value))
+    return request._replace(values=request.values | {name: value}, reread=reread)
 
 
 def resolve_sweep_folder(sweep_dir: str, cells: Sequence[SweepRun], selection: str = "") -> Path:
@@ -80,13 +135,7 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
             resolution.check_settings(run.settings)
 
 
-def group_programs(
-    cells: Sequence[SweepRun],
-    store: Store,
-    pool: Pool,
-    reporter: Reporter = SILENT,
-    runs_at_once: int = 0,
-) -> list[Program]:
+def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter: Reporter = SILENT) -> list[Program]:
     """Divide the runs of `store` that share a program with any of `cells` into batches, and estimate their costs.
 
     A description of the runs' data is sent to `reporter`.
@@ -114,14 +163,14 @@ def group_programs(
             reporter.say(f"{run.label}: autotune picked {estimate.tuning.note}")
             tuned = {**estimate.tuning.strategies, "autotune": False}
             group = [member._replace(settings=dataclasses.replace(member.settings, **tuned)) for member in group]
-        batches = (
-            pool.job.divide(group, estimate)
-            if pool.job
-            else divide_into_batches(group, estimate, runs_at_once, len(store.cells))
-        )
+        batches = [
+            batch._replace(is_spread=estimate.is_spread, work=estimate.work * batch.width)
+            for batch in pool.job.divide(group, estimate, len(store.cells))
+        ]
         width = max(batch.width for batch in batches)
         seconds = estimates.estimate_time_components(estimate.operations, 0, speed)[0] + estimate.overhead
-        programs.append(Program(batches, width * estimate.memory, width * seconds, estimate.compiling))
+        memory = math.inf if estimate.is_spread else width * estimate.memory
+        programs.append(Program(batches, memory, width * seconds, estimate.compiling))
         heading_key = settings.dataset, settings.epsilon > 0, *lines[:2]
         if lines and heading_key not in headings:  # printed once, not for each number of devices
             headings.add(heading_key)
@@ -205,13 +254,13 @@ def _continues_stored_sweep(request: GivenSettings) -> bool:
     return (store.path / "sweep.json").exists()
 
 
-def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
-    """Run the sweep that `command_line` describes; return the exit code: 3 if a run failed or diverged, otherwise 0."""
+def run_sweep(command_line: GivenSettings, context: Context) -> int:
+    """Run the sweep that `open_sweep` has opened; return the exit code: 3 if a run failed or diverged, otherwise 0."""
+    reporter = context.reporter
     with waiting_for("planning the runs"):
         folders = _list_candidate_folders(command_line.take(SweepSettings))
         command_line = restore_presets(command_line, folders, _continues_stored_sweep, reporter.say)
         settings, runs = plan_or_continue(command_line, command_line.take(SweepSettings), reporter)
-    plan.check_scheduler(settings, command_line.values["host_devices"])
     for note in describe_grids(command_line.grids, command_line.present - command_line.inherited):
         reporter.say(note)
     if command_line.values["tensorboard"]:
@@ -232,8 +281,8 @@ def run_sweep(command_line: GivenSettings, reporter: Reporter = SILENT) -> int:
         reporter.warn(warning)
     column = plan.selection_column(settings, runs)
     if column:
-        return select(runs, column, command_line, settings, reporter).code
-    return execute(runs, resolve_sweep_folder(settings.sweep_dir, runs), command_line, settings, reporter=reporter)[0]
+        return select(runs, column, command_line, settings, context).code
+    return execute(runs, resolve_sweep_folder(settings.sweep_dir, runs), command_line, settings, context)[0]
 
 
 class Selected(NamedTuple):
@@ -242,8 +291,9 @@ class Selected(NamedTuple):
     Attributes:
       code: the exit code.
       path: folder of the runs on the test set.
-      choices: the selected settings, each a `selection.Choice`.
-      tested: a row of scores on the test set for each choice (see `selection.test_table`).
+      choices: the selected settings, each a `selection.Choice`; empty while other shards have trials left.
+      tested: a row of scores on the test set for each choice (see `selection.test_table`); empty while other shards
+        have runs left.
     """
 
     code: int
@@ -257,33 +307,46 @@ def select(
     column: str,
     command_line: GivenSettings,
     settings: SweepSettings,
-    reporter: Reporter = SILENT,
+    context: Context,
 ) -> Selected:
     """Run hyperparameter trials on validation data, select the best settings, and evaluate them on the test set."""
     from ddjax.experiments.sweeps import selection  # this module and the next are slow to import
     from ddjax.experiments.sweeps.frontier import draw_frontier
 
     path, trials_path = _selection_folders(settings, cells)
-    trials = selection.plan_trials(cells, settings)
-    if not (path / "sweep.json").exists():
+    trials, reporter, locate = selection.plan_trials(cells, settings), context.reporter, context.mirror.locate
+    if not (is_selected := (path / "sweep.json").exists()):
         Store(path, [])  # raises an error if the folder cannot hold a sweep
-    elif missing := sum(not Store(trials_path, trials).holds(run) for run in trials):
+    elif missing := Store(trials_path, trials, context.mirror).count_waiting():
         raise InputError(
             f"{str(path)!r} holds runs of selected settings on the test set, but {missing} of these trials were not "
             "run before them; name a new sweep_dir"
         )
-    reporter.say(f"hyperparameter trials on validation data, written to {trials_path}")
-    # `execute` reports failures, and failed trials cannot be selected.
-    _, trials = execute(trials, trials_path, command_line, settings, " for the trials", reporter)
-    choices = selection.choose_best_settings(trials, pd.read_csv(trials_path / "results.csv"), column, settings)
+    reporter.say(f"hyperparameter trials on validation data, written to {locate(trials_path)}")
+    # `execute` reports failures. Failed trials cannot be selected, and are not repeated once the test set is in use.
+    tuning = dataclasses.replace(settings, model_megabytes=0)
+    _, store = execute(trials, trials_path, command_line, tuning, context, " for the trials", retries=not is_selected)
+    if waiting := store.count_waiting():
+        reporter.warn(
+            f"the selection waits for {format_count(waiting, 'trial')} of other shards; when all shards have ended, "
+            "submit them again to run the selected settings on the test set"
+        )
+        return Selected(0, path, [], pd.DataFrame())
+    trials = store.cells
+    choices = selection.choose_best_settings(trials, store.read_results(), column, settings)
     choices = selection.restore_audit(choices, cells)
     seeds = selection.seeds_of(cells)
-    reporter.say(f"selected settings on the test set, written to {path}")
-    code, _ = execute(
-        selection.plan_test_runs(choices, seeds), path, command_line, settings, " for the test runs", reporter
-    )
+    reporter.say(f"selected settings on the test set, written to {locate(path)}")
+    tests = selection.plan_test_runs(choices, seeds)
+    code, store = execute(tests, path, command_line, settings, context, " for the test runs")
+    if waiting := store.count_waiting():
+        reporter.warn(
+            f"tested.csv waits for {format_count(waiting, 'run')} of other shards; submit again any shard that has "
+            "ended before the selection"
+        )
+        return Selected(code, path, choices, pd.DataFrame())
     selected = selection.selection_table(choices)
-    results = selection.test_table(choices, seeds, pd.read_csv(path / "results.csv"), column)
+    results = selection.test_table(choices, seeds, store.read_results(), column)
     files.write_atomically(path / "selection.csv", csv_text(selected))
     files.write_atomically(path / "tested.csv", csv_text(results))
     for name, content in draw_frontier(results, selection.metric_of(column)).items():
@@ -316,37 +379,40 @@ def execute(
     path: Path,
     command_line: GivenSettings,
     settings: SweepSettings,
+    context: Context,
     stage: str = "",
-    reporter: Reporter = SILENT,
     job: Job | None = None,
-) -> tuple[int, list[SweepRun]]:
-    """Execute the unfinished runs of this process's `--shard`, and store their results.
+    retries: bool = True,
+) -> tuple[int, Store]:
+    """Execute the unfinished runs of this process's shard, and store their results.
 
-    Return the exit code and all runs. Each returned run has the name under which the folder stores it.
+    Return the exit code and the store, whose runs have the names under which the folder holds them.
 
     Args:
       cells: all runs of the sweep.
-      path: folder of the sweep.
+      path: local folder of the sweep.
       command_line: parsed flags.
       settings: settings of the sweep.
+      context: result of `open_sweep`.
       stage: text that the progress display appends to the remaining time, such as `" for the trials"`; empty if these
         runs are the whole sweep.
-      reporter: receiver of notes and progress.
       job: what to do with each run; `None` to train it.
+      retries: whether runs that have failed earlier are executed again.
     """
+    reporter, shard, mirror = context[:3]
     precision, began = plan.process_precision(cells), reporter.began or time.monotonic()
-    number, count = plan.parse_shard(settings.shard)
-    builtin_fields(SweepSettings)["runs_at_once"].check(settings.runs_at_once)
     with waiting_for("checking the settings and the stored runs"):
         check_runs(cells)
-        store = Store(path, cells)
+        store = Store(path, cells, mirror)
         store.check_finished_runs()
-        corrections = describe_corrections(str(path), read_configs(path).values())
+        corrections = describe_corrections(mirror.locate(path), read_configs(path).values())
     for warning in corrections:
         reporter.warn(warning)
     shard_runs = cells = store.cells
-    todo = [run for run in cells if not store.holds(run)]
-    reporter.say(f"{format_count(len(cells), 'run')}; {len(cells) - len(todo)} done already")
+    todo = [run for run in cells if not store.holds(run) and (retries or not store.has_failed(run))]
+    reporter.say(f"{format_count(len(cells), 'run')}; {sum(map(store.holds, cells))} done already")
+    if settings.model_megabytes and (count := store.count_runs_without_models()):
+        reporter.warn(f"{count} of the finished runs kept no models; to get them, repeat these runs in a new folder")
     threads = command_line.values["host_devices"]
     if settings.scheduler and todo:
         opened = connect_cluster(
@@ -355,39 +421,44 @@ def execute(
     else:
         opened = open_local_workers(Settings(host_devices=threads, precision=precision), reporter)
     with opened as pool:
-        pool.job, runs_at_once = job, 1 if job else settings.runs_at_once
+        folder = CheckpointFolder(
+            mirror.locate(path.absolute()), None if settings.scheduler else store.list_checkpoints()
+        )
+        pool.job = job or TrainingJob(settings, None if context.is_temporary else folder, context.make_callbacks)
         with waiting_for("loading the data and checking each program"):
             # All shards must count the same batches, whenever they start.
-            programs = group_programs(cells if count > 1 else todo, store, pool, reporter, runs_at_once)
+            programs = group_programs(cells if shard.total > 1 and todo else todo, store, pool, reporter)
             environment = next(iter(pool.processes.values())).greeting.environment
-        if count > 1:
-            positions = {run.name: position for position, run in enumerate(cells)}
-            batches = sorted((b for program in programs for b in program.cells), key=lambda b: positions[b.name])
-            shard_runs = [run for batch in batches[number::count] for run in batch.runs]
-            todo = [run for run in shard_runs if not store.holds(run)]
-            reporter.say(f"{len(shard_runs)} of them in shard {settings.shard}")
+        if shard.total > 1 and todo:
+            shard_runs, names = [run for b in shard.select_batches(programs) for run in b.runs], {r.name for r in todo}
+            todo = [run for run in shard_runs if run.name in names]
+            reporter.say(f"{len(shard_runs)} of them in shard {shard}")
         programs = _select_batches(programs, {run.name for run in todo})
         if todo:
-            reporter.say(_describe_execution(programs, todo, pool.count(), runs_at_once))
+            reporter.say(_describe_execution(programs, todo, pool.count(), 1 if job else settings.runs_at_once))
         with waiting_for("writing the list of runs"):
             store.create(reporter.command, {"presets": command_line.presets or {}, **environment})
-        try:
-            if todo:
-                works = {batch.name: program.seconds for program in programs for batch in program.cells}
-                with reporter.display(len(shard_runs), len(shard_runs) - len(todo), works, stage) as display:
-                    for program in programs:
-                        display.expect_program([*program.cells], program.compiling)
-                    pool.run(programs, store, display)
-        finally:
-            with waiting_for("writing the tables"):
-                failures = store.collect(lambda: time.monotonic() - began - pool.seconds_busy)
+        with reporter.defer_interrupts() as interrupted:
+            try:
+                if todo:
+                    works = {batch.name: program.seconds for program in programs for batch in program.cells}
+                    with reporter.display(len(shard_runs), len(shard_runs) - len(todo), works, stage) as display:
+                        for program in programs:
+                            display.expect_program([*program.cells], program.compiling)
+                        pool.run(programs, store, display, interrupted)
+            finally:
+                with waiting_for("writing the tables"):
+                    failures = store.collect(lambda: time.monotonic() - began - pool.seconds_busy)
+    if shard.is_joined:
+        shard.wait_for_others(stage)
+        failures = store.collect(lambda: time.monotonic() - began - pool.seconds_busy)
     reporter.began = None
     failed = failures[failures["cell"].isin([run.name for run in shard_runs])]
-    total = sum(store.holds(run) for run in cells)
-    if len(failed) and not any(map(store.holds, shard_runs)):
+    is_over, total = not store.count_waiting(), sum(store.holds(run) for run in cells)
+    if len(failed) and is_over and not total:
         raise InputError(f"every run failed, the first because {failed['reason'].iloc[0]}")
-    reporter.conclude(store.path, total, len(cells), failed)
-    return 3 if len(failed) else 0, cells
+    reporter.conclude(mirror.locate(store.path), total, len(cells), failed)
+    return 3 if len(failed) else 0, store
 
 
 def _select_batches(programs: list[Program], names: set[str]) -> list[Program]:
@@ -400,12 +471,15 @@ def _select_batches(programs: list[Program], names: set[str]) -> list[Program]:
 def _describe_execution(programs: list[Program], todo: list[SweepRun], accelerators: int, requested: int) -> str:
     sizes = [len(batch.runs) for program in programs for batch in program.cells]
     text = f"{format_count(len(todo), 'run')} to execute in {format_count(len(programs), 'compiled program')}, "
-    lanes = min(accelerators, len(sizes))
+    spread = sum(batch.is_spread for program in programs for batch in program.cells)
+    lanes = min(accelerators, len(sizes) - spread or 1)
     if max(sizes) > 1:
         text += f"in batches of up to {max(sizes)} runs at once, {lanes} batch{'es' * (lanes > 1)} at a time"
         text += "; batching changes results by rounding, and --runs_at_once=1 turns it off"
     else:
         text += f"{lanes} at a time" + "\nnot used: --runs_at_once, because no runs can share a batch" * (requested > 1)
+    if spread:
+        text += f"\n{format_count(spread, 'run')} will use all accelerators of a process, one run after another"
     if max(program.seconds * len(program.cells) for program in programs) > LONG_RUN and not todo[0].settings.autotune:
         text += "\nnote: these runs will take long; --autotune may find faster execution strategies"
     return text

@@ -26,6 +26,7 @@ _FURTHER_EQUATIONS = 600  # of the initialization and the evaluation
 _BANDWIDTH = 1e9  # bytes of state that a round on a CPU updates per second
 _EVALUATION, _PREPARATION = 0.002, 10  # seconds of an evaluation on the host; a run's preparation in such evaluations
 _ROUND, _SHARE = 3e-4, 0.25  # overhead of a round in seconds; fraction of peak FLOP/s that a round reaches
+_CPU_FLOPS, _ACCELERATOR_FLOPS = 5e10, 2e13  # nominal peak speeds
 
 
 class Estimate(NamedTuple):
@@ -47,6 +48,9 @@ class Estimate(NamedTuple):
       takes_hyperparameters: whether the program serves other values of the hyperparameters.
       overhead: seconds that the run takes besides its arithmetic and its compilation.
       width: number of runs that a `worker.Job` may train at a time.
+      is_spread: whether the run uses all accelerators of its process.
+      work: seconds of the run at a nominal speed. They follow from the settings and the kind of hardware alone, never
+        from timings, free memory or execution strategies, so that all shards of a sweep agree on them.
     """
 
     operations: float
@@ -64,6 +68,8 @@ class Estimate(NamedTuple):
     takes_hyperparameters: bool = True
     overhead: float = 0.0
     width: int = 1
+    is_spread: bool = False
+    work: float = 0.0
 
 
 def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None] = lambda text: None) -> Estimate:
@@ -74,32 +80,34 @@ def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], N
     Raises:
       InputError: the run cannot be built, or it needs more memory than there is.
     """
-    return estimate_experiment(build_first_run(cell, accelerator, say))
+    return estimate_experiment(build_first_run(cell, sharding.make_device_mesh([accelerator]), say))
 
 
 def build_first_run(
-    cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None], like: Simulation | None = None
+    cell: SweepRun, mesh: jax.sharding.Mesh, say: Callable[[str], None], like: Simulation | None = None
 ) -> Experiment:
     """Build and check the experiment for `estimate_run`."""
     try:
-        experiment = build(
-            cell.settings, sharding.make_device_mesh([accelerator]), like, tuning_options=TuningOptions(say)
-        )
+        experiment = build(cell.settings, mesh, like, tuning_options=TuningOptions(say))
         capacity.check_and_describe_memory(experiment.simulation)
     except InputError as error:
-        raise InputError(f"{cell.grid.name}: " * bool(cell.grid.name) + f"run {cell.label}: {error}") from None
+        error.args = (f"{cell.grid.name}: " * bool(cell.grid.name) + f"run {cell.label}: {error}",)
+        raise
     return experiment
 
 
 def estimate_experiment(experiment: Experiment) -> Estimate:
-    """Estimate the costs of a built experiment on one accelerator."""
+    """Estimate the costs of a built experiment."""
     simulation, rounds = experiment.simulation, experiment.settings.rounds
     (least, peak), program = memory.estimate_run_memory(simulation), simulation.traced.jaxpr.jaxpr
     state = sum(map(unpadded_bytes, jax.tree.leaves(simulation.shapes.state)))
     capacity = (simulation.mesh.devices.flat[0].memory_stats() or {}).get("bytes_limit", 0)
     per_round = _EQUATION * operation_count(program) + (0 if capacity else state / _BANDWIDTH)
+    flops, population = estimate_flops(experiment), experiment.population
+    arithmetic, latency = estimate_time_components(flops, rounds, _ACCELERATOR_FLOPS if capacity else _CPU_FLOPS)
+    updating = 0 if capacity else rounds * sum(map(unpadded_bytes, jax.tree.leaves(population.shapes))) / _BANDWIDTH
     return Estimate(
-        max(estimate_flops(experiment), rounds * sum(matmul_flops(program))),
+        max(flops, rounds * sum(matmul_flops(program))),
         estimate_compile_seconds(experiment),
         peak,
         experiment.facts["files"],
@@ -107,11 +115,13 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         experiment.tuning,
         tuple(describe_weaknesses(experiment)),
         round_memory=peak - least + state,
-        parameters=max(experiment.population.parameter_counts()),
+        parameters=max(population.parameter_counts()),
         free_memory=memory.available_run_memory(),
         accelerator_memory=capacity,
         takes_hyperparameters=not open_core(simulation).compiles_values,
         overhead=rounds * per_round + _EVALUATION * (rounds // experiment.settings.eval_every + _PREPARATION),
+        is_spread=simulation.mesh.size > 1,
+        work=arithmetic + latency + updating,
     )
 
 

@@ -58,11 +58,13 @@ class SweepSettings:
         (), "Flags whose lists are paired by position, as in devices,rounds; --grid is easier to edit."
     )
     exclude: tuple[str, ...] = _sweep((), "Runs to leave out, as in algorithm=dsgd,devices=1024; may be repeated.")
-    sweep_dir: str = _sweep("", "Folder of a new sweep, or of one to continue; default runs/sweep-<hash of the runs>.")
+    sweep_dir: str = _sweep(
+        "", "Folder or URL of a new sweep, or of one to continue; default runs/sweep-<hash of the runs>."
+    )
     shard: str = _sweep(
         "0/1",
-        "Share of the sweep for this process, as i/n: n processes use the same folder, and process i, counted from 0, "
-        "executes every n-th batch of runs.",
+        "Share of the sweep for this process, as i/n or auto. n processes use the same folder, and divide the runs by "
+        "their estimated work; i is counted from 0. auto takes i and n from a Slurm array job or from jax.distributed.",
     )
     scheduler: str = _sweep(
         "",
@@ -95,6 +97,35 @@ class SweepSettings:
         "rounding; 0 chooses the number, and 1 gives the same bits as ddjax train --host_devices=1.",
         minimum=0,
     )
+    all_accelerators: bool = _sweep(
+        False,
+        "Whether every run uses all accelerators or cores of its process, as in ddjax train. Otherwise, only a run "
+        "that does not fit on one accelerator does.",
+        kw_only=True,
+        yields=True,
+    )
+    checkpoint_minutes: float = _sweep(
+        Settings.checkpoint_minutes,
+        "Minutes after which each active run writes its next checkpoint; with 0, only a signal makes it write one.",
+        kw_only=True,
+        yields=True,
+        minimum=0,
+    )
+    model_megabytes: int = _sweep(
+        0,
+        "Limit in MB on the trained models that each run keeps, for load_run and predict. Hyperparameter trials keep "
+        "none.",
+        kw_only=True,
+        minimum=0,
+    )
+
+    def check(self) -> None:
+        """Raise `InputError` if a number is out of bounds, or if two settings contradict each other."""
+        for name, field in builtin_fields(self).items():
+            if field.minimum is not None:
+                field.check(getattr(self, name))
+        if self.all_accelerators and self.runs_at_once > 1:
+            raise InputError("with --all_accelerators, runs are trained one at a time; leave out --runs_at_once")
 
 
 BUILTIN_LISTED = {name: field for name, field in builtin_fields(Settings).items() if field.sweep is Sweep.LIST}
@@ -356,13 +387,13 @@ def parse_shard(text: str) -> tuple[int, int]:
     """Parse `--shard` into the shard's number and the number of shards; raise `InputError` if it is malformed."""
     number, _, count = text.partition("/")
     if not (number.isdecimal() and count.isdecimal() and int(number) < int(count)):
-        raise InputError(f"shard must be i/n with i from 0 to n - 1, as in 0/4, got {text!r}")
+        raise InputError(f"shard must be i/n with i from 0 to n - 1, as in 0/4, or auto, got {text!r}")
     return int(number), int(count)
 
 
 def check_scheduler(settings: SweepSettings, host_devices: int) -> None:
     """Raise `InputError` if `--scheduler` is combined with a setting that does not apply to a cluster."""
-    if settings.scheduler and parse_shard(settings.shard)[1] > 1:
+    if settings.scheduler and (settings.shard == "auto" or parse_shard(settings.shard)[1] > 1):
         raise InputError("--shard is for processes that share a folder; with --scheduler, leave --shard out")
     if settings.scheduler not in ("", "local") and host_devices:
         raise InputError(
@@ -417,8 +448,6 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
     for name in ("trials", "trial_seeds"):
         if getattr(sweep, name) < 0:
             raise InputError(f"--{name} must be at least 0, got {getattr(sweep, name)}")
-    if sweep.shard != "0/1":
-        raise InputError("--select needs all trials before it can select; use --scheduler instead of --shard")
     return column
 
 

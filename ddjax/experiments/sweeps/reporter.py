@@ -2,7 +2,7 @@
 
 import contextlib
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,6 +22,9 @@ class SweepDisplay:
 
     def begin_batch(self, batch: RunBatch) -> None:
         """Show that a batch begins."""
+
+    def resume_batch(self, batch: RunBatch, number: int) -> None:
+        """Show that a batch continues from its checkpoint of round `number`."""
 
     def follow_batch(self, batch: RunBatch, number: int, compiling: float) -> None:
         """Show that a batch has finished round `number`, after `compiling` seconds of compilation."""
@@ -53,6 +56,10 @@ class Reporter:
         """Report something that went wrong, although the sweep continues."""
         warnings.warn(text, stacklevel=2)
 
+    def defer_interrupts(self) -> contextlib.AbstractContextManager[Callable[[], bool]]:
+        """Yield a function that says whether a signal has arrived; the signal's exception follows the `with` block."""
+        return contextlib.nullcontext(lambda: False)
+
     def display(
         self, total: int, done: int, works: Mapping[str, float], stage: str
     ) -> contextlib.AbstractContextManager[SweepDisplay]:
@@ -62,7 +69,7 @@ class Reporter:
         """
         return contextlib.nullcontext(SweepDisplay())
 
-    def conclude(self, path: Path, finished: int, total: int, failures: "pd.DataFrame") -> None:
+    def conclude(self, path: Path | str, finished: int, total: int, failures: "pd.DataFrame") -> None:
         """Report that `finished` of `total` runs are stored in `path`.
 
         `failures` has a row for each run of this process that diverged or failed.

@@ -120,9 +120,7 @@ def choose_best_settings(
     choices = []
     for key, group in _group_runs(cells, _algorithm_key(sweep)).items():
         combinations = list(_group_runs(group, _tuned_settings_getter(sweep)).values())
-        complete = [
-            trial for trial in combinations if all(_is_successful(rows.get(run.name), run, column) for run in trial)
-        ]
+        complete = [trial for trial in combinations if all(_is_successful(rows.get(run.name), column) for run in trial)]
         algorithm = {
             name: "none" if name in optional and (value is None or (name in PRIVACY and not value)) else value
             for name, value in key
@@ -203,7 +201,7 @@ def test_table(choices: Sequence[Choice], seeds: Sequence[int], results: pd.Data
     rows = []
     for choice in choices:
         runs = plan_test_runs([choice], seeds)
-        complete = [tables[run.name] for run in runs if _is_successful(tables.get(run.name), run, f"{metric}_mean")]
+        complete = [tables[run.name] for run in runs if _is_successful(tables.get(run.name), f"{metric}_mean")]
         final_rows = [
             affordable.iloc[-1]
             for table in complete
@@ -298,10 +296,8 @@ def _group_runs(runs: Iterable[SweepRun], key: Callable[[SweepRun], Hashable]) -
     return groups
 
 
-def _is_successful(table: pd.DataFrame | None, run: SweepRun, column: str) -> bool:
-    if table is None or table["round"].iloc[-1] != run.settings.rounds:
-        return False
-    return bool((table["status"] == "done").all() and pd.notna(table[column].iloc[-1]))
+def _is_successful(table: pd.DataFrame | None, column: str) -> bool:
+    return table is not None and bool((table["status"] == "done").all() and pd.notna(table[column].iloc[-1]))
 
 
 def _add_cost_to_target(results: pd.DataFrame, column: str, run: SweepRun) -> pd.DataFrame:

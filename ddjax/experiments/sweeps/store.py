@@ -4,9 +4,12 @@ Each file or folder is written under another name and then renamed, so that it i
 be killed at any time, and several processes may share the folder.
 """
 
+import io
 import json
+import math
 import os
 import shutil
+import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -15,21 +18,26 @@ from typing import Any
 import pandas as pd
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.data import digest_path
 from ddjax.errors import InputError
 from ddjax.experiments.options.code_digests import OPAQUE
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.objects import code_fingerprints
 from ddjax.experiments.storage import files
+from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.sweeps import legacy
+from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.cells import Outcome, failed_outcome
+from ddjax.experiments.sweeps.checkpoints import UNFINISHED
 from ddjax.experiments.sweeps.plan import LISTED, SweepRun, hashed_run_name
 from ddjax.experiments.sweeps.tables import csv_text, read_tables
 from ddjax.phrases import format_count
 
 _FOUND_IDLE = ("activation", "server_epsilon")  # which runs of revision 0 listed as used even without an effect
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
+_UPLOAD_AFTER = 5.0  # seconds for which finished runs are collected before they are uploaded together
 
 
 class Store:
@@ -38,6 +46,7 @@ class Store:
     Args:
       path: path of the folder, which need not exist.
       cells: all runs of the sweep, whichever process executes them.
+      mirror: the mirror to which the folder is attached, if the user has given a URL.
 
     Attributes:
       cells: the given runs, each with the name under which the folder stores it. This name can differ from the given
@@ -48,8 +57,9 @@ class Store:
         run.
     """
 
-    def __init__(self, path: Path, cells: Sequence[SweepRun]):
-        self.path = path
+    def __init__(self, path: Path, cells: Sequence[SweepRun], mirror: Mirror | None = None):
+        self.path, self._mirror = path, mirror or Mirror()
+        self._next_upload, self._released = math.inf, set[str]()  # keys of batches whose checkpoints can go
         if path.exists() and not path.is_dir():
             raise InputError(f"sweep_dir {str(path)!r} is a file")
         if path.is_symlink() and not path.exists():
@@ -141,7 +151,8 @@ class Store:
 
     def check_finished_runs(self) -> None:
         """Raise `InputError` if a file or a user's code has changed since the finished runs used it."""
-        self.check_data({path: digest_path(path) for path in self._digests if Path(path).expanduser().exists()})
+        present = [path for path in self._digests if as_url(path) or Path(path).expanduser().exists()]
+        self.check_data({path: digest_path(find_local_copy(path)) for path in present})
         for run in self.cells:
             for name, fingerprint in code_fingerprints(vars(run.settings)).items():
                 if fingerprint.startswith(OPAQUE) and self.holds(run):
@@ -159,11 +170,49 @@ class Store:
         """Return whether a run is finished."""
         return self._folder(cell.name).is_dir()
 
+    def has_failed(self, cell: SweepRun) -> bool:
+        """Return whether the last attempt at a run has failed."""
+        return not self.holds(cell) and self._failure(cell.name).exists()
+
+    def count_waiting(self) -> int:
+        """Count the runs that have neither finished nor failed, including those that other processes have stored."""
+        self._mirror.pull(self.path)
+        return sum(not (self.holds(run) or self.has_failed(run)) for run in self.cells)
+
+    def count_runs_without_models(self) -> int:
+        """Count the finished runs that were not asked to keep their models."""
+        folders = [self._folder(run.name) for run in self.cells if self.holds(run)]
+        summaries = [json.loads((folder / "summary.json").read_text("utf-8")) for folder in folders]
+        return sum(summary["status"] == "done" and "models" not in summary for summary in summaries)
+
+    def read_results(self) -> pd.DataFrame:
+        """Return the table of `results.csv` for the runs that are stored now; another process may be replacing it."""
+        return pd.read_csv(io.StringIO(csv_text(read_tables(self._plan(), self._folder, self._failure)[0])))
+
+    def list_checkpoints(self) -> frozenset[str]:
+        """Return the `RunBatch.key` of each batch that has a checkpoint."""
+        names = [name.split("/") for name in self._mirror.list_names(self.path)]
+        keys = {parts[1] for parts in names if parts[0] == UNFINISHED}
+        return frozenset(keys | {path.name for path in self.path.glob(f"{UNFINISHED}/*")})
+
+    def release_checkpoints(self, batch: RunBatch) -> None:
+        """Delete the checkpoints of a batch if all its runs are stored; at a URL, only once they are there too."""
+        if all(map(self.holds, batch.runs)):
+            shutil.rmtree(self.path / UNFINISHED / batch.key, ignore_errors=True)
+            self._released.add(batch.key)
+
+    def upload_if_due(self) -> None:
+        """Upload the runs that have ended, once enough time has passed since the first of them."""
+        if (start := time.monotonic()) > self._next_upload:
+            is_uploaded = self._mirror.push(self.path)
+            self._next_upload = math.inf if is_uploaded else start + COLLECT_EVERY + 10 * (time.monotonic() - start)
+
     def create(self, command: str, environment: Mapping[str, Any]) -> None:
         """Create the folder and list the runs in `sweep.json`.
 
         Raise `InputError` if another process has begun a different sweep in the folder.
         """
+        self._mirror.pull(self.path)
         self._check()
         self.path.mkdir(parents=True, exist_ok=True)
         runs = {run.name: run.values | {"target_accuracy": run.settings.target_accuracy} for run in self.cells}
@@ -172,6 +221,7 @@ class Store:
         plan = {"command": command, "cells": runs, **began, **environment}
         files.write_atomically(self.path / "sweep.json", json.dumps(plan, indent=1) + "\n")
         (self.path / "cells").mkdir(exist_ok=True)
+        self._mirror.push(self.path)
 
     def scalars(self, cell: SweepRun) -> Scalars:
         """Return the TensorBoard writer of a run, after deleting any logs from an earlier attempt at the run.
@@ -193,14 +243,16 @@ class Store:
             self._executed.append(cell.name)
         else:
             self.fail(cell, outcome.reason, outcome.trace)
+        self._next_upload = min(self._next_upload, time.monotonic() + _UPLOAD_AFTER)
         return outcome.result
 
-    def put(self, cell: SweepRun, texts: Mapping[str, str]) -> None:
+    def put(self, cell: SweepRun, texts: Mapping[str, str | bytes]) -> None:
         """Store the files of a finished run, either all or none; `texts` maps file names to contents."""
         temporary = self.path / "cells" / f".{cell.name}-{uuid.uuid4().hex[:8]}"
         try:
             temporary.mkdir()
             for name, text in texts.items():
+                (temporary / name).parent.mkdir(parents=True, exist_ok=True)
                 files.write_and_sync(temporary / name, text)
             try:
                 temporary.rename(self._folder(cell.name))
@@ -225,6 +277,9 @@ class Store:
         them complete. `overhead` returns the seconds that this process has spent outside of runs, which `timings.csv`
         divides among the runs that the process has executed.
         """
+        if self._mirror.push(self.path):
+            self._mirror.pull(self.path)
+            self._remove_checkpoints()
         while True:
             before = self._present()
             results, timings, failures = read_tables(self._plan(), self._folder, self._failure)
@@ -234,8 +289,20 @@ class Store:
             shares = self._read_overheads() | dict.fromkeys(self._executed, overhead() / max(len(self._executed), 1))
             timings["seconds_overhead"] = timings["cell"].map(shares).astype(float).round(5)
             files.write_atomically(self.path / "timings.csv", csv_text(timings))
+            if self._mirror.push(self.path):
+                self._mirror.pull(self.path)
             if before == self._present():
                 return failures
+
+    def _remove_checkpoints(self) -> None:
+        """Delete the released checkpoints or, if the sweep is complete, all; it may have grown into other batches."""
+        if is_complete := all(map(self.holds, self.cells)):
+            shutil.rmtree(self.path / UNFINISHED, ignore_errors=True)
+        prefixes = tuple(f"{UNFINISHED}/{key}/" for key in self._released) + (f"{UNFINISHED}/",) * is_complete
+        self._mirror.remove(
+            self.path, [name for name in self._mirror.list_names(self.path) if name.startswith(prefixes)]
+        )
+        self._released.clear()
 
     def _read_overheads(self) -> dict[str, float]:
         try:
@@ -252,6 +319,11 @@ class Store:
 
     def _failure(self, name: str) -> Path:
         return self.path / "failed" / f"{name}.json"
+
+
+def attach_sweep(mirror: Mirror, path: Path) -> None:
+    """Download what a `Store` reads, which leaves out the tables, the models and the checkpoints."""
+    mirror.attach(path, r"sweep\.json", r"sweep\.json|timings\.csv|(failed|tensorboard)/.*|cells/[^/]+/[^/]+")
 
 
 def _default(name: str) -> Any:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from ddjax.backend.remote import as_url
 from ddjax.data.labels import join_names
 from ddjax.data.new_examples import NewExamples, read_new_examples
 from ddjax.errors import InputError
@@ -26,6 +27,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text
+from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.storage.resuming import saved_config
 from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.storage import Contents, collect_models, select_models
@@ -59,7 +61,7 @@ class TrainedRun:
       contents: in-memory results of a run that has just ended, which are used instead of the folder's files.
 
     Attributes:
-      path: path of the folder; `None` if the run has none.
+      path: path of the folder, or of a temporary copy of a folder at a URL; `None` if the run has neither.
       classes: names of the classes; empty for regression.
 
     Raises:
@@ -76,13 +78,13 @@ class TrainedRun:
         objects: Sequence[NamedObject] = (),
         contents: Contents | None = None,
     ):
-        self.path: Path = cast(Path, None) if folder is None else Path(folder).expanduser()
+        self.path: Path = cast(Path, None) if folder is None else download_folder(folder, r"[^/]*|models/.*")
         self._say, self._contents = say, contents
         try:
             self._config = contents.config if contents else saved_config(self.path)
             self._flags, self._metadata = self._config["flags"], self._config["data"]
         except (InputError, KeyError):
-            raise InputError(f"{str(self.path)!r} holds no run (no readable config.json)") from None
+            raise InputError(f"{as_url(folder) or str(self.path)!r} holds no run (no readable config.json)") from None
         self.classes: tuple[str, ...] = tuple(self._metadata["classes"] or ())
         self._included = bool(include or objects or contents)
         self._places = find_new_places(self._flags["models"], models) if models else {}
@@ -277,7 +279,7 @@ def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> T
     """Load the results and the trained models of a run.
 
     Args:
-      folder: output folder of `ddjax train`, or `output_dir` of `ddjax.train`.
+      folder: path or fsspec URL of the `output_dir` of a run, or of the subfolder `cells/NAME` of a sweep.
       include: the user's Python files that define the run's model architectures.
       models: needed in two cases. If models were passed to `ddjax.train` as classes or functions, pass the same class
         or function, or a list of them. If the files of pretrained models have moved since the run, repeat the value of

@@ -5,7 +5,7 @@ Reading such a file executes no code. The file's metadata say which device each 
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -168,19 +168,21 @@ def collect_models(experiment: Experiment, state: Any, selection: Selection) -> 
 def save_models(folder: Path, models: Sequence[Trained], include: Sequence[str]) -> None:
     """Write models into the folder of a run, with the user's files that define architectures."""
     remove_models(folder)
-    if not models:
-        return
-    (folder / _FOLDER).mkdir(exist_ok=True)
+    for name, content in format_model_files(models, include):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(folder / name, content)
+
+
+def format_model_files(models: Sequence[Trained], include: Sequence[str]) -> Iterator[tuple[str, str | bytes]]:
+    """Yield the name within the folder of a run and the content, for each file that `save_models` writes."""
     for number, trained in enumerate(models):
         name = trained.model.replace("/", "_")
         name = name if [m.model for m in models].count(trained.model) == 1 else f"{name}_{number}"
         about = {field: json.dumps(value) for field, value in trained._asdict().items() if field != "params"}
         arrays = {name: np.ascontiguousarray(array) for name, array in trained.params.items()}
-        write_atomically(folder / _FOLDER / f"{name}.safetensors", _sort_safetensors_header(save(arrays, about)))
+        yield f"{_FOLDER}/{name}.safetensors", _sort_safetensors_header(save(arrays, about))
     if any(trained.included for trained in models):
-        for name, content in read_sources(include).items():
-            (folder / _FOLDER / name).parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(folder / _FOLDER / name, content)
+        yield from ((f"{_FOLDER}/{name}", content) for name, content in read_sources(include).items())
 
 
 def _sort_safetensors_header(content: bytes) -> bytes:

@@ -1,0 +1,62 @@
+"""A user's callbacks in a sweep, whose runs overlap in time."""
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ddjax.errors import InputError
+from ddjax.experiments.runner import Callback, MetricsLogger, RunState
+from ddjax.experiments.sweeps.plan import SweepRun
+
+
+class _Serialized(Callback):
+    """Callback that passes each event on while it holds a lock; `closes` says whether that includes `close`."""
+
+    def __init__(self, callback: Callback, lock: Any, closes: bool):
+        self._callback, self._lock, self._closes = callback, lock, closes
+        for event in (name for name in vars(Callback) if name.startswith("on_")):
+            setattr(self, event, self._serialize(getattr(callback, event)))
+
+    def _serialize(self, method: Callable[[RunState], Any]) -> Callable[[RunState], Any]:
+        def call(run: RunState) -> Any:
+            with self._lock:
+                return method(run)
+
+        return call
+
+    def close(self) -> None:
+        with self._lock:
+            if self._closes:
+                self._callback.close()
+
+
+class SweepCallbacks:
+    """Factory of the callbacks of each run, as `ddjax.sweep` describes them; no two of their calls overlap."""
+
+    def __init__(self, callbacks: Sequence[Any]):
+        if not isinstance(callbacks, list | tuple) or not all(
+            issubclass(item, Callback) if isinstance(item, type) else isinstance(item, Callback) or callable(item)
+            for item in callbacks
+        ):
+            kinds = "functions, or of subclasses or instances of ddjax.Callback"
+            raise InputError(f"callbacks takes a list of {kinds}, got {callbacks!r}")
+        self._callbacks, self._lock = callbacks, threading.RLock()
+
+    def __call__(self, run: SweepRun) -> list[Callback]:
+        """Return the callbacks of a run."""
+        settings = {"cell": run.name} | {name: value for name, value in run.values.items() if value is not None}
+
+        def adapt(item: Any) -> Callback:
+            if isinstance(item, Callback):
+                return _Serialized(item, self._lock, closes=False)
+            callback = item() if isinstance(item, type) else MetricsLogger(lambda metrics: item(settings | metrics))
+            return _Serialized(callback, self._lock, closes=True)
+
+        with self._lock:
+            return [*map(adapt, self._callbacks)]
+
+    def close(self) -> None:
+        """Close the instances, which all runs have shared."""
+        for item in self._callbacks:
+            if isinstance(item, Callback):
+                item.close()
