@@ -15,9 +15,9 @@ MANUAL = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 # Commands and blocks that no test of the manual can run: a pattern, and the reason.
 NOT_RUN = {
     r"^pip install|^pytest$": "installs or tests ddjax itself, as .ci/run does",
-    r"^#SBATCH": "needs Slurm; test_signals.py stops and resumes a run by SIGUSR1",
+    r"^#SBATCH": "needs Slurm; test_cluster.py submits it",
     r"^dask |--scheduler=HOST": "needs a cluster; test_dask.py starts one",
-    r"--coordinator_address": "needs several machines",
+    r"--flagfile=counts.flags": "is a batch job, which test_cluster.py runs",
     r"^import wandb$": "needs a package that no extra installs",
     r"^python device_sweep.py": "is a user's script, which test_manual.py runs separately",
     r"^(ddjax|python) \S+ --flagfile=\w+( |$)": "is an experiment on real data; test_docs.py checks its settings",

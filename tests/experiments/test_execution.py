@@ -10,6 +10,7 @@ import jax
 import pytest
 from jax._src.clusters import ClusterEnv
 
+import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments import Settings
 from ddjax.experiments.construction import execution
@@ -29,26 +30,40 @@ SLURM = {
 def visible(monkeypatch):
     """Join the processes of a job that the environment describes; returns the GPUs to which JAX confines itself."""
 
-    def join(environment):
+    def join(environment, address="auto"):
         for name, value in environment.items():
             monkeypatch.setenv(name, value)
         chosen = []
 
-        def initialize(local_device_ids):
-            chosen.extend(ClusterEnv.auto_detect_unset_distributed_params(None, None, None, local_device_ids, None, 1))
+        def initialize(address=None, processes=None, process=None, local_device_ids=None):
+            arguments = address, processes, process, local_device_ids
+            chosen.extend(ClusterEnv.auto_detect_unset_distributed_params(*arguments, "slurm", 1))
 
         monkeypatch.setattr(jax.distributed, "initialize", initialize)
         monkeypatch.setattr(jax.config, "update", lambda name, value: None)
-        execution._init_distributed("auto", 0, -1, lambda note: print(note, file=sys.stderr), True)
+        execution._init_distributed(address, 2, 0, lambda note: print(note, file=sys.stderr), True)
         assert chosen[1:3] == [2, 0]  # processes, and the number of this one
         return chosen[3]
 
     return join
 
 
-def test_one_process_per_node_uses_all_gpus(visible, capsys):
-    assert visible(SLURM | {"SLURM_STEP_TASKS_PER_NODE": "1(x2)"}) == []  # no restriction
+@pytest.mark.parametrize("address", ["auto", "localhost:1234"])
+def test_one_process_per_node_uses_all_gpus(visible, capsys, address):
+    assert visible(SLURM | {"SLURM_STEP_TASKS_PER_NODE": "1(x2)"}, address) == []  # no restriction
     assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("binding", [{"SLURM_GPUS_PER_TASK": "2"}, {"CUDA_VISIBLE_DEVICES": "0"}])
+def test_a_process_that_sees_only_its_own_gpus_uses_them(visible, binding):
+    assert visible(SLURM | {"SLURM_STEP_TASKS_PER_NODE": "2", "SLURM_LOCALID": "1"} | binding) == []
+
+
+def test_the_hosts_of_a_pod_that_cannot_save_are_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(jax, "process_count", lambda: 2)
+    monkeypatch.setattr(execution, "_disable_compilation_cache", lambda: None)
+    with pytest.raises(InputError, match="give coordinator_address='auto' on every host"):
+        ddjax.train(output_dir=tmp_path)
 
 
 def test_several_processes_per_node_use_one_gpu_each(visible, capsys):

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from commands import call
+from commands import call, rows
 
 ROOT = Path(__file__).parents[2]
 
@@ -109,18 +109,33 @@ def port():
         yield number
 
 
+def run_two_processes(command, port, caches):
+    """The output of both processes; a test calls this twice, because the second run finds a filled cache."""
+    command = [ROOT / "tests/undrawn.py", *command, f"--coordinator_address=localhost:{port}", "--num_processes=2"]
+    variables = {"JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0"}
+    two = [
+        run([*command, f"--process_id={number}"], JAX_COMPILATION_CACHE_DIR=str(cache), **variables)
+        for number, cache in enumerate(caches)
+    ]
+    try:
+        outputs = [process.communicate(timeout=300) for process in two]
+    finally:
+        for process in two:
+            process.kill()
+    assert [process.returncode for process in two] == [0, 0], outputs
+    return outputs
+
+
 @pytest.mark.slow
 def test_two_processes_give_the_numbers_of_one(tmp_path, capsys, port):
     """Nine devices on two processes of two shards; process 0 alone writes and speaks."""
-    address = f"localhost:{port}"
     flags = ["--devices=9", "--models=linear", "--rounds=40", "--eval_every=20", "--checkpoint_every=20", "--clock=lan"]
     flags.append("--dataset=synthetic_classification")  # scikit-learn, which digits need, takes long to import
-    together = [ROOT / "tests/undrawn.py", *flags, f"--output_dir={tmp_path / 'two'}", "--host_devices=2"]
-    together.append(f"--coordinator_address={address}")
-    two = [run([*together, "--num_processes=2", f"--process_id={number}"]) for number in range(2)]
+    for name in ("first", "two"):
+        command = [*flags, f"--output_dir={tmp_path / name}", "--host_devices=2"]
+        outputs = run_two_processes(command, port, [tmp_path / "cache"] * 2)
+    assert rows(tmp_path / "first") == rows(tmp_path / "two")
     assert call(*flags, f"--output_dir={tmp_path / 'alone'}") == 0
-    outputs = [process.communicate(timeout=600) for process in two]
-    assert [process.returncode for process in two] == [0, 0], outputs
     assert "distillation on synthetic_classification" in outputs[0][0]
     assert outputs[1][0] == ""
     expected, found = (json.loads((tmp_path / name / "summary.json").read_text()) for name in ("alone", "two"))
@@ -137,13 +152,8 @@ def test_two_processes_give_the_numbers_of_one(tmp_path, capsys, port):
 def test_two_processes_autotune_together(tmp_path, port):
     """Only process 0 writes its cache, and neither process waits for the other in vain."""
     flags = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=2", "--dataset=synthetic_classification"]
-    flags += ["--autotune", "--device_chunk=2", "--clock=lan", "--host_devices=1", f"--output_dir={tmp_path / 'run'}"]
-    command = [ROOT / "tests/undrawn.py", *flags, f"--coordinator_address=localhost:{port}", "--num_processes=2"]
-    two = [
-        run([*command, f"--process_id={number}"], JAX_COMPILATION_CACHE_DIR=str(tmp_path / str(number)))
-        for number in range(2)
-    ]
-    outputs = [process.communicate(timeout=600) for process in two]
-    assert [process.returncode for process in two] == [0, 0], outputs
-    assert "1 alternative timed" in outputs[0][0]
+    flags += ["--autotune", "--device_chunk=2", "--clock=lan", "--host_devices=1"]
+    for name, note in (("first", "1 alternative timed"), ("second", "as timed before")):
+        outputs = run_two_processes([*flags, f"--output_dir={tmp_path / name}"], port, [tmp_path / "0", tmp_path / "1"])
+        assert note in outputs[0][0]
     assert [path.parent.name for path in tmp_path.glob("*/autotune-*.json")] == ["0"]
