@@ -211,7 +211,8 @@ def sweep(
     import pandas as pd  # slow to import, and `train` needs neither
 
     from ddjax.experiments.reports.sources import attach_sweep_files
-    from ddjax.experiments.sweeps.course import open_sweep, run_sweep
+    from ddjax.experiments.sweeps.context import open_sweep
+    from ddjax.experiments.sweeps.course import run_sweep
 
     _refuse_positional("sweep", positional)
     keywords: dict[str, Any] = dict(settings)

@@ -15,7 +15,7 @@ from ddjax.experiments.studies.device_loss import DeviceLoss, convert_device_los
 from ddjax.experiments.studies.rules import read_rule, takes_rule
 from ddjax.experiments.studies.running import execute_study, prepare_study
 from ddjax.experiments.studies.settings import StudySettings, study_fields
-from ddjax.experiments.sweeps.course import open_sweep
+from ddjax.experiments.sweeps.context import open_sweep
 
 
 def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **settings: Any) -> Study:

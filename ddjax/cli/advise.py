@@ -29,7 +29,8 @@ from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files
 from ddjax.experiments.sweeps import plan, selection
-from ddjax.experiments.sweeps.course import Context, open_sweep, plan_from_command_line, read_stored_runs, select
+from ddjax.experiments.sweeps.context import Context, open_sweep
+from ddjax.experiments.sweeps.course import plan_from_command_line, read_stored_runs, select
 from ddjax.experiments.sweeps.plan import LISTED, SweepRun, SweepSettings
 from ddjax.experiments.sweeps.recommendation import (
     Limits,

@@ -27,7 +27,7 @@ from ddjax.experiments.reports.study import Study, write_study
 from ddjax.experiments.storage.files import FolderLock
 from ddjax.experiments.studies import page, running
 from ddjax.experiments.studies.settings import StudySettings, study_fields
-from ddjax.experiments.sweeps.course import open_sweep
+from ddjax.experiments.sweeps.context import open_sweep
 from ddjax.experiments.sweeps.plan import SweepRun
 
 

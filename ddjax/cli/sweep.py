@@ -26,6 +26,7 @@ from ddjax.cli.sweep_progress import Display
 from ddjax.commands import command_invocation, current_command_line, message_prefix
 from ddjax.experiments.stopwatch import process_age
 from ddjax.experiments.sweeps import course, plan
+from ddjax.experiments.sweeps.context import Context, open_sweep
 from ddjax.experiments.sweeps.reporter import Reporter, SweepDisplay
 from ddjax.phrases import format_count
 
@@ -61,15 +62,15 @@ class _Console(Reporter):
             self.warn(f"{reasons}; {path}/failures.csv says why")
 
 
-select = functools.partial(course.select, context=course.Context(_Console()))
-execute = functools.partial(course.execute, context=course.Context(_Console()))
+select = functools.partial(course.select, context=Context(_Console()))
+execute = functools.partial(course.execute, context=Context(_Console()))
 
 
 def sweep(command_line: CommandLine, began: float | None = None) -> int:
     """Run the sweep that the command line describes, and return the exit code; see `Reporter` for `began`."""
     console = _Console()
     console.began = began or time.monotonic()
-    with observe_waits(WaitDisplay()), course.open_sweep(command_line, console) as opened:
+    with observe_waits(WaitDisplay()), open_sweep(command_line, console) as opened:
         return course.run_sweep(*opened)
 
 

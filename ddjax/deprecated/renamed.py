@@ -497,7 +497,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "experiments.sweeps.cells": {
         "failed": "failed_outcome",
-        "run": "execute_run",
+        "run": "experiments.sweeps.training_job.execute_run",
     },
     "experiments.sweeps.cluster": {
         "connected": "connect_cluster",

@@ -59,7 +59,7 @@ def test_results_depend_neither_on_interruptions_nor_on_shards(batched, tmp_path
     shutil.copytree(batched, tmp_path, dirs_exist_ok=True)
     for name in read(batched).query("learning_rate == 0.3")["cell"].unique():
         shutil.rmtree(tmp_path / "cells" / name)
-    for shard in ("1/3", "0/3"):
+    for shard in ("1/3", "2/3", "0/3"):
         call(*GRID, "--runs_at_once=3", f"--shard={shard}", f"--sweep_dir={tmp_path}")
     assert (tmp_path / "results.csv").read_bytes() == (batched / "results.csv").read_bytes()
     assert read(tmp_path, "timings")["runs_at_once"].equals(read(batched, "timings")["runs_at_once"])

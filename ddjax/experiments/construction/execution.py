@@ -129,8 +129,10 @@ def _init_distributed(address: str, processes: int, process: int, warn: Callable
         silence_stdout()
     jax.config.update("jax_enable_preemption_service", False)  # it would catch SIGTERM, which the commands handle
     try:
-        arguments: Any = () if address == "auto" else (address, processes, process)
-        jax.distributed.initialize(*arguments, local_device_ids=_devices_here(warn))
+        if address == "auto":
+            jax.distributed.initialize(local_device_ids=_devices_here(warn))
+        else:
+            jax.distributed.initialize(address, processes, process, _devices_here(warn))
     except (ValueError, RuntimeError) as error:
         raise JoinError(f"cannot join the processes of --coordinator_address={address}: {error}") from None
 

@@ -40,7 +40,7 @@ class Mirror:
 
     def __init__(self, location: Any = "", warn: Callable[[str], None] = lambda text: None):
         self.url, self.local, self._warn = as_url(location).rstrip("/"), str(location), warn
-        self._wanted: dict[Path, str] = {}  # folder → pattern of the names that are downloaded
+        self._patterns: dict[Path, str] = {}  # folder → pattern of the names that are downloaded
         self._synced: dict[Path, dict[str, Any]] = {}  # folder → name → version of the local file that the URL has
         self._seen: dict[Path, dict[str, Any]] = {}  # folder → name → version of the remote file in the last listing
         self._error: RemoteError | None = None  # of the last transfer
@@ -66,20 +66,24 @@ class Mirror:
         except RemoteError as error:
             raise InputError(f"cannot write to {self.url!r}: {error}") from None
 
-    def attach(self, folder: Path, index: str, wanted: str = ".*") -> None:
+    def track(self, folder: Path, pattern: str = ".*") -> None:
+        """Attach a folder that is known to be empty, which needs no request."""
+        self._patterns[folder], self._synced[folder], self._seen[folder] = pattern, {}, {}
+
+    def attach(self, folder: Path, index: str, pattern: str = ".*") -> None:
         """Download a folder, whose changes later calls upload.
 
         Args:
           folder: the local copy.
           index: pattern of a file that the folder has unless it is empty, such as `config.json`.
-          wanted: pattern of the names of the files to download.
+          pattern: pattern of the names of the files to download.
 
         Raises:
           InputError: the folder cannot be read, or it has files but no `index`.
         """
         if not self.url:
             return
-        self._wanted[folder], self._synced[folder], self._seen[folder] = wanted, {}, {}
+        self.track(folder, pattern)
         try:
             files = self._remote.list_files(folder.name)
             if (names := _select_complete(files)) and not any(re.fullmatch(index, name) for name in names):
@@ -125,7 +129,7 @@ class Mirror:
 
     def _download(self, folder: Path, files: dict[str, Any]) -> None:
         synced, seen, local = self._synced[folder], self._seen[folder], _list_versions(folder)
-        names = [name for name in _select_complete(files) if re.fullmatch(self._wanted[folder], name)]
+        names = [name for name in _select_complete(files) if re.fullmatch(self._patterns[folder], name)]
         # A unit never changes, and a local change takes precedence.
         names = [
             name
@@ -242,8 +246,10 @@ def open_mirror(location: Any, warn: Callable[[str], None], probe: bool = True) 
         mirror.discard()
 
 
-def download_folder(location: Any, wanted: str) -> Path:
-    """Return a run's or a sweep's folder; for a URL, a copy of the `wanted` files that lasts as long as the process.
+def download_folder(location: Any, pattern: str) -> Path:
+    """Return a run's or a sweep's folder; for a URL, a copy of the files that match `pattern`.
+
+    The copy lasts as long as the process.
 
     Raises:
       InputError: the URL cannot be read, or holds neither a run nor a sweep.
@@ -251,7 +257,7 @@ def download_folder(location: Any, wanted: str) -> Path:
     mirror = Mirror(location)
     if mirror.url:
         atexit.register(mirror.discard)
-    mirror.attach(folder := Path(mirror.local).expanduser(), r"(config|sweep)\.json", wanted)
+    mirror.attach(folder := Path(mirror.local).expanduser(), r"(config|sweep)\.json", pattern)
     if mirror.url and not folder.exists():
         raise InputError(f"there is no run and no sweep at {mirror.url!r}")
     return folder

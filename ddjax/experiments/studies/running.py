@@ -43,6 +43,7 @@ from ddjax.experiments.studies.settings import (
 from ddjax.experiments.studies.wording import QUANTITIES
 from ddjax.experiments.sweeps import course, plan
 from ddjax.experiments.sweeps.cluster import connect_cluster
+from ddjax.experiments.sweeps.context import Context
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import Reporter
 from ddjax.experiments.sweeps.stored_presets import restore_presets
@@ -203,9 +204,7 @@ def prepare_study(request: GivenSettings, folder: Path, reporter: Reporter) -> G
     return request._replace(values=request.values | {"precision": "float32"}, present=request.present | {"precision"})
 
 
-def execute_study(
-    request: GivenSettings, folder: Path, context: course.Context
-) -> tuple[list[Curve], dict[str, Any], int]:
+def execute_study(request: GivenSettings, folder: Path, context: Context) -> tuple[list[Curve], dict[str, Any], int]:
     """Execute the runs that `folder` lacks, and write the tables of all finished runs, even after an interruption.
 
     Returns:

@@ -35,7 +35,7 @@ class BatchCheckpoints:
     @functools.cached_property
     def _mirror(self) -> Mirror:
         mirror = self._mirrors.enter_context(open_mirror(self.location, self._warn, probe=False))
-        mirror.attach(Path(mirror.local), ".*")
+        mirror.track(Path(mirror.local))
         return mirror
 
     @functools.cached_property
@@ -47,6 +47,7 @@ class BatchCheckpoints:
 
     def load(self) -> None:
         """Read the last checkpoint, if there is one; raise `InputError` if it is damaged."""
+        self._mirror.attach(Path(self._mirror.local), ".*")
         if step := self._find_latest():
             try:
                 self._arrays, content = checkpoint.read_checkpoint(self._manager, step)

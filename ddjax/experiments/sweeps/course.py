@@ -1,18 +1,16 @@
 """Driver of a sweep: plans its runs, optionally tunes hyperparameters, and executes the unfinished runs."""
 
 import collections
-import contextlib
 import dataclasses
 import functools
 import hashlib
 import itertools
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import jax
 import pandas as pd
 
 from ddjax.backend.waits import waiting_for
@@ -27,73 +25,22 @@ from ddjax.experiments.options.grids import blaming, describe_grids
 from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.runner import Callback
 from ddjax.experiments.storage import files
-from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.storage.scalars import check_tensorboard
 from ddjax.experiments.sweeps import estimates, legacy, plan
-from ddjax.experiments.sweeps.cells import TrainingJob
 from ddjax.experiments.sweeps.checkpoints import CheckpointFolder
 from ddjax.experiments.sweeps.cluster import connect_cluster
+from ddjax.experiments.sweeps.context import Context
 from ddjax.experiments.sweeps.corrections import describe_corrections
 from ddjax.experiments.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings
 from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
-from ddjax.experiments.sweeps.shards import Shard, find_shard
-from ddjax.experiments.sweeps.store import Store, attach_sweep
+from ddjax.experiments.sweeps.store import Store
 from ddjax.experiments.sweeps.stored_presets import restore_presets
 from ddjax.experiments.sweeps.tables import csv_text, read_configs
+from ddjax.experiments.sweeps.training_job import TrainingJob
 from ddjax.experiments.sweeps.worker import Job
 from ddjax.phrases import format_count
-
-
-class Context(NamedTuple):
-    """What all stages of a sweep share in this process.
-
-    Attributes:
-      reporter: receiver of notes and progress.
-      shard: the share of the runs that this process executes.
-      mirror: mirror of the sweep's folder.
-      is_temporary: whether the folder is deleted after the sweep, so that checkpoints would be useless.
-      make_callbacks: function that returns the user's callbacks for a run.
-    """
-
-    reporter: Reporter = SILENT
-    shard: Shard = Shard()
-    mirror: Mirror = Mirror()
-    is_temporary: bool = False
-    make_callbacks: Callable[[SweepRun], Sequence[Callback]] | None = None
-
-
-@contextlib.contextmanager
-def open_sweep(
-    request: GivenSettings, reporter: Reporter, folder: str = "sweep_dir", **attributes: Any
-) -> Iterator[tuple[GivenSettings, Context]]:
-    """Find this process's shard and, if the setting `folder` is a URL, mirror it while the `with` block runs.
-
-    Yields:
-      The request, in which that setting is a local path, and the context with the further `attributes`.
-    """
-    settings, threads = request.take(SweepSettings), request.values["host_devices"]
-    settings.check()
-    plan.check_scheduler(settings, threads)
-    shard = find_shard(settings.shard, threads, reporter.warn)
-    if shard.total == 1 and jax.distributed.is_initialized() and jax.process_count() > 1:
-        reporter.warn(f"each of the {jax.process_count()} processes executes all runs; --shard=auto divides them")
-    with open_mirror(request.values[folder], reporter.warn) as mirror:
-        if mirror.url:
-            request = _replace_value(request, folder, mirror.local)
-            attach_sweep(mirror, Path(mirror.local))
-            if settings.select:
-                attach_sweep(mirror, Path(f"{mirror.local}-trials"))
-        yield request, Context(reporter, shard, mirror, **attributes)
-
-
-def _replace_value(request: GivenSettings, name: str, value: Any) -> GivenSettings:
-    """Replace a setting, also for the case that the request is read again with other presets."""
-    read: Any = request.reread
-    reread = read and (lambda presets: _replace_value(read(presets), name, value))
-    return request._replace(values=request.values | {name: value}, reread=reread)
 
 
 def resolve_sweep_folder(sweep_dir: str, cells: Sequence[SweepRun], selection: str = "") -> Path:
