@@ -220,6 +220,7 @@ def sweep(
     if len(folders) > 1:
         raise InputError("output_dir and sweep_dir are the same setting; give only one")
     with (
+        _save_on_signals("ddjax.sweep", verbose),
         errors_in_keywords(),
         tempfile.TemporaryDirectory(prefix="ddjax-") as temporary,
         contextlib.closing(SweepCallbacks(callbacks)) as make_callbacks,
@@ -231,8 +232,7 @@ def sweep(
         if callbacks and request.values["scheduler"]:
             raise InputError("workers of a scheduler cannot call callbacks; use shard or tensorboard instead")
         options: Any = {"is_temporary": not folders, "make_callbacks": make_callbacks if callbacks else None}
-        opening = open_sweep(request, _Reporter(verbose), **options)
-        with _save_on_signals("ddjax.sweep", verbose), opening as (request, context):
+        with open_sweep(request, _Reporter(verbose), **options) as (request, context):
             folder = Path(request.values["sweep_dir"]).expanduser()
             try:
                 run_sweep(request, context)

@@ -54,14 +54,14 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     if twice := sorted(implied.keys() & settings.keys()):
         raise InputError(f"loss determines {twice[0]}; leave {twice[0]} out")
     folder = settings.get("output_dir") or settings.pop("sweep_dir", None)
-    with errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
+    saving = _save_on_signals("ddjax.convergence", verbose)
+    with saving, errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
         include_named_files(settings)  # they may add settings
         keywords = _read_rules(settings) | implied | {"output_dir": folder or temporary}
         request = read_with_presets(lambda: read_keywords(keywords, sweeping=True, fields=study_fields), {})
         if not folder:
             _refuse_without_folder(request)
-        opening = open_sweep(request, _Reporter(verbose, "ddjax.convergence"), "output_dir")
-        with _save_on_signals("ddjax.convergence", verbose), opening as (request, context):
+        with open_sweep(request, _Reporter(verbose, "ddjax.convergence"), "output_dir") as (request, context):
             path = Path(request.values["output_dir"]).expanduser()
             request = prepare_study(request, path, context.reporter)
             curves, summary, _ = execute_study(request, path, context)

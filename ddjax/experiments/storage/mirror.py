@@ -21,7 +21,7 @@ from ddjax.errors import InputError
 
 _INCOMPLETE = ".incomplete"
 _LAST = "summary.json"  # says that a run is complete
-_PAUSES = (0, 2, 8)  # seconds before each attempt at the last upload
+_PAUSES = (0, 2, 8)  # seconds before each attempt at the first download, and at the last upload
 
 
 class Mirror:
@@ -84,13 +84,18 @@ class Mirror:
         if not self.url:
             return
         self.track(folder, pattern)
-        try:
-            files = self._remote.list_files(folder.name)
-            if (names := _select_complete(files)) and not any(re.fullmatch(index, name) for name in names):
-                raise InputError(f"{self.locate(folder)!r} holds other files than ddjax expects; name another folder")
-            self._download(folder, files)
-        except RemoteError as error:
-            raise InputError(f"cannot read {self.locate(folder)!r}: {error}") from None
+        for pause in _PAUSES:  # another process may delete a file between the listing and the download
+            time.sleep(pause)
+            try:
+                files = self._remote.list_files(folder.name)
+                if (names := _select_complete(files)) and not any(re.fullmatch(index, name) for name in names):
+                    raise InputError(
+                        f"{self.locate(folder)!r} holds other files than ddjax writes; name another folder"
+                    )
+                return self._download(folder, files)
+            except RemoteError as error:
+                reason = str(error)
+        raise InputError(f"cannot read {self.locate(folder)!r}: {reason}")
 
     def drop_incomplete(self, folder: Path) -> None:
         """Let the next upload delete the units that earlier uploads left incomplete; no other process may write."""

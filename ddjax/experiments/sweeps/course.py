@@ -346,7 +346,7 @@ def execute(
       job: what to do with each run; `None` to train it.
       retries: whether runs that have failed earlier are executed again.
     """
-    reporter, shard, mirror = context[:3]
+    reporter, shard, mirror = context.reporter, context.shard, context.mirror
     precision, began = plan.process_precision(cells), reporter.began or time.monotonic()
     with waiting_for("checking the settings and the stored runs"):
         check_runs(cells)
@@ -368,17 +368,17 @@ def execute(
     else:
         opened = open_local_workers(Settings(host_devices=threads, precision=precision), reporter)
     with opened as pool:
-        folder = CheckpointFolder(
-            mirror.locate(path.absolute()), None if settings.scheduler else store.list_checkpoints()
-        )
-        pool.job = job or TrainingJob(settings, None if context.is_temporary else folder, context.make_callbacks)
+        begun = None if settings.scheduler else store.list_checkpoints()
+        folder = None if context.is_temporary else CheckpointFolder(mirror.locate(path.absolute()), begun)
+        pool.job = job or TrainingJob(settings, folder, context.make_callbacks)
         with waiting_for("loading the data and checking each program"):
             # All shards must count the same batches, whenever they start.
             programs = group_programs(cells if shard.total > 1 and todo else todo, store, pool, reporter)
             environment = next(iter(pool.processes.values())).greeting.environment
         if shard.total > 1 and todo:
-            shard_runs, names = [run for b in shard.select_batches(programs) for run in b.runs], {r.name for r in todo}
-            todo = [run for run in shard_runs if run.name in names]
+            shard_runs = [run for batch in shard.select_batches(programs) for run in batch.runs]
+            names = {run.name for run in shard_runs}
+            todo = [run for run in todo if run.name in names]
             reporter.say(f"{len(shard_runs)} of them in shard {shard}")
         programs = _select_batches(programs, {run.name for run in todo})
         if todo:
@@ -401,8 +401,8 @@ def execute(
         failures = store.collect(lambda: time.monotonic() - began - pool.seconds_busy)
     reporter.began = None
     failed = failures[failures["cell"].isin([run.name for run in shard_runs])]
-    is_over, total = not store.count_waiting(), sum(store.holds(run) for run in cells)
-    if len(failed) and is_over and not total:
+    total = sum(store.holds(run) for run in cells)
+    if len(failed) and not total and not store.count_waiting():
         raise InputError(f"every run failed, the first because {failed['reason'].iloc[0]}")
     reporter.conclude(mirror.locate(store.path), total, len(cells), failed)
     return 3 if len(failed) else 0, store
