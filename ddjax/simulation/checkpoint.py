@@ -5,6 +5,7 @@ A checkpoint holds the whole state, so that a resumed run gives the same numbers
 
 import contextlib
 import functools
+import logging
 import math
 import sys
 import threading
@@ -27,7 +28,7 @@ from ddjax.version import __version__
 
 _FORMAT = 2  # incremented with each change of the saved arrays
 _BLOCK = 2**28  # bytes
-_ORBAX = threading.RLock()  # Orbax numbers its operations for the whole process
+_ORBAX = threading.RLock()
 
 
 class Checkpoints:
@@ -87,7 +88,7 @@ class Checkpoints:
         if step is None:
             raise InputError(f"there is no checkpoint in {str(self.directory)!r}")
         try:
-            with _reading():
+            with _read_quietly():
                 progress = self._progress(step)
                 read = functools.partial(self._read, step)
                 snapshot, evaluation = rebuild_checkpoint(self._name(step), progress, simulation, read)
@@ -182,17 +183,18 @@ def open_manager(directory: Path, alone: bool = False) -> Any:
         max_to_keep=2,
         create=not alone,
         enable_async_checkpointing=False,
-        cleanup_tmp_directories=True,  # a killed process may leave an unfinished checkpoint
+        cleanup_tmp_directories=not alone,  # a killed process may leave an unfinished checkpoint
         multiprocessing_options=ocp.options.MultiprocessingOptions(**processes),
     )
-    return ocp.CheckpointManager(directory.absolute(), options=options)
+    with _use_orbax():
+        return ocp.CheckpointManager(directory.absolute(), options=options)
 
 
 def write_checkpoint(manager: Any, step: int, arrays: dict[str, Any], progress: dict[str, Any]) -> None:
     """Write arrays and JSON metadata; raise `OSError` with the reason if that fails."""
     args = _import_orbax().args
     try:
-        with _ORBAX:
+        with _use_orbax():
             manager.save(step, args=args.Composite(state=args.StandardSave(arrays), progress=args.JsonSave(progress)))
     except Exception as error:  # Orbax and TensorStore raise many kinds of errors
         raise OSError(str(error).partition("\n")[0].rpartition(": ")[2] or type(error).__name__) from None
@@ -201,7 +203,7 @@ def write_checkpoint(manager: Any, step: int, arrays: dict[str, Any], progress: 
 def read_checkpoint(manager: Any, step: int) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
     """Read the NumPy arrays and the metadata that `write_checkpoint` wrote."""
     args = _import_orbax().args
-    with _reading():
+    with _read_quietly():
         content = manager.restore(step, args=args.Composite(state=args.StandardRestore(), progress=args.JsonRestore()))
     return content.state, content.progress
 
@@ -313,7 +315,24 @@ def place_arrays(arrays: Mapping[str, np.ndarray], shapes: Mapping[str, Any]) ->
 
 
 @contextlib.contextmanager
-def _reading() -> Iterator[None]:
+def _use_orbax() -> Iterator[None]:
+    """Let one thread at a time use Orbax, which numbers its operations for the whole process, and keep it quiet.
+
+    In an absl script, Orbax would log about forty lines for each checkpoint.
+    """
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return record.levelno > logging.INFO or "orbax" not in record.pathname
+
+    _import_orbax()  # which creates the logger
+    with _ORBAX, contextlib.ExitStack() as stack:
+        logging.getLogger("absl").addFilter(is_shown)
+        stack.callback(logging.getLogger("absl").removeFilter, is_shown)
+        yield
+
+
+@contextlib.contextmanager
+def _read_quietly() -> Iterator[None]:
     """Use Orbax in this thread, and ignore the errors "Event loop is closed".
 
     When one of several concurrent reads fails, the others raise this error, also later. The filter then stays.
@@ -323,7 +342,7 @@ def _reading() -> Iterator[None]:
         if str(report.exc_value) != "Event loop is closed":
             hook(report)
 
-    with _ORBAX:
+    with _use_orbax():
         hook, sys.unraisablehook = sys.unraisablehook, filtered
         yield
         sys.unraisablehook = hook

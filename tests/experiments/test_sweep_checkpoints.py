@@ -197,10 +197,13 @@ def test_a_run_uses_all_accelerators_if_it_needs_them_or_is_told_to(launch):
     assert json.loads(output.splitlines()[-1]) == {"4": 1, "6": 2, "8": 2}
 
 
-def test_a_checkpoint_on_the_host_keeps_keys_and_narrow_numbers(tmp_path):
+def test_a_checkpoint_on_the_host_keeps_keys_and_narrow_numbers_and_logs_nothing(tmp_path, caplog):
+    caplog.set_level("INFO", "absl")  # as in an absl script
 
     leaves = {"key": jax.random.split(jax.random.key(3)), "half": jax.numpy.arange(3, dtype="bfloat16")}
+    (tmp_path / "1.orbax-checkpoint-tmp/state").mkdir(parents=True)  # from a killed process
     manager = checkpoint.open_manager(tmp_path, alone=True)
     checkpoint.write_checkpoint(manager, 1, jax.tree.map(checkpoint.copy_to_host, leaves), {})
     restored = checkpoint.place_arrays(checkpoint.read_checkpoint(manager, 1)[0], leaves)
     assert all(np.all(restored[name] == leaf) and restored[name].dtype == leaf.dtype for name, leaf in leaves.items())
+    assert not [record for record in caplog.records if record.levelname == "INFO"]
