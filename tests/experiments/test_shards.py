@@ -64,7 +64,7 @@ def test_tuning_needs_a_second_submission_and_then_gives_the_tables_of_one_proce
     whole, divided = tmp_path / "whole", tmp_path / "divided"
     flags = [*TUNED, "--runs_at_once=1"]
     assert call(*flags, f"--sweep_dir={whole}") == 0
-    for shard, message in (("0/2", "submit them again"), ("1/2", "tested.csv waits for 1 run"), ("0/2", "")):
+    for shard, message in (("0/2", "submit them again"), ("1/2", "have 1 test run left"), ("0/2", "")):
         assert not (divided / "tested.csv").exists()
         assert call(*flags, f"--sweep_dir={divided}", f"--shard={shard}") == 0
         assert message in capsys.readouterr().err

@@ -288,8 +288,8 @@ def select(
     code, store = execute(tests, path, command_line, settings, context, " for the test runs")
     if waiting := store.count_waiting():
         reporter.warn(
-            f"tested.csv waits for {format_count(waiting, 'run')} of other shards; submit again any shard that has "
-            "ended before the selection"
+            f"other shards have {format_count(waiting, 'test run')} left, and the last to end writes tested.csv; if "
+            "they have ended already, submit them again"
         )
         return Selected(code, path, choices, pd.DataFrame())
     selected = selection.selection_table(choices)
