@@ -1,0 +1,56 @@
+"""The page "How it works": its program gives the numbers of ddjax, and its table points to existing code."""
+
+import importlib
+import operator
+import re
+
+import jax
+import numpy as np
+import optax
+from loops import Drawn
+from manual import ROOT, blocks
+from small import BATCH, REFERENCE_BATCH, close
+
+import ddjax
+
+PAGE = ROOT / "docs/how_it_works.md"
+(PROGRAM,) = blocks(PAGE, "python")
+
+
+def test_the_program_is_short():
+    assert len(PROGRAM.splitlines()) <= 50
+
+
+def test_the_program_learns_and_gives_the_numbers_of_ddjax():
+    exec(PROGRAM, page := {})
+    assert page["accuracy"].min() > 0.8
+
+    devices, private = page["N"], page["private"]
+    data = {name: page[name] for name in ("x", "y", "reference", "x_test", "y_test")}
+    counts, ring = np.full(devices, private.shape[1], np.int32), ddjax.build_topology("ring", devices).network
+    problem = ddjax.Problem(**data, private_indices=private, private_counts=counts, network=ring)
+    model = ddjax.build_model("linear", (page["D"],), page["K"])
+    learner = ddjax.supervised_learner(model, optax.sgd(page["eta"]), distillation_weight=page["rho"])
+    population = ddjax.Population([ddjax.Group(learner, devices)], BATCH)
+    algorithm = ddjax.distillation(
+        population, ddjax.weighted_average(), reference_batch_size=REFERENCE_BATCH, consensus_step_size=page["zeta"]
+    )
+    simulation, key, rounds = ddjax.Simulation(algorithm, problem), jax.random.key(0), 40
+    state = simulation.init(key)
+    params, estimates = state.devices[0].params["dense"], np.full((devices, page["R"], page["K"]), 1 / page["K"])
+    for round in range(rounds):
+        drawn = Drawn(jax.random.fold_in(jax.random.fold_in(key, 1), round), problem)
+        params, estimates = page["run_round"](params, estimates, np.array(drawn.private)[:, 0], drawn.reference)
+
+    state, _ = simulation.advance(key, state, simulation.begin(state), until=rounds)
+    close((state.devices[0].params["dense"], state.estimate), (params, estimates), 1e-4)
+
+
+def test_the_table_points_from_the_program_to_the_package():
+    rows = [line.split("|")[1:4] for line in PAGE.read_text().splitlines() if line.startswith("|")][2:]
+    assert rows
+    for row in rows:
+        words, (file,), (name,) = (re.findall(r"`(.+?)`", cell) for cell in row)
+        assert all(re.search(rf"\b{word}\b", PROGRAM) for word in words), words
+        module = importlib.import_module("ddjax." + file.removesuffix(".py").replace("/", "."))
+        assert operator.attrgetter(name)(module).__module__ == module.__name__
