@@ -26,8 +26,9 @@ def test_the_program_learns_and_gives_the_numbers_of_ddjax():
     assert page["accuracy"].min() > 0.8
 
     devices, private = page["N"], page["private"]
+    ring = ddjax.networks.as_network(ddjax.build_topology("ring", devices).network)
     data = {name: page[name] for name in ("x", "y", "reference", "x_test", "y_test")}
-    counts, ring = np.full(devices, private.shape[1], np.int32), ddjax.build_topology("ring", devices).network
+    counts = np.full(devices, private.shape[1], np.int32)
     problem = ddjax.Problem(**data, private_indices=private, private_counts=counts, network=ring)
     model = ddjax.build_model("linear", (page["D"],), page["K"])
     learner = ddjax.supervised_learner(model, optax.sgd(page["eta"]), distillation_weight=page["rho"])
