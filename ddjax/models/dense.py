@@ -10,12 +10,33 @@ from flax import nnx
 from jax import lax
 
 from ddjax.backend.derivatives import allow_forward_mode
+from ddjax.backend.sharding import mesh_platform
+from ddjax.backend.strategies import is_tracing_for
+
+
+def _multiply(kernel: jax.Array, x: jax.Array) -> jax.Array:
+    return jnp.einsum("oi,bi->ob", kernel, x)
+
+
+def _multiply_stacked(size: int, batched: list[bool], kernel: jax.Array, x: jax.Array) -> tuple[jax.Array, bool]:
+    """Vectorize `_multiply` over devices; inputs that all of them share are transposed once for all chunks."""
+    if batched[1]:
+        return jax.vmap(_multiply, (0 if batched[0] else None, 0))(kernel, x), True
+    # Without the barriers, XLA transposes `x` within each multiplication, and copies a chunk's kernels twice.
+    columns = lax.optimization_barrier(x.T.ravel()).reshape(x.shape[::-1])
+    return jnp.einsum("noi,ib->nob", lax.optimization_barrier(kernel), columns), True
+
+
+_multiply_on_cpu = jax.custom_batching.custom_vmap(_multiply)
+_multiply_on_cpu.def_vmap(_multiply_stacked)
 
 
 @jax.custom_vjp
 def kernel_matmul(kernel: jax.Array, x: jax.Array) -> jax.Array:
     """Multiply a kernel `[out, in]` by inputs `[B, in]`; return `[out, B]`."""
-    return jnp.einsum("oi,bi->ob", kernel, x)
+    # Evaluations gain nothing from the transposition, and reverse mode cannot differentiate a `custom_vmap`.
+    is_plain = mesh_platform() != "cpu" or is_tracing_for("evaluation") or is_tracing_for("differentiation")
+    return _multiply(kernel, x) if is_plain else _multiply_on_cpu(kernel, x)
 
 
 def _matmul_forward(kernel, x):
