@@ -76,19 +76,22 @@ class Group(NamedTuple):
         # smaller.
         divisors = (size for size in range(max_chunk, max(1, (max_chunk - 1) // 2), -1) if devices % size == 0)
         size = next(divisors, math.ceil(devices / math.ceil(devices / max_chunk)))
+        function = jax.jit(function, inline=True)  # so that the loop reuses the trace that finds the shapes
+
+        def compute(start: Any, size: int, carried: PyTree):
+            return function(
+                *jax.tree.map(lambda leaf: jax.lax.dynamic_slice_in_dim(leaf, start, size), (carried, *arguments))
+            )
 
         def apply(start: Any, size: int, carried: PyTree, outputs: PyTree):
-            def take(leaf):
-                return jax.lax.dynamic_slice_in_dim(leaf, start, size)
-
             def put(leaf, values):
                 return jax.lax.dynamic_update_slice_in_dim(leaf, values, start, 0)
 
-            new_carried, part_outputs = function(*jax.tree.map(take, (carried, *arguments)))
+            new_carried, part_outputs = compute(start, size, carried)
             return jax.tree.map(put, carried, new_carried), jax.tree.map(put, outputs, part_outputs)
 
-        shapes = jax.eval_shape(function, carried, *arguments)[1]
-        outputs = jax.tree.map(lambda shape: jnp.zeros(shape.shape, shape.dtype), shapes)
+        shapes = jax.eval_shape(partial(compute, 0, size), carried)[1]
+        outputs = jax.tree.map(lambda shape: jnp.zeros((devices, *shape.shape[1:]), shape.dtype), shapes)
         full_chunks = devices // size
         count = full_chunks if real_devices is None else real_devices
         state = jax.lax.fori_loop(0, count, lambda i, carry: apply(i * size, size, *carry), (carried, outputs))
