@@ -68,3 +68,12 @@ def test_columns_and_blocks():
     assert sentinel_notes("x", parts, "") == sentinel_notes("x", x, "")
     pictures = x.reshape(60, 2, 2)
     assert "x: -999 is in 21 entries, far" in sentinel_notes("x", pictures, "")[0]
+
+
+@pytest.mark.parametrize("shape", [(600,), (200, 3), (50, 4, 3)])
+@pytest.mark.parametrize(("values", "mark"), [(AGES // 4, 255), (255 - AGES // 4, 0), (0 * AGES, 0), (AGES, 17)])
+def test_unsigned_integers_get_the_notes_of_the_same_floats(values, mark, shape):
+    values = with_mark(values, mark, 7).reshape(shape)
+    notes = sentinel_notes("x", values.astype(np.uint8), "")
+    assert notes == sentinel_notes("x", values.astype(float), "")
+    assert bool(notes) == (np.ptp(values) > 200)

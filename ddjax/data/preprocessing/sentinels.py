@@ -107,9 +107,13 @@ def _column_extremes(values: Any) -> list[tuple[np.ndarray, np.ndarray, np.ndarr
             low, high = part.min(0), part.max(0)
             for ends, sign, extreme, opposite in ((parts[0], 1, low, high), (parts[1], -1, high, low)):
                 at = part == extreme
-                rest = np.where(at, opposite, part)
-                neighbour = rest.min(0) if sign == 1 else rest.max(0)
-                ends.append((sign * extreme.astype(float), at.sum(0), sign * neighbour.astype(float)))
+                if part.dtype.kind == "u":  # faster for pixels: a distance of 0 wraps around to the largest number
+                    gap = ((part - extreme if sign == 1 else extreme - part) - 1).min(0) + 1
+                    neighbour = extreme + gap if sign == 1 else extreme - gap
+                else:
+                    rest = np.where(at, opposite, part)
+                    neighbour = rest.min(0) if sign == 1 else rest.max(0)
+                ends.append((sign * extreme.astype(float), at.sum(0, np.int32), sign * neighbour.astype(float)))
     joined = []
     for ends in parts:
         extremes, counts, neighbours = map(np.stack, zip(*ends, strict=True))
