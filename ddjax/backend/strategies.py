@@ -188,14 +188,14 @@ def loop_compiler_options(platform: str, operations: int, devices: int = 1) -> d
     return drop_unsupported_options({"xla_gpu_enable_command_buffer": _GRAPHED, "xla_gpu_graph_min_graph_size": "1"})
 
 
-def one_shot_compiler_options(platform: str) -> dict[str, str]:
+def one_shot_compiler_options(platform: str, level: int = 1) -> dict[str, str]:
     """Return compiler options for JAX programs that run only once, such as the random initialization.
 
     At LLVM's optimization level 1, such a program compiles on a CPU in a fraction of the time, and the initial state is
-    bitwise identical.
+    bitwise identical. Level 0 saves another third of that time, but suits only programs that compute little.
     """
     is_lower = jax.config.values.get("jax_disable_most_optimizations")  # the user has chosen level 0
-    options = {"xla_backend_optimization_level": "1"} if platform == "cpu" and not is_lower else {}
+    options = {"xla_backend_optimization_level": str(level)} if platform == "cpu" and not is_lower else {}
     return drop_unsupported_options(options)
 
 

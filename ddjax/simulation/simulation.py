@@ -270,9 +270,8 @@ class Simulation:
         self._core = Core(self._source, make, self._compiles_values, step, loop, {})
         compiled = partial(Program, mesh=self.mesh)
         self._init = compiled(init, out_shardings=layout, compiler_options=once)
-        self._watch = compiled(
-            partial(apply, init_divergence_monitor), out_shardings=replicated, compiler_options=once | quick
-        )
+        tiny = quick | strategies.one_shot_compiler_options(platform, level=0)
+        self._watch = compiled(partial(apply, init_divergence_monitor), out_shardings=replicated, compiler_options=tiny)
         self._measure = compiled(measure, out_shardings=replicated, compiler_options=quick)
         self._apply = compiled(apply, static_argnums=(0,), out_shardings=replicated)
         # The number of rounds is an input, so a run of another length needs no new compilation. The state is donated,
