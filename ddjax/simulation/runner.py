@@ -244,7 +244,7 @@ def _synchronize_stop(until: int, ended: bool) -> tuple[int, bool]:
 
 
 def _mean_per_step(steps: int, total: Any) -> float:
-    return float(total.sum()) / steps if steps else float("nan")
+    return float(np.asarray(total).sum()) / steps if steps else float("nan")
 
 
 def _evaluate_state(
