@@ -1,7 +1,6 @@
-"""Time sweeps and studies beside `sweep_by_hand.py` and `study_by_hand.py`, as whole processes that run alternately.
+"""Time sweeps and studies beside the scripts `*_by_hand.py`, as whole processes that run alternately.
 
-    taskset -c 0 python benchmarks/sweeps.py tuning
-    taskset -c 0 python benchmarks/sweeps.py sizes
+    taskset -c 0 python benchmarks/sweeps.py tuning   (or sizes or distillation)
     taskset -c 0 python benchmarks/sweeps.py a9a      (or wide, sixteen or search)
 
 They need `fashion_mnist.npz` and `a9a` in the current folder. The output has CPU seconds, and their medians.
@@ -19,10 +18,29 @@ import numpy as np
 import scipy.sparse
 from sklearn.datasets import dump_svmlight_file
 
-FLAGS = "dataset", "devices", "seeds", "learning_rate", "rounds", "examples_per_device"  # in the order of the script
+_DSGD = "--algorithm=dsgd --eval_every=20"
+_DSGD_ARGUMENTS = "dataset", "devices", "seeds", "learning_rate", "rounds", "examples_per_device"
+# The script, the flags that it takes as arguments, their values, and the flags whose values are fixed in it.
 SWEEPS = {
-    "tuning": ("digits", "16", "8", "0.003,0.01,0.02,0.03,0.05,0.1,0.2,0.3", "200", "60"),
-    "sizes": ("fashion_mnist.npz", "8,16,32,64,128,256,512", "3", "0.03", "200", "100"),
+    "tuning": (
+        "sweep_by_hand.py",
+        _DSGD_ARGUMENTS,
+        ("digits", "16", "8", "0.003,0.01,0.02,0.03,0.05,0.1,0.2,0.3", "200", "60"),
+        _DSGD,
+    ),
+    "sizes": (
+        "sweep_by_hand.py",
+        _DSGD_ARGUMENTS,
+        ("fashion_mnist.npz", "8,16,32,64,128,256,512", "3", "0.03", "200", "100"),
+        f"{_DSGD} --eval_examples=2000",
+    ),
+    "distillation": (
+        "distillation_by_hand.py",
+        ("dataset", "devices", "seeds", "rounds"),
+        ("fashion_mnist.npz", "8,32,128,512", "2", "300"),
+        "--algorithm=distillation --eval_every=60 --examples_per_device=50 --reference_size=256 --eval_examples=2000 "
+        "--learning_rate=0.03 --distillation_weight=3",
+    ),
 }
 # The file, the rounds and the step sizes; for `search`, ddjax gets only their range, and also refines the best one.
 STUDIES = {
@@ -43,9 +61,10 @@ def time_process(arguments: list[str], cache: str) -> float:
 
 def compare_sweep(name: str) -> None:
     """Print the times of the script, and of ddjax with an empty cache and, for `tuning`, with a warm cache."""
-    sweep = ["-m", "ddjax", "sweep", "--algorithm=dsgd", "--models=linear", "--eval_every=20"]
-    sweep += [f"--{flag}={value}" for flag, value in zip(FLAGS, SWEEPS[name], strict=True)]
-    sweep += ["--eval_examples=2000"] * (name == "sizes")
+    file, flags, values, fixed = SWEEPS[name]
+    script = [str(Path(__file__).with_name(file)), *values]
+    sweep = ["-m", "ddjax", "sweep", "--models=linear", *fixed.split()]
+    sweep += [f"--{flag}={value}" for flag, value in zip(flags, values, strict=True)]
     times: dict[str, list[float]] = {
         "script": [],
         "empty cache": [],
@@ -54,7 +73,6 @@ def compare_sweep(name: str) -> None:
     for _ in range(REPEATS):
         with tempfile.TemporaryDirectory() as folder:
             for kind, seconds in times.items():
-                script = [str(Path(__file__).with_name("sweep_by_hand.py")), *SWEEPS[name]]
                 seconds.append(
                     time_process(script if kind == "script" else [*sweep, f"--sweep_dir={folder}/{kind}"], folder)
                 )
