@@ -63,7 +63,7 @@ def _is_correct(s: jax.Array, y: jax.Array) -> jax.Array:
 
 
 def _log_softmax(f: jax.Array, temperature: Any) -> tuple[jax.Array, jax.Array]:
-    log_s = jax.nn.log_softmax(f / temperature)
+    log_s = jax.nn.log_softmax(f.T / temperature, axis=0).T  # as in `_softmax`
     return log_s, jnp.exp(log_s)
 
 

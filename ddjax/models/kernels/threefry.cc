@@ -9,7 +9,7 @@ inline void Mix(uint32_t& x, uint32_t& y) {
   ((x += y, y = (y << Bits | y >> (32 - Bits)) ^ x), ...);
 }
 
-inline void Hash(uint32_t a, uint32_t b, uint32_t counter, uint32_t& x, uint32_t& y) {
+[[gnu::always_inline]] inline void Hash(uint32_t a, uint32_t b, uint32_t counter, uint32_t& x, uint32_t& y) {
   const uint32_t c = a ^ b ^ 0x1BD11BDA;
   x = a, y = counter + b;
   Mix<13, 15, 26, 6>(x, y), x += b, y += c + 1;
