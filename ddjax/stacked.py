@@ -44,6 +44,10 @@ class _StatisticIndex(_StatisticKey, int):
     pass
 
 
+class _StatisticPath(_StatisticKey, tuple):
+    pass
+
+
 def mark_statistics(params: dict, statistics: dict) -> dict:
     """Mark the entries of the nested dictionary `params` that also occur in `statistics` as running statistics.
 
@@ -58,8 +62,21 @@ def mark_statistics(params: dict, statistics: dict) -> dict:
         elif isinstance(value, dict):
             marked[key] = mark_statistics(value, statistics[key])
         else:
-            marked[_StatisticName(key) if isinstance(key, str) else _StatisticIndex(key)] = value
+            kind = (
+                _StatisticName if isinstance(key, str) else _StatisticIndex if isinstance(key, int) else _StatisticPath
+            )
+            marked[kind(key)] = value
     return marked
+
+
+def unmark_statistics(params: PyTree) -> PyTree:
+    """Undo `mark_statistics`, so that other libraries get plain keys."""
+    if not isinstance(params, dict):
+        return params
+    return {
+        type(key).__bases__[-1](key) if isinstance(key, _StatisticKey) else key: unmark_statistics(value)
+        for key, value in params.items()
+    }
 
 
 def without_statistics(x: PyTree) -> PyTree:

@@ -48,7 +48,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     devices: Integers
     models: Any
     feature_views: Integers
-    weights: Texts
+    weights: Any
     adapters: Texts
     activation: Texts
     topology: Any

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from ddjax.learning.freezing import has_frozen_parameters, stop_frozen_gradients
+from ddjax.learning.freezing import has_frozen_parameters
 from ddjax.models import Dense
 from ddjax.stacked import flatten_stacked, weighted_sum
 from ddjax.types import Protection, PyTree
@@ -30,6 +30,18 @@ class Sample(NamedTuple):
     drawn: jax.Array
     size: jax.Array
     protection: Protection
+
+
+class Clipped(NamedTuple):
+    """Model whose per-example gradients are clipped.
+
+    Attributes:
+      outputs: `(params, x [B, …], squares) → [B, K]` in training mode, where `squares` is as in `Dense`, or `None`.
+      module: the abstract module.
+    """
+
+    outputs: Callable[[PyTree, jax.Array, jax.Array | None], jax.Array]
+    module: nnx.Module
 
 
 def make_poisson_sampler(
@@ -95,28 +107,24 @@ def noisy_gradient(
     return loss / sample.size, jax.tree.unflatten(structure, noisy)
 
 
-def make_clipped_gradient_sum(loss: Callable, graphdef: Any, clipping_norm: jax.Array) -> Callable:
+def make_clipped_gradient_sum(loss: Callable, model: Clipped, clipping_norm: jax.Array) -> Callable:
     """Make the function that sums clipped per-example gradients; `noisy_gradient` takes it as `add_up`.
 
     Args:
       loss: `(outputs [B, K], y [B, …]) → [B]`.
-      graphdef: definition of the model.
+      model: the model.
       clipping_norm: `[]` norm to which the gradient of each example is clipped.
     """
 
     def losses(params: PyTree, x: jax.Array, y: jax.Array, squares: jax.Array | None = None) -> jax.Array:
-        model = nnx.merge(graphdef, nnx.State(stop_frozen_gradients(params)))
-        for _, layer in nnx.iter_modules(model):
-            if isinstance(layer, Dense):
-                layer.squares = squares
-        return loss(model(x), y)
+        return loss(model.outputs(params, x, squares), y)
 
     def per_example_norms(params: PyTree, x: jax.Array, y: jax.Array) -> tuple[jax.Array, jax.Array, Callable]:
         """Return each example's loss, the squared norm of each example's gradient, and a function.
 
         The function maps weights `[B]` to the weighted sum of the per-example gradients.
         """
-        if not has_frozen_parameters() and _supports_fast_clipping(nnx.merge(graphdef, nnx.State(params))):
+        if not has_frozen_parameters() and _supports_fast_clipping(model.module):
             values, pullback = jax.vjp(lambda params, squares: losses(params, x, y, squares), params, jnp.zeros(len(x)))
             return values, pullback(jnp.ones_like(values))[1], lambda weight: pullback(weight)[0]
         differentiate = jax.value_and_grad(lambda params, x, y: losses(params, x[None], y[None])[0])

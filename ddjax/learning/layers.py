@@ -10,6 +10,7 @@ from ddjax.errors import unknown_name_error
 from ddjax.learning.dataflow import find_last_layer
 from ddjax.models.parameters import by_name, from_names
 from ddjax.models.pytorch.graph import find_networks
+from ddjax.models.views import OnView
 from ddjax.types import Device, Learner, Problem, PyTree
 
 # Libraries define many classes of their own, such as LlamaRMSNorm or LayerNorm2d, which share no base class.
@@ -17,9 +18,15 @@ _NORMALIZATION = re.compile(r"(?<!weight)(?<!spectral)norm(ali[sz]ation)?(_?\dd)
 _LINEAR = {"Linear", "Conv", "_ConvNd"}  # their subclasses may be named like ConvNorm
 
 
-def find_normalization_layers(module: nnx.Module) -> frozenset[str]:
-    """Return the names of the layers whose class, or a base class, is named like `LayerNorm` or `BatchNorm2d`."""
+def find_normalization_layers(module: nnx.Module) -> frozenset[str] | None:
+    """Return the names of the layers whose class, or a base class, is named like `LayerNorm` or `BatchNorm2d`.
+
+    The result is `None` for a pair of functions `(init, apply)`, which has no layers.
+    """
+    if (linen_layers := getattr(getattr(module, "_ddjax_behavior", None), "layers", ())) is None:
+        return None
     classes = {path: tuple(kind.__name__ for kind in type(layer).__mro__) for path, layer in nnx.iter_modules(module)}
+    classes |= {("model",) * isinstance(module, OnView) + (name,): kinds for name, kinds in linen_layers}
     for path, network in find_networks(module).items():
         classes |= {(*path, name): kinds for name, kinds in network.layers.items()}
     return frozenset(

@@ -14,7 +14,7 @@ from ddjax.backend import sharding, strategies
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models import convolution as products
 from ddjax.models.kernels import operations as kernels
-from ddjax.models.modules import NetworkEntry, module_entry
+from ddjax.models.modules import NetworkEntry, examine_entry, make_module, module_entry
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.registry import ACTIVATIONS, MODELS
 from ddjax.models.views import OnView, view_range, view_shape
@@ -41,9 +41,9 @@ def build_model(
     """Return a function that constructs models with the architecture `name`.
 
     Args:
-      name: name of a model in `MODELS`. Instead of a name, you can pass a PyTorch or Flax NNX class, a function that
-        constructs a module, or an already constructed PyTorch module. In the last case, all devices start from the
-        parameters of that module.
+      name: name of a model in `MODELS`. Instead of a name, you can pass a class or a module of Flax or PyTorch, a
+        function that constructs a module, or a pair of functions `(init, apply)`. If a module has parameters, all
+        devices start from them.
       input_shape: shape of one example, without a batch axis.
       outputs: number `K` of classes, or of numbers to predict.
       activation: name in `ACTIVATIONS`; GELU by default, because the convergence proof needs smooth models.
@@ -92,21 +92,27 @@ def build_model(
             raise InputError(f"adapters are for pretrained PyTorch models, but {name!r} is not one")
         make = partial(make, adapters=adapters)
 
+    behavior = examine_entry(entry, make, input_shape, outputs, activation, tokens, next_token)
+    layout = behavior.layout if behavior else input_shape
+
     def convolve(*arguments: Any, **options: Any) -> jax.Array:
         return CONVOLUTIONS[resolve_convolution(convolution)](*arguments, **options)
 
     def build(rngs: nnx.Rngs) -> nnx.Module:
         def model(rngs: nnx.Rngs) -> nnx.Module:
-            return make(input_shape, outputs, function, rngs)
+            return make_module(make, layout, outputs, function, rngs, tokens)
 
         module = model(rngs) if view == (0, 1) else OnView(model, *view_range(full_shape, *view), rngs)
         for _, layer in nnx.iter_modules(module):
             if isinstance(layer, nnx.Conv | TorchModule):
                 layer.conv_general_dilated = convolve
+        if behavior:
+            module._ddjax_behavior, module._ddjax_convolve = behavior, convolve  # type: ignore[attr-defined]
         if convolution not in ("", "kernels"):
             module.without_kernels = True  # type: ignore[attr-defined]  # also for pooling and normalization
         return module
 
+    build.notes = behavior.notes if behavior else ()  # type: ignore[attr-defined]
     return build
 
 

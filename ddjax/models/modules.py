@@ -1,7 +1,9 @@
-"""User-defined models: a class, a function that constructs a model, or a PyTorch module."""
+"""User-defined models: a class, a module, a function that constructs a model, or a pair of functions."""
 
+import contextlib
 import functools
 import inspect
+import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import ModuleType
@@ -10,15 +12,19 @@ from typing import Any, NamedTuple, cast
 import jax
 import jax.numpy as jnp
 import numpy as np
-from flax import nnx
+from flax import linen, nnx
 
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.models.flax.conventions import FLAGS
+from ddjax.models.flax.examination import Behavior, examine_model
+from ddjax.models.flax.functional import FunctionalModule, Functions, is_pair, wrap_linen, wrap_pair
+from ddjax.models.flax.split import call_module, initialize_bridges
 from ddjax.models.hub import Pretrained, is_pretrained, load_language_model, load_pretrained
 from ddjax.models.mlp import mlp_entry
 from ddjax.models.pytorch import CausalTorchModule, Network, TorchModule
 from ddjax.models.pytorch.state import torch_state
-from ddjax.models.registry import ADAPTERS, MODELS, Activation, ModelEntry
+from ddjax.models.registry import ACTIVATIONS, ADAPTERS, MODELS, Activation, ModelEntry
 from ddjax.phrases import install_hint
 from ddjax.types import working_dtype
 
@@ -27,6 +33,7 @@ _CLASSES = ("num_classes", "n_classes")
 _WIDTHS = ("num_channels", "n_channels")  # the channels of the inputs in some models, and a width in others
 _CHANNELS = ("in_channels", "in_chans", *_WIDTHS)
 _FILLED = (*_CLASSES, *_CHANNELS, "rngs")
+_OTHER_LIBRARIES = "a model of Equinox, Haiku or Keras is passed as a pair (init, apply), as docs/flax.md shows"
 
 
 def is_torch(source: Any) -> bool:
@@ -34,6 +41,35 @@ def is_torch(source: Any) -> bool:
     torch = sys.modules.get("torch")
     kind = source if isinstance(source, type) else type(source)
     return torch is not None and issubclass(kind, torch.nn.Module)
+
+
+def find_library(model: Any) -> str:
+    """Return `torch`, `nnx` or `linen` for a module or its class, `pair` for `(init, apply)`, and else nothing."""
+    kind = model if isinstance(model, type) else type(model)
+    tests = {"torch": is_torch(model), "nnx": issubclass(kind, nnx.Module), "linen": issubclass(kind, linen.Module)}
+    return next(filter(tests.get, tests), "pair" * is_pair(model))
+
+
+def is_model(value: Any) -> bool:
+    """Return whether `value` is a module of Flax or PyTorch, or a pair of functions `(init, apply)`."""
+    return not isinstance(value, type) and bool(find_library(value))
+
+
+def _without_arguments(source: Any) -> Any:
+    return source.func if isinstance(source, functools.partial) else source
+
+
+def _without_methods(model: Any) -> Any:
+    """Return the Linen module for a pair `(module.init, module.apply)`, and any other model as it is."""
+    owner = getattr(model[1], "__self__", None) if is_pair(model) else None
+    return owner if isinstance(owner, linen.Module) else model
+
+
+def name_model(source: Any) -> str:
+    """Return the name of the class or the function that defines a model."""
+    source = _without_methods(source)
+    source = _without_arguments(source[1] if is_pair(source) else source)
+    return type(source).__name__ if is_model(source) else getattr(source, "__name__", type(source).__name__)
 
 
 class NetworkEntry(ModelEntry):
@@ -56,7 +92,7 @@ class NetworkEntry(ModelEntry):
     @property
     def convolutional(self) -> bool:
         """Whether the model has convolutions, determined by constructing an instance."""
-        return _inspect_source(self.source).convolutional
+        return _find_traits(self.source).convolutional
 
     @convolutional.setter
     def convolutional(self, value: bool) -> None:
@@ -91,49 +127,79 @@ def _candidate_layouts(input_shape: tuple[int, ...], tokens: bool = False) -> li
 
 
 class Source:
-    """Source of a user-defined model: either its constructor, or an already constructed PyTorch module.
+    """Source of a user-defined model: either its constructor, or an already constructed model.
 
     Attributes:
       ambiguous: whether several included files define a model with this name.
+      behavior: what a JAX model did with the inputs for which it was last built; `None` before that.
     """
 
     def __init__(self, source: Any, name: str):
+        source = _without_methods(source)
         self.source, self.name, self.ambiguous = source, name, False
-        self.constructs = not is_torch(source) or isinstance(source, type)
+        self.constructs = not is_model(source)
+        self.behavior: Behavior | None = None
         self.parameters = _signature_parameters(source) if self.constructs else {}
         self._layouts: dict[tuple[int, ...], _Layout] = {}  # for each shape of inputs, as its conversion has found
         self._tensor_counts: dict[str, int] = {}  # for the arguments of each construction so far
+        self._library = find_library(_without_arguments(source)) or "nnx" * ("rngs" in self.parameters)
 
-    def construct(self, input_shape: tuple[int, ...], outputs: int, rngs: nnx.Rngs | None = None) -> Any:
-        """Construct the model.
+    @property
+    def library(self) -> str:
+        """The result of `find_library` for the model; a function that takes no `rngs` is called to find it."""
+        if not self._library:
+            with torch_state():
+                self._call(self._guess_channels(), 10)
+        return self._library
+
+    def _guess_channels(self) -> dict[str, int]:
+        defaults = {name: self.parameters[name].default for name in _WIDTHS if name in self.parameters}
+        return {name: 3 for name in _CHANNELS if defaults.get(name) in (None, inspect.Parameter.empty)}
+
+    def construct(
+        self, input_shape: tuple[int, ...], outputs: int, rngs: nnx.Rngs | None = None, training: bool = True
+    ) -> Any:
+        """Construct the model; `training` selects the values of a Flax constructor's flags, such as `train`.
 
         Raises:
           InputError: the name is ambiguous, an argument has no default, or the constructor fails.
         """
         layout = self._layouts.get(input_shape) or _candidate_layouts(input_shape)[0]
-        return self._call(_channel_arguments(self, input_shape, layout, outputs), outputs, rngs)
+        return self._call(_channel_arguments(self, input_shape, layout, outputs), outputs, rngs, training)
 
-    def _call(self, channels: Mapping[str, Any], outputs: int, rngs: nnx.Rngs | None = None) -> Any:
+    def _call(
+        self, channels: Mapping[str, Any], outputs: int, rngs: nnx.Rngs | None = None, training: bool = True
+    ) -> Any:
         if self.ambiguous:
             raise InputError(f"several included files define {self.name!r}; rename it in one of them")
         if not self.constructs:
             return _without_wrappers(self.source)
         unknown = [name for name in _CHANNELS if self._requires(name) and name not in channels]
-        if missing := [*required_arguments(self.parameters), *unknown]:
+        function, flags = _without_arguments(self.source), self._list_flags()
+        hint = "" if find_library(function) else f"; {_OTHER_LIBRARIES}"
+        if missing := [name for name in (*required_arguments(self.parameters), *unknown) if name not in flags]:
             raise InputError(
                 f"model {self.name!r} needs the argument {missing[0]!r}; write a function that gives it, as in "
-                f"def small(): return {self.name}(…), and name the function instead"
+                f"def small(): return {self.name}(…), and name the function instead{hint}"
             )
         values = {"rngs": rngs, **dict.fromkeys(_CLASSES, outputs), **channels}
+        values |= {name: FLAGS[name] == training for name in flags}
         arguments = {name: value for name, value in values.items() if name in self.parameters}
         call = ", ".join(f"{name}={value}" for name, value in arguments.items() if name != "rngs")
         try:
-            model = self.source(**arguments)
+            model = _without_methods(self.source(**arguments))
         except InputError:
             raise
         except Exception as error:  # of any type, from the user's code
             text = " ".join(str(error).split())
-            raise InputError(f"{self.name}({call}) fails: {type(error).__name__}: {text}") from error
+            hint *= not inspect.isroutine(function)
+            raise InputError(f"{self.name}({call}) fails: {type(error).__name__}: {text}{hint}") from error
+        if not is_model(model):
+            raise InputError(
+                f"{self.name}({call}) gives a {type(model).__name__}, which is no module of Flax or PyTorch; "
+                f"{_OTHER_LIBRARIES}"
+            )
+        self._library = self._library or find_library(model)
         if is_torch(model):
             count = len([*model.parameters()])
             if count != self._tensor_counts.setdefault(call, count):
@@ -143,6 +209,12 @@ class Source:
                     "and pass a new list"
                 )
         return _without_wrappers(model)
+
+    def _list_flags(self) -> list[str]:
+        """List the flags that the constructor gets: those without defaults, and all of a function for Linen."""
+        is_function = self._library == "linen" and not find_library(_without_arguments(self.source))
+        names = [name for name in self.parameters if name in FLAGS and (is_function or self._requires(name))]
+        return [] if self._library == "torch" else names
 
     def _requires(self, name: str) -> bool:
         return name in self.parameters and self.parameters[name].default is inspect.Parameter.empty
@@ -177,14 +249,20 @@ def _takes_inputs(
     source: Source, channels: Mapping[str, Any], input_shape: tuple[int, ...], layout: _Layout, outputs: int
 ) -> bool:
     try:
-        if "rngs" in source.parameters:
-            jax.eval_shape(lambda: source._call(channels, outputs, nnx.Rngs(0))(jnp.ones((2, *input_shape))))
+        if source.library != "torch":
+            x = jax.ShapeDtypeStruct((2, *input_shape), working_dtype())
+
+            def call(x: jax.Array) -> Any:
+                rngs = nnx.Rngs(0)
+                return call_module(_as_nnx(source._call(channels, outputs, rngs), x, rngs), x, False, None)
+
+            jax.eval_shape(call, x)
         else:
             import torch
 
-            from ddjax.models.pytorch.export import call_module
+            from ddjax.models.pytorch import export
 
-            call_module(source._call(channels, outputs), torch.ones(2, *layout.shape), source.name)
+            export.call_module(source._call(channels, outputs), torch.ones(2, *layout.shape), source.name)
     except Exception:  # of any type, from the user's code
         return False
     return True
@@ -195,8 +273,9 @@ def _signature_parameters(source: Any) -> dict[str, inspect.Parameter]:
 
     `__init__` is inspected directly, because the signature of a Flax class does not show its parameters.
     """
-    if isinstance(source, type):
-        return dict([*inspect.signature(source.__init__).parameters.items()][1:])  # type: ignore[misc]
+    if isinstance(kind := _without_arguments(source), type):
+        bound = functools.partial(source)
+        source = functools.partial(kind.__init__, None, *bound.args, **bound.keywords)  # type: ignore[misc]
     return dict(inspect.signature(source).parameters)
 
 
@@ -212,8 +291,8 @@ def module_entry(source: Any, name: str = "", causal: Callable | None = None) ->
     """Make the model registry entry for a model that a user wrote.
 
     Args:
-      source: a PyTorch or Flax NNX module class, a function that returns such a module, or an already constructed
-        PyTorch module. In the last case, all devices start from the parameters of that module. ddjax fills in these
+      source: a class or a module of Flax or PyTorch, a pair of functions `(init, apply)`, or a function that returns
+        a module or a pair. If a module already has parameters, all devices start from them. ddjax fills in these
         constructor arguments if they exist: the number of classes (`num_classes`, `n_classes`), the number of input
         channels (`in_channels`, `in_chans`, `num_channels`, `n_channels`) and random keys (`rngs`). All other arguments
         need defaults. If `num_channels` or `n_channels` turns out to set the width of a hidden layer and not the number
@@ -222,7 +301,7 @@ def module_entry(source: Any, name: str = "", causal: Callable | None = None) ->
       causal: constructor for next-token prediction (see `ModelEntry.causal`). By default, `source` is used, and its
         module must map token ids `[B, L]` to logits `[B, L, K]`.
     """
-    name = name or getattr(source, "__name__", type(source).__name__)
+    name = name or name_model(source)
     build = functools.partial(_build_module, Source(source, name))
     causal = causal or functools.partial(build, tokens=True, causal=True)
     return NetworkEntry(name, build, on_tokens=functools.partial(build, tokens=True), causal=causal, activates=False)
@@ -254,7 +333,9 @@ def _pretrained_entry(name: str, pretrained: Pretrained) -> ModelEntry:
         source = _language_model(name, pretrained)
         return _build_module(source, input_shape, outputs, activation, rngs, True, adapters, causal=True)
 
-    return module_entry(build, name, causal)
+    entry = cast(NetworkEntry, module_entry(build, name, causal))
+    entry.source._library = "torch"
+    return entry
 
 
 def _find_unregistered_entry(name: str) -> ModelEntry:
@@ -276,15 +357,22 @@ MODELS.find = _find_unregistered_entry
 def add_networks(module: ModuleType) -> None:
     """Register the models that the Python module `module` defines.
 
-    Every public PyTorch or Flax NNX module class counts as a model. So does every public function whose arguments all
-    have defaults or can be filled in by ddjax (see `required_arguments`).
+    Every public class of Flax or PyTorch counts as a model, and so does every Linen module and every pair
+    `(init, apply)`. So does every public function whose arguments all have defaults or can be filled in by ddjax (see
+    `required_arguments`). A class or a function may be wrapped in `functools.partial`.
     """
     for name, value in [*vars(module).items()]:
-        if getattr(value, "__module__", None) != module.__name__ or name.startswith("_"):
+        function = _without_arguments(value)
+        is_local = getattr(function, "__module__", None) == module.__name__
+        if name.startswith("_") or MODELS.is_taken(name):
             continue
-        is_module_class = isinstance(value, type) and (issubclass(value, nnx.Module) or is_torch(value))
-        is_factory = inspect.isfunction(value) and not [*required_arguments(_signature_parameters(value))]
-        if (is_module_class or is_factory) and not MODELS.is_taken(name):
+        if inspect.isfunction(function) and is_local:
+            counts = {*required_arguments(_signature_parameters(value))} <= FLAGS.keys()
+        elif isinstance(function, type):
+            counts = is_local and bool(find_library(function))
+        else:
+            counts = find_library(value) in ("linen", "pair")
+        if counts:
             MODELS.add(module_entry(value, name))
 
 
@@ -307,7 +395,7 @@ def module_features(
       InputError: the name is unknown or does not denote a user's PyTorch model, or the model fails.
     """
     entry = MODELS[name]
-    model: Any = entry.source.construct(input_shape, outputs) if isinstance(entry, NetworkEntry) else None
+    model: Any = entry.source.construct(input_shape, outputs) if is_converted(entry) else None  # type: ignore[attr-defined]
     if not is_torch(model):
         raise InputError(
             f"model {name!r} is not pretrained; name a PyTorch model from a file of --include, or a model from the "
@@ -340,15 +428,96 @@ def _build_module(
     adapters: str = "",
     causal: bool = False,
 ) -> nnx.Module:
-    if "rngs" not in source.parameters:
+    if source.library == "torch":
         kind = CausalTorchModule if causal else TorchModule
         return kind(_convert_torch_module(source, input_shape, outputs, tokens, adapters, causal), rngs)
     if adapters:
         raise InputError(f"adapters are for PyTorch models, but {source.name!r} is a Flax model")
+    if source.library != "nnx":
+        return _wrap_source(source, input_shape, outputs)
     module = source.construct(input_shape, outputs, rngs)
-    if causal and not hasattr(module, "at_each_token"):
-        raise InputError(f"model {source.name!r} predicts next tokens only if it has the method at_each_token")
-    return module
+    if "rngs" in source.parameters:
+        return module
+    return nnx.merge(nnx.graphdef(module), jax.tree.map(jnp.asarray, nnx.state(module)))  # the user's stays untouched
+
+
+@functools.lru_cache(maxsize=64)
+def _wrap_source(source: Source, input_shape: tuple[int, ...], outputs: int) -> Functions:
+    if source.library == "pair":
+        return wrap_pair(*source.construct(input_shape, outputs))
+    functions = wrap_linen(*(source.construct(input_shape, outputs, training=mode) for mode in (False, True)))
+    return functions._replace(fields=(*functions.fields, *source._list_flags()))
+
+
+def make_module(
+    make: Callable, input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs, tokens: bool
+) -> nnx.Module:
+    """Call a constructor of a `ModelEntry`, and return its model as an NNX module that has all its variables."""
+    example = jax.ShapeDtypeStruct((1, *input_shape), int if tokens else working_dtype())
+    return _as_nnx(make(input_shape, outputs, activation, rngs), example, rngs)
+
+
+def _as_nnx(model: Any, example: Any, rngs: nnx.Rngs) -> nnx.Module:
+    if isinstance(model, nnx.Module):
+        initialize_bridges(model, example)
+        return model
+    if not isinstance(model, Functions):
+        model = wrap_pair(*model) if is_pair(model) else wrap_linen(model, model)
+    return FunctionalModule(model, example, rngs)
+
+
+def is_converted(entry: ModelEntry) -> bool:
+    """Return whether an entry stands for a PyTorch model."""
+    return isinstance(entry, NetworkEntry) and entry.source.library == "torch"
+
+
+def examine_entry(
+    entry: ModelEntry,
+    make: Callable,
+    input_shape: tuple[int, ...],
+    outputs: int,
+    activation: str,
+    tokens: bool,
+    causal: bool,
+) -> Behavior | None:
+    """Trace a user's JAX model, which `make` constructs; return `None` for a built-in model or one of PyTorch.
+
+    An unregistered model gets images without channels as `[H, W, 1]`, and any inputs as vectors, if it needs them so.
+
+    Raises:
+      InputError: the model fails for these inputs.
+    """
+    source = entry.source if isinstance(entry, NetworkEntry) else None
+    origin = getattr(_without_arguments(source.source if source else entry.build), "__module__", "")
+    if origin.startswith("ddjax.") or is_converted(entry):
+        return None
+    layouts = [input_shape]
+    if source and not tokens:
+        layouts += [(*input_shape, 1)] * (len(input_shape) < 3) + [(math.prod(input_shape),)]
+    arguments = entry.name, make, tuple(layouts), outputs, ACTIVATIONS.parse(activation), tokens, causal
+    behavior = _examine_once(*arguments, working_dtype())
+    if source:
+        source.behavior = behavior
+    return behavior
+
+
+@functools.lru_cache(maxsize=64)
+def _examine_once(
+    name: str, make: Callable, layouts: tuple, outputs: int, activation: Any, tokens: bool, causal: bool, dtype: Any
+) -> Behavior:
+    def construct(layout: tuple[int, ...], rngs: nnx.Rngs) -> nnx.Module:
+        return make_module(make, layout, outputs, activation.build(), rngs, tokens)
+
+    return examine_model(name, construct, layouts, outputs, tokens, causal)
+
+
+def rename_weights(model: str, weights: dict[str, Any]) -> dict[str, Any]:
+    """Give the variables of a Linen module ddjax's names, which leave out the collection; keep any other names."""
+    entry = MODELS[model]
+    has_collections = any(name.startswith("params.") for name in weights)
+    if not (has_collections and isinstance(entry, NetworkEntry) and entry.source.library == "linen"):
+        return weights
+    return {name.partition(".")[2]: array for name, array in weights.items()}
 
 
 def check_embeddings(name: str, largest: int, length: int, outputs: int, adapters: str, causal: bool) -> None:
@@ -363,7 +532,7 @@ def check_embeddings(name: str, largest: int, length: int, outputs: int, adapter
       causal: whether the model predicts next tokens.
     """
     entry = MODELS[name]
-    if isinstance(entry, NetworkEntry) and "rngs" not in entry.source.parameters and not is_pretrained(name):
+    if isinstance(entry, NetworkEntry) and not is_pretrained(name) and is_converted(entry):
         network = _convert_torch_module(entry.source, (length,), outputs, True, adapters, causal)
         with torch_state():
             network.check_token_ids(np.full((2, length), largest, np.int64))
@@ -385,19 +554,35 @@ class ModelTraits(NamedTuple):
     reads_signals: bool = False
 
 
-def inspect_model(name: str) -> ModelTraits:
-    """Return the traits of a user's model; a built-in model, or one from the Hub, gets the default traits."""
+def inspect_model(
+    name: str, input_shape: tuple[int, ...] = (), outputs: int = 0, tokens: bool = False, causal: bool = False
+) -> ModelTraits:
+    """Return the traits of a user's model; a built-in model, or one from the Hub, gets the default traits.
+
+    If `input_shape` is given, a JAX model is first traced with such inputs, provided that it takes them.
+    """
     entry = MODELS[name]
-    return (
-        _inspect_source(entry.source) if isinstance(entry, NetworkEntry) and not is_pretrained(name) else ModelTraits()
-    )
+    if not isinstance(entry, NetworkEntry) or is_pretrained(name):
+        return ModelTraits()
+    if input_shape:
+        make: Any = entry.causal if causal else entry.on_tokens if tokens else entry.build
+        with contextlib.suppress(InputError):  # `build_model` raises it again if the model gets such inputs
+            examine_entry(entry, make, input_shape, outputs, "gelu", tokens, causal)
+    return _find_traits(entry.source)
+
+
+def _find_traits(source: Source) -> ModelTraits:
+    """Read the traits from the model's layers; Linen has layers only for inputs, and a pair of functions has none."""
+    traits = _inspect_source(source) if source.library in ("torch", "nnx") else ModelTraits()
+    if not (behavior := source.behavior) or traits != ModelTraits():
+        return traits
+    return ModelTraits(bool(behavior.kernels), behavior.embedding_rows, False, _slide_along_one_axis(behavior.kernels))
 
 
 @functools.lru_cache(maxsize=64)
 def _inspect_source(source: Source) -> ModelTraits:
-    defaults = {name: source.parameters[name].default for name in _WIDTHS if name in source.parameters}
-    channels = {name: 3 for name in _CHANNELS if defaults.get(name) in (None, inspect.Parameter.empty)}
-    if "rngs" in source.parameters:
+    channels = source._guess_channels()
+    if source.library == "nnx":
         model = nnx.eval_shape(lambda: source._call(channels, 10, nnx.Rngs(0)))
         layers = [layer for _, layer in nnx.iter_modules(model)]
         rows = max((layer.num_embeddings for layer in layers if isinstance(layer, nnx.Embed)), default=0)
@@ -406,8 +591,6 @@ def _inspect_source(source: Source) -> ModelTraits:
     with torch_state():
         # A second call reveals a constructor whose later models differ from its first.
         first, model = (source._call(channels, 10) for _ in range(2))
-        if not is_torch(model):
-            return ModelTraits()
         from ddjax.models.pytorch.wrappers import has_trained_weights
 
         rows = max(getattr(layer, "num_embeddings", 0) for layer in model.modules())

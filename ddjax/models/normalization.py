@@ -1,14 +1,14 @@
 """Batch normalization that gives the examples of a minibatch the same weights as they have in the loss."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-from flax import nnx
+from flax import linen, nnx
 from jax import lax
 
 from ddjax.errors import InputError
@@ -162,13 +162,51 @@ class BatchNorm(nnx.BatchNorm):
         self, x: jax.Array, use_running_average: bool | None = None, *, mask: jax.Array | None = None
     ) -> jax.Array:
         """Normalize `x` `[B, …]` per channel; if batch statistics are used, also update the running statistics."""
+        if _spans_mapped_axis(self):
+            return super().__call__(x, use_running_average, mask=mask)
         scale, bias = (None if part is None else part[...] for part in (self.scale, self.bias))
-        options: dict[str, Any] = {"axis": self.axis, "epsilon": self.epsilon}
-        if self.use_running_average if use_running_average is None else use_running_average:
-            y = normalize_channels(x, scale, bias, self.mean[...], self.var[...], **options)
-        else:
-            statistics = self.mean[...], self.var[...]
-            y, self.mean[...], self.var[...] = batch_norm(
-                x, scale, bias, *statistics, momentum=1 - self.momentum, correction=0, where=mask, **options
-            )
-        return y if self.dtype is None else y.astype(self.dtype)
+        frozen = self.use_running_average if use_running_average is None else use_running_average
+        y, statistics = _normalize_as_flax(self, x, (scale, bias, self.mean[...], self.var[...]), frozen, mask)
+        if statistics:
+            self.mean[...], self.var[...] = statistics
+        return y
+
+
+def intercept_batch_norm(call: Callable, arguments: Any, keywords: Any, context: Any) -> Any:
+    """Make Linen's BatchNorm weight the examples as `BatchNorm` does; pass this to `linen.intercept_methods`."""
+    layer = context.module
+    is_plain = context.method_name == "__call__" and type(layer).__call__ is linen.BatchNorm.__call__
+    if not is_plain or layer.is_initializing() or not isinstance(layer.axis, int) or _spans_mapped_axis(layer):
+        return call(*arguments, **keywords)
+
+    def normalize(x: jax.Array, use_running_average: bool | None = None, *, mask: jax.Array | None = None) -> jax.Array:
+        frozen = linen.merge_param("use_running_average", layer.use_running_average, use_running_average)
+        variables = [layer.get_variable("params", name) for name in ("scale", "bias")]
+        variables += [layer.get_variable("batch_stats", name) for name in ("mean", "var")]
+        y, statistics = _normalize_as_flax(layer, x, linen.meta.unbox(variables), frozen, mask)
+        for name, value in zip(("mean", "var"), statistics, strict=False):
+            layer.put_variable("batch_stats", name, value)
+        return y
+
+    return normalize(*arguments, **keywords)
+
+
+def _normalize_as_flax(
+    layer: Any, x: jax.Array, variables: Any, frozen: bool | None, mask: jax.Array | None
+) -> tuple[jax.Array, list[jax.Array]]:
+    """Return the outputs of a BatchNorm layer of NNX or Linen, and its new mean and variance unless they are frozen."""
+    x, statistics = x.astype(jnp.promote_types(x.dtype, variables[-1].dtype)), list[jax.Array]()
+    options: dict[str, Any] = {"axis": layer.axis, "epsilon": layer.epsilon}
+    if frozen:
+        y = normalize_channels(x, *variables, **options)
+    else:
+        y, *statistics = batch_norm(x, *variables, momentum=1 - layer.momentum, correction=0, where=mask, **options)
+    return y if layer.dtype is None else y.astype(layer.dtype), statistics
+
+
+def _spans_mapped_axis(layer: Any) -> bool:
+    """Return whether a layer's `axis_name` is that of a `vmap` in the model, not that of its author's `pmap`."""
+    try:
+        return layer.axis_name is not None and bool(lax.axis_size(layer.axis_name))
+    except NameError:
+        return False

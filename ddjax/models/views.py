@@ -19,8 +19,11 @@ class OnView(nnx.Module):
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Map inputs `[B, …]` with all columns to outputs `[B, K]`."""
-        axis = _view_axis(x.shape[1:]) + 1
-        return self.model(jax.lax.slice_in_dim(x, self.begin, self.end, axis=axis))
+        return self.model(self.select(x))
+
+    def select(self, x: jax.Array) -> jax.Array:
+        """Return the columns of the inputs `[B, …]` that the model sees."""
+        return jax.lax.slice_in_dim(x, self.begin, self.end, axis=_view_axis(x.shape[1:]) + 1)
 
 
 def view_range(input_shape: tuple[int, ...], number: int, views: int) -> tuple[int, int]:

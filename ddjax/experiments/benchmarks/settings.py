@@ -14,7 +14,7 @@ from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.fields import Field, setting, setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.models import MODELS, parse_models
-from ddjax.models.modules import NetworkEntry
+from ddjax.models.modules import is_converted
 from ddjax.networks import TOPOLOGIES
 from ddjax.phrases import install_hint
 
@@ -169,7 +169,7 @@ def _has_torch_form(name: str) -> bool:
     if not is_included(name):
         return name in _REWRITTEN
     entry = MODELS[name]
-    return isinstance(entry, NetworkEntry) and "rngs" not in entry.source.parameters
+    return is_converted(entry)
 
 
 def parse_targets(settings: BenchmarkSettings, flag_names: Collection[str]) -> list[Target]:

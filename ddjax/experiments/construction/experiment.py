@@ -223,7 +223,8 @@ def _build_experiment(
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)
     if settings.weights and not pretrained.is_legacy():
         for name, path in inputs.weight_files(settings.values()).items():
-            stored, schema = weights.read_schema(path), weights.describe_schema(facts)
+            is_array = any(named.entry.name == path for named in bound_objects(settings.weights))
+            stored, schema = None if is_array else weights.read_schema(path), weights.describe_schema(facts)
             facts["notes"] = [*facts["notes"], *(weights.compare_inputs(path, stored, schema) if stored else ())]
             if stored and stored["classes"] != schema["classes"]:
                 hyperparameters["weights"][name] = factory.drop_last_layer(
@@ -242,6 +243,7 @@ def _build_experiment(
     rate = settings.learning_rate or factory.learning_rate(resolved, problem, outputs, groups, hyperparameters)
     hyperparameters |= {"consensus_step_size": step_size or 0.0, "learning_rate": rate}
 
+    facts["notes"] = [*facts["notes"], *factory.describe_models(effective, data_shapes, outputs, groups)]
     if settings.weights:
         facts["weights"] = factory.weight_metadata(resolved, data_shapes, outputs, hyperparameters)
 

@@ -245,6 +245,22 @@ def black_pixel(facts: Mapping[str, Any]) -> float:
     return -scaling["offset"] / scaling["scale"] if scaling["how"] == "whole" else 0.0
 
 
+def _build_model(settings: Settings, problem: Problem, outputs: int, name: str, view: tuple[int, int]) -> Any:
+    tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
+    arguments = name, problem.x.shape[1:], outputs, settings.activation, settings.convolution, tokens, view
+    options = adapter_spec(settings.adapters), settings.task == NEXT_TOKEN
+    return compute_once((build_model, arguments, options), lambda: build_model(*arguments, *options))
+
+
+def describe_models(settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup]) -> list[str]:
+    """Return notes on how the user's JAX models are called, such as which flag selects their mode."""
+    models = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
+    notes = (
+        f"{name} {note}" for name, view in models for note in _build_model(settings, problem, outputs, name, view).notes
+    )
+    return [*dict.fromkeys(notes)]
+
+
 def build_population(
     resolved: ResolvedSettings,
     problem: Problem,
@@ -274,7 +290,6 @@ def build_population(
         _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps),
         values.get("weight_decay"),
     )
-    tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
     distills = "reference_batch_size" in resolved.used
     # All runs that share a program build with the same object as their settings (see `Blueprint`).
     architectures = Identity(settings), tuple(groups)
@@ -285,10 +300,8 @@ def build_population(
 
         The result is cached, because algorithms detect equal architectures by checking for the same learner object.
         """
-        arguments = name, problem.x.shape[1:], outputs, settings.activation, settings.convolution, tokens, view
-        options = adapter_spec(settings.adapters), settings.task == NEXT_TOKEN
         built = supervised_learner(
-            compute_once((build_model, arguments, options), lambda: build_model(*arguments, *options)),
+            _build_model(settings, problem, outputs, name, view),
             optimizer,
             task=task,
             distillation_weight=values["distillation_weight"],

@@ -33,7 +33,7 @@ from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import MODELS, parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.linear import LINEAR_MODELS
-from ddjax.models.modules import check_embeddings, inspect_model
+from ddjax.models.modules import check_embeddings, inspect_model, rename_weights
 from ddjax.models.parameters import load_weights
 from ddjax.networks import TOPOLOGIES, Topology, as_network
 from ddjax.registry import bound_objects
@@ -143,17 +143,19 @@ def _adapt_to_embeddings(settings: Settings, dataset: data.Dataset) -> data.Data
     x = dataset.x_train
     if dataset.tokens or x.ndim != 2 or x.dtype.kind not in "iu" or settings.standardize or has_legacy_inputs(settings):
         return dataset
-    if not (rows := min(map(_count_token_ids, _model_names(settings)))):
+    if not (rows := min(_count_token_ids(name, dataset) for name in _model_names(settings))):
         return dataset
     place = f"for an embedding of {rows} rows, {settings.dataset}"
     x, x_test = (as_token_ids(np.asarray(x), rows, place) for x in (x, dataset.x_test))
     return dataset._replace(x_train=x, x_test=x_test, tokens=True, source={"vocabulary_size": rows})
 
 
-def _count_token_ids(model: str) -> int:
+def _count_token_ids(model: str, dataset: data.Dataset) -> int:
     """Return how many token ids a model can embed; the built-in models of texts hash any id."""
     hashes = not is_pretrained(model) and MODELS[model].tokens and MODELS.is_builtin(model)
-    return 2**31 - 1 if hashes else inspect_model(model).embedding_rows
+    return (
+        2**31 - 1 if hashes else inspect_model(model, dataset.x_train.shape[1:], dataset.outputs, True).embedding_rows
+    )
 
 
 def _scale_for_trained_weights(settings: Settings, dataset: data.Dataset) -> tuple[str, list[str]]:
@@ -287,6 +289,8 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
     """
     dataset = load_device_dataset(settings)
     reference = load_reference(settings, dataset)
+    for name in _model_names(settings):  # Linen has layers only for given inputs
+        inspect_model(name, dataset.x_train.shape[1:], dataset.outputs, dataset.tokens, dataset.next_token)
     _check_image_settings(settings, dataset)
     names = setting_fields(Settings)
     choices = {name: getattr(settings, name) for name in data.SplitOptions._fields if name in names}
@@ -364,7 +368,8 @@ def file_digests(settings: Settings) -> dict[str, str]:
     for spec in required_datasets(settings):
         if (entry := data.find_dataset(spec)).form:
             paths += [spec, *filter(None, [entry.beside(Path(spec).expanduser())])]
-    return {str(path): digest_shared_path(path) for path in paths}
+    arrays = {named.entry.name: named.digest for named in bound_objects(settings.weights)}
+    return {str(path): arrays.get(str(path)) or digest_shared_path(path) for path in paths}
 
 
 def auxiliary_files(flags: Mapping[str, Any]) -> list[str]:
@@ -415,10 +420,15 @@ def weight_files(flags: Mapping[str, Any]) -> dict[str, str]:
 
 
 def read_weights(settings: Settings) -> dict[str, dict[str, Any]]:
-    """Read the weights of each model for which `--weights` names a file; see `load_weights`."""
+    """Read the weights of each model for which `--weights` names a file (see `load_weights`) or arrays."""
     if settings.feature_views > 1:
         raise InputError("--weights are for models that see all features, but --feature_views gives each a part")
-    return {model: load_weights(path) for model, path in weight_files(settings.values()).items()}
+    arrays = {named.entry.name: named.entry.build for named in bound_objects(settings.weights)}
+    models = {str(name): name for name in _model_names(settings)}  # which carry their classes
+    return {
+        model: rename_weights(models[model], arrays[path]() if path in arrays else load_weights(path))
+        for model, path in weight_files(settings.values()).items()
+    }
 
 
 def check_task(settings: Settings, problem: Problem) -> None:

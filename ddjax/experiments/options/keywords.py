@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+import jax
 import numpy as np
 
 from ddjax.data.readers.containers import is_per_device
@@ -16,6 +17,7 @@ from ddjax.experiments.options.flag_files import expand_flag_files, included_fil
 from ddjax.experiments.options.grids import Grid, blaming, collect_grids, list_assignments, name_grid, take_label
 from ddjax.experiments.options.objects import ObjectNames
 from ddjax.learning.optimizers import has_own_learning_rate
+from ddjax.models.flax.functional import is_pair
 from ddjax.schedules import is_complete_schedule
 
 # Setting → the character that joins its parts, for settings that a list may give.
@@ -64,7 +66,7 @@ def convert_keywords(
         return _convert_axes(keywords, from_file, fields, listed, names)
 
     def convert_grid(number: int, item: Any) -> Grid:
-        if not isinstance(item, Mapping):
+        if not hasattr(item, "items"):  # a ConfigDict is no Mapping
             raise InputError(f"grid {number} must be a dictionary of settings, got a {type(item).__name__}")
         settings = {stored_name(name): value for name, value in item.items()}
         with blaming(title := name_grid(number, settings)):
@@ -107,18 +109,23 @@ def _convert_axes(
                 raise InputError(f"a schedule as {name} cannot be combined with numbers, or with {name}_schedule")
             axes[f"{name}_schedule"] = axes.pop(name)
     names.implied, models = {}, axes.pop("models", None)
+    weights = None if "weights" in ADDED_SETTINGS else axes.pop("weights", None)
     axes = {name: [_convert(fields[name], item, names) for item in axis] for name, axis in axes.items()}
     if names.unclear_batch_size and "batch_size" not in {*axes, *from_file}:
         raise InputError(f"{names.unclear_batch_size}, but all devices use one batch size; set batch_size")
     axes |= {name: [value] for name, value in names.implied.items() if axes.get(name, [""]) == [""]}
     if models is not None:
         counts = axes.get("devices") or np.ravel(from_file.get("devices", fields["devices"].default)).tolist()
-        if len(counts) > 1 and any(isinstance(item, list | tuple) for item in models):
+        if len(counts) > 1 and any(isinstance(item, list | tuple) and not is_pair(item) for item in models):
             raise InputError(
                 "a list of models divides one number of devices; give shares instead, as in {A: 0.5, B: 0.5}"
             )
         fields["devices"].check(counts[0])
         axes["models"] = [names.name_models(item, counts[0]) for item in models]
+    if weights is not None:
+        specs = "+".join([*axes.get("models", ()), *axes.get("proxy", ())]).split("+")
+        models = {spec.partition(":")[0] for spec in specs}
+        axes["weights"] = ["" if item is None else names.name_weights(item, models) for item in weights]
     _check_complete_objects(axes, fields)
     return axes
 
@@ -174,8 +181,14 @@ def _axis(name: str, value: Any, listed: Collection[str]) -> list[Any]:
                 f"in a sweep, a list of datasets is ambiguous; write {name}=[[first, second]] for one dataset per "
                 "device, or run one sweep for each dataset"
             )
+    elif isinstance(value, np.ndarray | jax.Array):
+        several = value.ndim > 0 and name != "weights"
+    elif type(value) is tuple:  # but not `(init, apply)` or `(params, state)`
+        several = (
+            all(isinstance(item, str | os.PathLike) for item in value) if name == "weights" else not is_pair(value)
+        )
     else:
-        several = isinstance(value, list | range | np.ndarray) or type(value) is tuple
+        several = isinstance(value, list | range)
     if several and not len(value):
         raise InputError(f"{name} is an empty list, so the sweep has no runs")
     return [*value] if several else [value]
@@ -184,11 +197,21 @@ def _axis(name: str, value: Any, listed: Collection[str]) -> list[Any]:
 def _convert(field: Field, value: Any, names: ObjectNames) -> Any:
     if value is None:
         return field.default
+    if isinstance(value, jax.Array | np.ndarray) and field.name in _JOINED:
+        value = [*map(_read_number, np.ravel(value))]
+    elif isinstance(value, jax.Array | np.ndarray) and not value.ndim:
+        value = _read_number(value)
     if field.kind is tuple:
         return tuple(map(_join_group, value if isinstance(value, list | tuple) else [value]))
     if field.name in _JOINED and not isinstance(value, str | os.PathLike):
         return _JOINED[field.name].join(map(str, value if isinstance(value, list | tuple) else [value]))
     return names.name(field.name, value.item() if isinstance(value, np.generic) else value)
+
+
+def _read_number(array: Any) -> Any:
+    """Return the shortest decimal number that rounds to a scalar, so that 0.1 in float32 stays 0.1."""
+    scalar = np.asarray(array)[()]
+    return float(str(scalar)) if jax.dtypes.issubdtype(scalar.dtype, np.floating) else scalar.item()
 
 
 def _join_group(item: Any) -> str:

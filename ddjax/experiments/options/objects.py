@@ -4,11 +4,14 @@ import dataclasses
 import functools
 import os
 import re
-from collections.abc import Callable, Mapping
+import types
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+import jax
+import numpy as np
 import optax
-from flax import nnx
+from flax import linen, nnx
 
 from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.data import DATASETS
@@ -27,14 +30,18 @@ from ddjax.learning import OPTIMIZERS
 from ddjax.learning.optimizers import CompleteOptimizer
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor, MixerEntry
 from ddjax.mixing.registry import ON_GRAPH
-from ddjax.models import MODELS
-from ddjax.models.modules import is_torch, module_entry
+from ddjax.models import MODELS, by_name
+from ddjax.models.flax.conventions import FLAGS
+from ddjax.models.flax.functional import is_pair
+from ddjax.models.modules import find_library, is_torch, module_entry, name_model
 from ddjax.models.pytorch.state import torch_state
 from ddjax.networks import TOPOLOGIES, Topology, TopologyEntry
 from ddjax.phrases import format_count
 from ddjax.registry import BoundSpec, Entry, NamedObject, Registry, bound_objects
 from ddjax.schedules import SCHEDULES, CompleteSchedule, Schedule
 from ddjax.types import Mixer
+
+_WEIGHTS: Registry[Entry] = Registry("weights")  # for arrays that a call passes; nothing is registered
 
 
 def bind_components(settings: Any) -> Any:
@@ -108,6 +115,48 @@ def code_fingerprints(values: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
+def _expose_contents(model: Any) -> Any:
+    """Return what determines a Flax module, into which `digest_code` does not look; return other models as they are."""
+    if isinstance(model, functools.partial) and find_library(model.func) == "linen":
+        return model.func, _list_fields(model.args), _list_fields(model.keywords)
+    if is_pair(model):
+        return _list_fields(model)
+    return _list_fields(model) if isinstance(model, linen.Module | nnx.Module) else model
+
+
+def _list_fields(value: Any) -> Any:
+    if isinstance(value, nnx.Module):
+        fields = [_list_fields(item) for _, layer in nnx.iter_modules(value) for item in _list_options(layer)]
+        return fields, _read_arrays(value)
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        names = [field.name for field in dataclasses.fields(value) if field.name != "parent"]
+        return type(value), {name: _list_fields(getattr(value, name, None)) for name in names}
+    if isinstance(value, types.MethodType):
+        return value.__func__, _list_fields(value.__self__)
+    if isinstance(value, list | tuple):
+        return [*map(_list_fields, value)]
+    if hasattr(value, "items") and not isinstance(value, type):
+        return {name: _list_fields(item) for name, item in value.items()}
+    return getattr(value, "__name__", ""), value
+
+
+def _list_options(layer: nnx.Module) -> list[Any]:
+    """List the class of an NNX layer, and its attributes other than layers, arrays, and the mode."""
+    options = {name: value for name, value in vars(layer).items() if name not in FLAGS and name[0] != "_"}
+    return [type(layer), *(item for item in options.items() if not (nnx.is_data(item[1]) or item[1] is None))]
+
+
+def _read_arrays(weights: Any) -> dict[str, np.ndarray]:
+    """Return name → array for a pytree of arrays, or for the variables of an NNX module or state."""
+    if isinstance(weights, nnx.Module | nnx.State):
+        state = weights if isinstance(weights, nnx.State) else nnx.state(weights)
+        weights = nnx.to_pure_dict(nnx.filter_state(state, nnx.Not(nnx.RngState)))
+    leaves = by_name(linen.meta.unbox(weights))
+    if not leaves or not all(isinstance(leaf, jax.Array | np.ndarray | np.generic | float) for leaf in leaves.values()):
+        raise InputError("weights takes a .safetensors file, or a pytree of arrays such as run.variables() returns")
+    return {name or "params": np.array(leaf) for name, leaf in leaves.items()}
+
+
 class ObjectNames:
     """Assigns names to the Python objects, such as models or datasets, that one library call passes as settings.
 
@@ -167,6 +216,8 @@ class ObjectNames:
 
         With a list, the `devices` are divided evenly among the models.
         """
+        if is_pair(models):
+            return self.name("models", models)
         if isinstance(models, Mapping | list | tuple):  # a class `mlp` must not stand for the name "mlp" beside it
             self._reserved = {model for model in models if type(model) is str}
         if isinstance(models, Mapping):
@@ -190,6 +241,24 @@ class ObjectNames:
             else:
                 groups.append([name, count])
         return groups[0][0] if len(groups) == 1 else BoundSpec("+".join(f"{n}:{c}" for n, c in groups), self.objects)
+
+    def name_weights(self, weights: Any, models: Collection[str]) -> str:
+        """Convert a path, a pytree of arrays, or a mapping from models to either, to a value of the setting `weights`.
+
+        `models` are the names of the run's models.
+        """
+        if isinstance(weights, str | os.PathLike):
+            return os.fspath(weights)
+        keys = [*weights] if isinstance(weights, Mapping) else []
+        if keys and all(callable(key) or is_pair(key) or (len(models) > 1 and key in models) for key in keys):
+            parts = [f"{self.name('models', key)}:{self.name_weights(weights[key], ())}" for key in keys]
+            return BoundSpec("+".join(parts), self.objects)
+        if (key := ("weights", id(weights))) not in self._specs:
+            arrays = _read_arrays(weights)
+            entry = Entry(self._free_name("variables"), functools.partial(dict, arrays))
+            self.objects.append(NamedObject(_WEIGHTS, entry, digest_code(arrays)))
+            self._specs[key] = BoundSpec(entry.name, self.objects)
+        return self._specs[key]
 
     def _free_name(self, name: str) -> str:
         stem = re.sub(r"\W", "", name)
@@ -221,16 +290,17 @@ class ObjectNames:
         return wrapped.entry.name
 
     def _name_model(self, model: Any) -> str:
-        if isinstance(model, nnx.Module):
-            raise InputError("models takes a Flax class, or a function of `rngs`, but not a constructed Flax module")
-        if not callable(model):
-            raise InputError(f"models takes names, PyTorch or Flax classes, or functions; got a {type(model).__name__}")
-        function = model.func if isinstance(model, functools.partial) else model
-        name = self._free_name(getattr(function, "__name__", type(model).__name__))
-        return self._add(MODELS, module_entry(model, name), model)
+        if not (callable(model) or is_pair(model)):
+            raise InputError(
+                "models takes names, classes or modules of Flax or PyTorch, functions that construct them, or a pair "
+                f"(init, apply); got a {type(model).__name__}"
+            )
+        return self._add(MODELS, module_entry(model, self._free_name(name_model(model))), _expose_contents(model))
 
     def _name_optimizer(self, optimizer: Any, prefix: str = "") -> str:
         name = self._free_name(f"{prefix}optax")
+        if isinstance(optimizer, optax.MultiSteps):
+            optimizer = optimizer.gradient_transformation()
         if isinstance(optimizer, optax.GradientTransformation):
             return self._add(OPTIMIZERS, CompleteOptimizer(name, lambda learning_rate: optimizer), optimizer)
         if not callable(optimizer) or getattr(optimizer, "__module__", "").startswith("torch"):

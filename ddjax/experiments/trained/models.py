@@ -24,11 +24,14 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.trained.storage import Contents, Trained, load_models
 from ddjax.learning import CLASSIFICATION, REGRESSION, Group, Population, supervised_learner
 from ddjax.models import MODELS, build_model, by_name, from_names
-from ddjax.models.modules import NetworkEntry
+from ddjax.models.flax.functional import FunctionalModule, arrange_variables
+from ddjax.models.flax.split import SplitModule
+from ddjax.models.modules import is_converted
 from ddjax.models.pytorch.graph import find_networks
 from ddjax.models.views import view_range, view_shape
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.simulation.metrics import map_in_blocks
+from ddjax.stacked import unmark_statistics
 from ddjax.types import Device, Learner, PyTree
 
 
@@ -195,6 +198,23 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             network = construct_network(trained.model, shape, metadata["outputs"], "next_token" in metadata["inputs"])
         return complete_state_dict(network, weights)
 
+    def variables(self, device: str | int) -> PyTree:
+        """Return the variables of a device's JAX model; see `TrainedRun.variables`."""
+        weights, trained = self.weights(device), self.select(device)[0]
+        with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
+            if self._can_construct(trained):
+                raise InputError(f"{trained.model!r} is a PyTorch model, whose weights state_dict() returns")
+            make = self._constructor(trained.model, trained.view)
+            module: Any = nnx.eval_shape(lambda: make(nnx.Rngs(0)))
+            params = SplitModule(module).restore_types(from_names(weights, self._check(trained)))
+        if trained.view != (0, 1):
+            module, params = module.model, params["model"]
+        return (
+            arrange_variables(module, by_name(params))
+            if isinstance(module, FunctionalModule)
+            else unmark_statistics(params)
+        )
+
     def arrange_inputs(self, x: np.ndarray, device: str | int | None) -> np.ndarray:
         """Select and reshape inputs `[M, …]` into the layout that the PyTorch model of a device expects.
 
@@ -218,7 +238,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         A user-defined architecture can be rebuilt only if the Python file that defines it has been imported.
         """
         entry = MODELS[trained.model] if self._included or not trained.included else None
-        return isinstance(entry, NetworkEntry) and "rngs" not in entry.source.parameters
+        return entry is not None and is_converted(entry)
 
     def _check(self, trained: Trained) -> PyTree:
         """Return the shapes of a model's parameters; raise `InputError` if the model has changed since the run."""

@@ -30,6 +30,7 @@ from ddjax.experiments.storage.resuming import saved_config
 from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.storage import Contents, collect_models, select_models
 from ddjax.models import MODELS
+from ddjax.models.flax.functional import is_pair
 from ddjax.phrases import format_count
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
 from ddjax.simulation.runner import evaluate_snapshot
@@ -238,6 +239,26 @@ class TrainedRun:
         """
         return self.models.state_dict(device)
 
+    def variables(self, device: str | int = "average") -> Any:
+        """Return the trained weights of a device's JAX model, in the form that the model itself takes.
+
+        The model expects the scaled inputs that the method `examples` returns. The setting `weights` takes the result
+        as initial weights.
+
+        Args:
+          device: name or number of a device, or `average` for the mean parameters of all devices.
+
+        Returns:
+          A pytree of NumPy arrays. For Linen, this is the dictionary of collections for `module.apply`. For NNX and
+          for built-in models, it is the argument of `nnx.update(module, …)`. For a pair `(init, apply)`, it has the
+          structure of the result of `init`.
+
+        Raises:
+          InputError: the run has no model for `device`; the model is a PyTorch model; or the user's model was not
+            passed to `load_run`.
+        """
+        return self.models.variables(device)
+
     def tensor(self, data: Any, device: str | int | None = None) -> Any:
         """Convert new examples to the scaled inputs of a PyTorch model; images are `[M, channels, height, width]`.
 
@@ -297,7 +318,7 @@ def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> T
     if isinstance(models, str):
         return TrainedRun(folder, include, models=models)
     names = ObjectNames()
-    for model in models if isinstance(models, list | tuple | dict) else [models]:
+    for model in models if isinstance(models, list | tuple | dict) and not is_pair(models) else [models]:
         names.name("models", model)
     return TrainedRun(folder, include, objects=names.objects)
 

@@ -140,12 +140,15 @@ def max_pool(
     x: jax.Array,
     sizes: Sequence[int],
     strides: Sequence[int],
-    padding: Sequence[int] = (0, 0),
+    padding: Sequence[Any] = (0, 0),
 ) -> jax.Array:
-    """Max-pool images `[B, H, W, C]` with the CPU kernels, or with the fallback `plain` if the kernels cannot run."""
+    """Max-pool images `[B, H, W, C]` with the CPU kernels, or with the fallback `plain` if the kernels cannot run.
+
+    For each of the two axes, `padding` has one number, or a pair for its start and its end.
+    """
     if not kernels_accept(x):
         return plain(x)
-    geometry = _slide_windows(x, sizes, strides, pads=[(pad, pad) for pad in padding])
+    geometry = _slide_windows(x, sizes, strides, pads=[np.broadcast_to(pad, 2).tolist() for pad in padding])
     return call_kernel("max_pool", geometry, x) if geometry.is_supported else plain(x)
 
 

@@ -203,13 +203,18 @@ def find_networks(module: nnx.Module) -> dict[tuple, Network]:
     return {path: layer._network for path, layer in nnx.iter_modules(module) if isinstance(layer, TorchModule)}
 
 
+def select_last_token(outputs: jax.Array, x: jax.Array) -> jax.Array:
+    """Return the rows `[B, K]` of `outputs` `[B, L, K]` at the last token of each text of `x` `[B, L]`."""
+    last = jnp.maximum((x > 0).sum(1) - 1, 0)
+    return jnp.take_along_axis(outputs, last[:, None, None], 1)[:, 0]
+
+
 class CausalTorchModule(TorchModule):
     """Converted model that maps token ids `[B, L]` to next-token outputs `[B, L, K]`, one per position."""
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Map token ids `[B, L]` to logits `[B, K]` that predict the token following the end of each text."""
-        last = jnp.maximum((x > 0).sum(1) - 1, 0)
-        return jnp.take_along_axis(self.at_each_token(x), last[:, None, None], 1)[:, 0]
+        return select_last_token(self.at_each_token(x), x)
 
     def at_each_token(self, x: jax.Array) -> jax.Array:
         """Map token ids `[B, L]` to logits `[B, L, K]` that predict the next token at each position."""

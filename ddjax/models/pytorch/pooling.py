@@ -48,7 +48,8 @@ def _split_axis(x: jax.Array, axis: int, num_windows: int) -> jax.Array:
     return x.reshape(*x.shape[:axis], num_windows, x.shape[axis] // num_windows, *x.shape[axis + 1 :])
 
 
-def _window_maxima(x: jax.Array, axis: int, size: int, stride: int, pad: int, dilation: int, ceil: bool) -> jax.Array:
+def window_maxima(x: jax.Array, axis: int, size: int, stride: int, pad: int, dilation: int, ceil: bool) -> jax.Array:
+    """Max-pool along one axis; of equal values, the first gets the gradient."""
     offsets = range(0, dilation * (size - 1) + 1, dilation)
     x, num_windows = _pad_to_windows(x, axis, offsets.stop, stride, pad, ceil, -jnp.inf)
     if size <= _SMALL:
@@ -60,7 +61,8 @@ def _window_maxima(x: jax.Array, axis: int, size: int, stride: int, pad: int, di
     return first_maximum(jnp.take(x, stride * np.arange(num_windows)[:, None] + offsets, axis, mode="clip"), axis + 1)
 
 
-def _window_sums(x: jax.Array, axis: int, size: int, stride: int, pad: int, ceil: bool) -> jax.Array:
+def window_sums(x: jax.Array, axis: int, size: int, stride: int, pad: int, ceil: bool) -> jax.Array:
+    """Sum over sliding windows along one axis."""
     x, num_windows = _pad_to_windows(x, axis, size, stride, pad, ceil, 0)
     if size <= _SMALL:
         return functools.reduce(jnp.add, _shifted_slices(x, axis, range(size), num_windows, stride))
@@ -78,7 +80,7 @@ def _max_pool(
     def plain(x: jax.Array) -> jax.Array:
         for axis in range(x.ndim - 2, 0, -1):  # rows before columns, so that ties are broken as in PyTorch
             width, step, pad, gap = (span[axis - 1] for span in spans)
-            x = _window_maxima(x, axis, width, step, pad, gap, ceil)
+            x = window_maxima(x, axis, width, step, pad, gap, ceil)
         return x
 
     return plain(x) if ceil or max(spans[3]) > 1 else kernels.max_pool(plain, x, *spans[:3])
@@ -97,8 +99,8 @@ def _average_pool(
     spans = (per_axis(part, count) for part in (size, stride or size, padding))
     for axis, (width, step, pad) in enumerate(zip(*spans, strict=True), 1):
         inside = jnp.ones(x.shape[axis] + (2 * pad if count_padding else 0), x.dtype)
-        counts = _window_sums(inside, 0, width, step, 0 if count_padding else pad, ceil)
-        total = _window_sums(x, axis, width, step, pad, ceil)
+        counts = window_sums(inside, 0, width, step, 0 if count_padding else pad, ceil)
+        total = window_sums(x, axis, width, step, pad, ceil)
         counts = counts[: total.shape[axis]].reshape(-1, *[1] * (x.ndim - axis - 1))
         x = total / (counts if divisor is None else divisor ** (1 / count))
     return x

@@ -1,0 +1,225 @@
+"""What a user's model does, as one trace in each mode reveals it."""
+
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from flax import linen, nnx
+from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
+
+from ddjax.errors import InputError
+from ddjax.models.flax.conventions import FLAGS, find_prediction
+from ddjax.models.flax.functional import FunctionalModule
+from ddjax.models.flax.split import SplitModule, leaves_by_path, list_conventions
+from ddjax.models.kernels.operations import allow_kernels
+from ddjax.models.normalization import weighted_examples
+from ddjax.models.parameters import by_name
+from ddjax.types import working_dtype
+
+_BATCH = 7  # a prime, which the size of another axis is unlikely to equal
+
+
+class Behavior(NamedTuple):
+    """What a model does with inputs of one shape.
+
+    Attributes:
+      layout: shape in which the model takes an example.
+      outputs: number `K` of outputs.
+      causal: whether the model returns `[B, L, K]` for token ids `[B, L]`.
+      has_statistics: whether training changes a variable that is no parameter.
+      pools_examples: whether such a variable depends on the examples.
+      is_random: whether training draws random numbers.
+      kernels: sizes of the windows of its convolutions.
+      slides: whether it has convolutions or poolings.
+      embedding_rows: rows of the largest table in which it looks up vectors; 0 if there is none.
+      layers: name → names of the classes, for the layers of Linen; `None` if the model does not reveal its layers.
+      notes: sentences for the user that follow the model's name.
+    """
+
+    layout: tuple[int, ...]
+    outputs: int
+    causal: bool
+    has_statistics: bool
+    pools_examples: bool
+    is_random: bool
+    kernels: tuple[tuple[int, ...], ...]
+    slides: bool
+    embedding_rows: int
+    layers: tuple[tuple[str, tuple[str, ...]], ...] | None
+    notes: tuple[str, ...]
+
+
+class _Trace(NamedTuple):
+    """Program of a model in one mode, whose inputs end with `x` and a key, and whose first result is the prediction."""
+
+    program: Jaxpr
+    prediction: str
+    module: nnx.Module
+    overwritten: list[str]
+    layers: dict[tuple[str, ...], tuple[str, ...]]
+
+
+class _LayoutError(InputError):
+    """A model fails for inputs of one shape, and may accept another."""
+
+
+def examine_model(
+    name: str,
+    make: Callable[[tuple[int, ...], nnx.Rngs], nnx.Module],
+    layouts: Sequence[tuple[int, ...]],
+    outputs: int,
+    tokens: bool,
+    causal: bool,
+) -> Behavior:
+    """Trace the model `make(layout, rngs)` with the first of the `layouts` that it accepts.
+
+    Raises:
+      InputError: the model fails for all layouts.
+    """
+    failures = []
+    for layout in layouts:
+        x = jax.ShapeDtypeStruct((_BATCH, *layout), int if tokens else working_dtype())
+        try:
+            behavior = _examine(functools.partial(make, layout), x, outputs, causal, len(layouts) > 1)
+            note = f"gets the inputs in the shape {_format_shape(layout)}"
+            return behavior._replace(notes=(*[note] * bool(failures), *behavior.notes))
+        except InputError as error:
+            failures.append((f"model {name!r}: {error}", error))
+        except Exception as error:  # of any type, from the user's code
+            text = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+            failures.append((f"model {name!r} fails for inputs {_format_shape(layout)}: {text}", error))
+    # A wrong layout causes errors of its own, which would hide the real one.
+    message, cause = next((failure for failure in failures if not isinstance(failure[1], _LayoutError)), failures[0])
+    raise InputError(message) from cause
+
+
+def _format_shape(layout: tuple[int, ...]) -> str:
+    return f"[B, {', '.join(map(str, layout))}]"
+
+
+def _examine(
+    make: Callable[[nnx.Rngs], nnx.Module], x: Any, outputs: int, causal: bool, checks_layout: bool
+) -> Behavior:
+    module = nnx.eval_shape(lambda: make(nnx.Rngs(0)))
+    split = SplitModule(module)
+    params = jax.eval_shape(split.extract_params, module)
+    if len(jax.tree.leaves(params)) == len(split.statistics):
+        raise InputError("it has no parameters to train")
+    causal = causal and not hasattr(module, "at_each_token")
+    evaluation = _trace(split, params, x, outputs, False)
+    shape = evaluation.program.outvars[0].aval.shape  # type: ignore[attr-defined]
+    equations = [*_list_equations(evaluation.program)]
+    convolutions = [step for step in equations if step.primitive.name == "conv_general_dilated"]
+    if causal and shape[:-1] != x.shape:
+        raise InputError(f"to predict next tokens, it must map token ids [B, L] to logits [B, L, K], not {[*shape]}")
+    if checks_layout and not causal:
+        if shape[:1] != (_BATCH,) or len(shape) > 2:
+            raise _LayoutError(f"it maps inputs {[*x.shape]} to {[*shape]}, but {[_BATCH, outputs]} is needed")
+        if any(_slides_over_examples(step) for step in convolutions):
+            raise _LayoutError(f"its convolutions take the inputs {[*x.shape]} for a single image")
+    training = _trace(split, params, x, outputs, True)
+    changes = training.program.outvars[1:]
+    is_pair = isinstance(module, FunctionalModule) and not module._functions().is_linen
+    return Behavior(
+        x.shape[1:],
+        outputs,
+        causal,
+        has_statistics=bool(changes),
+        pools_examples=_depends(training.program, -2, changes),
+        is_random=_is_random(training.program),
+        kernels=tuple(
+            tuple(step.invars[1].aval.shape[axis] for axis in step.params["dimension_numbers"].rhs_spec[2:])  # type: ignore[attr-defined]
+            for step in convolutions
+        ),
+        slides=bool(convolutions) or any(step.primitive.name.startswith("reduce_window") for step in equations),
+        embedding_rows=max(map(_count_embedding_rows, equations), default=0),
+        layers=None if is_pair else _name_layers(training.layers, [*by_name(params)]),
+        notes=tuple(_describe(module, split, evaluation, training)),
+    )
+
+
+def _trace(split: SplitModule, params: Any, x: Any, outputs: int, training: bool) -> _Trace:
+    details: list[Any] = []
+    layers = {}
+
+    def record(call: Callable, arguments: Any, keywords: Any, context: Any) -> Any:
+        if context.module.scope is not None:
+            layers[context.module.path] = tuple(kind.__name__ for kind in type(context.module).__mro__)
+        return call(*arguments, **keywords)
+
+    def forward(params: Any, x: jax.Array, key: jax.Array) -> list[jax.Array]:
+        results, (statistics, module) = split.call(params, x, training, key)
+        prediction = "" if isinstance(results, jax.Array) else find_prediction(results, _BATCH, outputs)
+        before, after = by_name(params), by_name(nnx.to_pure_dict(nnx.state(module, nnx.Param)))
+        details.extend((prediction, module, [name for name in after if after[name] is not before.get(name)]))
+        for path, leaf in leaves_by_path(statistics).items():
+            if leaf.shape != split.statistics[path].shape:
+                raise InputError(
+                    f"training changes the shape of {jax.tree_util.keystr(path, simple=True, separator='.')}"
+                )
+        return [by_name(results)[prediction], *jax.tree.leaves(statistics)]
+
+    with weighted_examples(None), allow_kernels(False), linen.intercept_methods(record):
+        program = jax.make_jaxpr(forward)(params, x, jax.eval_shape(jax.random.key, 0)).jaxpr
+    return _Trace(program, *details, layers)  # type: ignore[call-arg]
+
+
+def _describe(module: nnx.Module, split: SplitModule, evaluation: _Trace, training: _Trace) -> Iterator[str]:
+    if flags := ", ".join(f"{name}={FLAGS[name.rpartition('.')[2]]}" for name in sorted(split.flags)):
+        yield f"gets {flags} in training, and the opposite in evaluation"
+    if switches := [text for convention in list_conventions(module) for text in convention.list_other_switches()]:
+        yield f"keeps {', '.join(dict.fromkeys(switches))} in both modes, because ddjax knows no such flag"
+    if training.prediction:
+        yield f"returns several outputs, and the loss takes only the output {training.prediction}"
+    if _is_random(evaluation.program):
+        yield "draws random numbers in evaluation, too, where it always gets the same key"
+    if split.statistics and len(training.program.outvars) == 1:
+        first = jax.tree_util.keystr(next(iter(split.statistics)), simple=True, separator=".")
+        yield f"has variables that are no parameters and that training never changes, such as {first}"
+    if training.overwritten:
+        yield f"overwrites the parameter {training.overwritten[0]} in its call, which holds only for that call"
+    kinds = nnx.All(nnx.Variable, nnx.Not(nnx.Any(nnx.Intermediate, nnx.Perturbation, nnx.RngState)))
+    before, after = ({*by_name(nnx.to_pure_dict(nnx.state(state, kinds)))} for state in (module, training.module))
+    if sown := sorted(name.removeprefix("sown_").removesuffix(".0") for name in after - before):
+        yield f"sows {sown[0]}, which is not added to the loss"
+
+
+def _list_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
+    for step in program.eqns:
+        yield step
+        for inner in jaxprs_in_params(step.params):
+            yield from _list_equations(inner)
+
+
+def _depends(program: Jaxpr, place: int, results: Sequence[Any]) -> bool:
+    """Return whether any of the `results` is computed from the input at `place`."""
+    reached = {id(program.invars[place])}
+    for step in program.eqns:
+        if not reached.isdisjoint(map(id, step.invars)):
+            reached.update(map(id, step.outvars))
+    return not reached.isdisjoint(map(id, results))
+
+
+def _is_random(program: Jaxpr) -> bool:
+    draws = any(step.primitive.name.startswith(("random_bits", "random_gamma")) for step in _list_equations(program))
+    return draws and _depends(program, -1, program.outvars)
+
+
+def _slides_over_examples(convolution: Any) -> bool:
+    """Return whether Flax has taken a batch `[B, H, W]` for one image with `B` rows."""
+    shape, (batch, _, *axes) = convolution.invars[0].aval.shape, convolution.params["dimension_numbers"].lhs_spec
+    return shape[batch] == 1 and shape[axes[0]] == _BATCH
+
+
+def _count_embedding_rows(step: Any) -> int:
+    shape = step.invars[0].aval.shape if step.primitive.name == "gather" else ()
+    looks_up = len(shape) == 2 and shape[0] != _BATCH and step.params["slice_sizes"] == (1, shape[1])
+    return shape[0] if looks_up and step.invars[1].aval.size % _BATCH == 0 else 0
+
+
+def _name_layers(layers: dict[tuple[str, ...], tuple[str, ...]], names: list[str]) -> tuple:
+    """Pair the names of Linen's layers with their classes; inside NNX, a name has more parts than Linen's path."""
+    owners = sorted({name.rpartition(".")[0] for name in names})
+    paths = sorted(filter(None, layers), key=len)
+    return tuple({o: layers[path] for path in paths for o in owners if f".{o}".endswith(f".{'.'.join(path)}")}.items())

@@ -1,0 +1,168 @@
+"""Linen modules and pairs of functions `(init, apply)`, as NNX modules that hold their variables."""
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from flax import linen, nnx
+
+from ddjax.errors import InputError
+from ddjax.models.flax.conventions import (
+    Convention,
+    find_flag_fields,
+    read_convention,
+    read_linen_convention,
+    set_flag_fields,
+)
+from ddjax.models.parameters import by_name, from_names
+from ddjax.types import PyTree
+
+_DIAGNOSTICS = ("intermediates", "perturbations")
+MUTABLE = linen.DenyList(("params", *_DIAGNOSTICS))  # the Linen collections that training may change
+
+
+class Functions(NamedTuple):
+    """Model whose variables are passed to it.
+
+    Attributes:
+      init: `(key, x) → variables`, in the model's own form.
+      apply: `(variables, x, training, key) → (outputs, new variables)`.
+      is_trained: function that says whether a variable is a parameter, from its name in `by_name(variables)`.
+      convention: convention of the user's function.
+      fields: names of the fields that select the mode.
+      is_linen: whether the variables are the collections of a Linen module.
+    """
+
+    init: Callable[[jax.Array, jax.Array], PyTree]
+    apply: Callable[[PyTree, jax.Array, bool, jax.Array], tuple[Any, PyTree]]
+    is_trained: Callable[[str], bool]
+    convention: Convention
+    fields: tuple[str, ...] = ()
+    is_linen: bool = False
+
+    def shorten(self, name: str) -> str:
+        """Return ddjax's name of a variable; as in NNX, a layer has its parameters and its statistics side by side."""
+        return name.partition(".")[2] if self.is_linen else name or "params"
+
+
+def is_pair(model: Any) -> bool:
+    """Return whether `model` is `(init, apply)`, as opposed to two constructors, which need no inputs."""
+    if not (isinstance(model, tuple) and len(model) == 2 and all(map(callable, model))):
+        return False
+    if any(isinstance(part, type | nnx.Module | linen.Module) or hasattr(part, "forward") for part in model):
+        return False
+    parameters = inspect.signature(model[1]).parameters
+    constructs = not {"rngs", "num_classes", "n_classes", "in_channels"}.isdisjoint([*parameters][:2])
+    return len(parameters) > 1 and next(iter(parameters.values())).default is inspect.Parameter.empty and not constructs
+
+
+def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
+    """Return the functions of a Linen module, which may have been constructed separately for training."""
+    modules = {False: set_flag_fields(evaluated, False), True: set_flag_fields(trained, True)}
+    convention = read_linen_convention(modules[True])
+
+    def prepare(x: jax.Array, training: bool, key: jax.Array) -> tuple[dict[str, jax.Array], Callable]:
+        # Flax draws from `params` for any stream that is not given.
+        *streams, key = jax.random.split(key, 3)
+        positional, keywords = convention.bind(x, training, key)
+        rngs = dict(zip(("params", "dropout")[: 1 + training], streams, strict=False))
+        return rngs, lambda module: module(*positional, **keywords)
+
+    def init(key: jax.Array, x: jax.Array) -> PyTree:
+        rngs, call = prepare(x, True, key)
+        variables = linen.meta.unbox(modules[True].init(rngs, method=call, mutable=linen.DenyList(_DIAGNOSTICS)))
+        return {name: tree for name, tree in variables.items() if not _is_sown(tree)}
+
+    def apply(variables: PyTree, x: jax.Array, training: bool, key: jax.Array) -> tuple[Any, PyTree]:
+        rngs, call = prepare(x, training, key)
+        results = modules[training].apply(variables, rngs=rngs, method=call, mutable=training and MUTABLE)
+        return results if training else (results, {})
+
+    fields = tuple(find_flag_fields(trained))
+    return Functions(jax.jit(init), apply, lambda name: name.startswith("params."), convention, fields, True)
+
+
+def _is_sown(collection: PyTree) -> bool:
+    """Return whether a collection has only the tuples to which `sow` appends."""
+    return all(isinstance(node, tuple) for node in jax.tree.leaves(collection, lambda node: isinstance(node, tuple)))
+
+
+def wrap_pair(init: Callable, apply: Callable) -> Functions:
+    """Return the functions of `init(key, x) → params` and `apply(params, x) → outputs`.
+
+    If the second parameter of `apply` is named `state`, the forms are `init(key, x) → (params, state)` and
+    `apply(params, state, x) → (outputs, state)`.
+    """
+    has_state = [*inspect.signature(apply).parameters][1] == "state"
+    convention = read_convention(apply, 1 + has_state)
+
+    def initialize(key: jax.Array, x: jax.Array) -> PyTree:
+        variables = init(key, x)
+        if has_state and not (isinstance(variables, tuple) and len(variables) == 2):
+            raise InputError("apply takes a state, so init must return the pair (params, state)")
+        if isinstance(variables, Mapping) and "batch_stats" in variables:
+            raise InputError("init returns batch_stats, which would be trained; pass the Linen module itself")
+        return variables
+
+    def call(variables: PyTree, x: jax.Array, training: bool, key: jax.Array) -> tuple[Any, PyTree]:
+        positional, keywords = convention.bind(x, training, key)
+        if not has_state:
+            return apply(variables, *positional, **keywords), {}
+        results = apply(*variables, *positional, **keywords)
+        if not (isinstance(results, tuple) and len(results) == 2):
+            raise InputError("apply takes a state, so it must return the pair (outputs, state)")
+        return results[0], (None, results[1])
+
+    return Functions(initialize, call, lambda name: not has_state or name.startswith("0"), convention)
+
+
+class _Part(nnx.Module):
+    """Container for the variables of one layer."""
+
+
+class FunctionalModule(nnx.Module):
+    """NNX module that holds the variables of a Linen module or of a pair of functions."""
+
+    def __init__(self, functions: Functions, example: jax.ShapeDtypeStruct, rngs: nnx.Rngs):
+        variables = functions.init(rngs.params(), jnp.ones(example.shape, example.dtype))
+        self._functions, self._structure, self.deterministic = lambda: functions, jax.tree.structure(variables), False
+        for name, value in by_name(variables).items():
+            if not hasattr(value, "dtype") and not isinstance(value, float):
+                raise InputError(f"init must return only arrays, but {name} is a {type(value).__name__}")
+            part, last = self._locate(name)
+            if last in vars(part):
+                raise InputError(f"two variables of the model are named {functions.shorten(name)}; rename one of them")
+            setattr(part, last, (nnx.Param if functions.is_trained(name) else nnx.BatchStat)(jnp.asarray(value)))
+
+    def __call__(self, x: jax.Array, key: jax.Array | None = None) -> Any:
+        """Return the outputs for inputs `[B, …]`; in training, also update the variables that are no parameters."""
+        variables = self._arrange(lambda name: getattr(*self._locate(name))[...])
+        key = jax.random.key(0) if key is None else key
+        outputs, updates = self._functions().apply(variables, x, not self.deterministic, key)
+        before = by_name(variables)
+        for name, value in by_name(updates).items():
+            if name not in before:
+                setattr(self, f"sown_{name.partition('.')[0]}", nnx.Variable(value))
+            elif value is not before[name] and not self.deterministic:
+                setattr(*self._locate(name), nnx.BatchStat(value))
+        return outputs
+
+    def _locate(self, name: str) -> tuple[nnx.Module, str]:
+        *path, last = self._functions().shorten(name).split(".")
+        part: nnx.Module = self
+        for step in path:
+            if step not in vars(part):
+                setattr(part, step, _Part())
+            part = vars(part)[step]
+        return part, last
+
+    def _arrange(self, look_up: Callable[[str], Any]) -> PyTree:
+        like = self._structure.unflatten(range(self._structure.num_leaves))
+        return from_names({name: look_up(name) for name in by_name(like)}, like)
+
+
+def arrange_variables(module: FunctionalModule, arrays: Mapping[str, Any]) -> PyTree:
+    """Arrange arrays, which have ddjax's names, as the user's `apply` takes them."""
+    return module._arrange(lambda name: arrays[module._functions().shorten(name)])

@@ -1,0 +1,235 @@
+"""NNX modules as pure functions of their state, their inputs, their mode and a key."""
+
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from flax import linen, nnx
+
+from ddjax.errors import InputError
+from ddjax.models.flax.conventions import (
+    FLAGS,
+    Convention,
+    find_flag_fields,
+    read_convention,
+    read_linen_convention,
+    set_flag_fields,
+)
+from ddjax.models.flax.functional import MUTABLE, FunctionalModule
+from ddjax.models.normalization import BatchNorm, intercept_batch_norm
+from ddjax.models.views import OnView
+from ddjax.stacked import mark_statistics
+from ddjax.types import PyTree, working_dtype
+
+# Random layers fold this number, or one just below it, into the key of a step; nothing else uses these numbers.
+_RNG_STREAM = 2**31 - 1
+_STATISTICS = nnx.Not(nnx.Any(nnx.Param, nnx.RngState))
+
+
+class Effects(NamedTuple):
+    """What a call did besides computing outputs.
+
+    Attributes:
+      statistics: the new values of the variables that are no parameters; `None` for each unchanged variable.
+      module: the module after the call.
+    """
+
+    statistics: PyTree
+    module: nnx.Module
+
+
+class SplitModule:
+    """The static part of an NNX module, in training and in evaluation mode.
+
+    The other part, `params`, is a nested dictionary of floating-point arrays. Besides the parameters (`nnx.Param`), it
+    has all other variables and arrays except for random keys. These count as running statistics.
+
+    Args:
+      module: abstract module, from `nnx.eval_shape`; it is modified.
+
+    Attributes:
+      statistics: path → shape and original dtype of each running statistic.
+      is_random: whether the module holds random keys or takes them in its call.
+      flags: names of the arguments and fields that select the mode, apart from those of Flax's own layers.
+
+    Raises:
+      InputError: a Dropout layer gets no key, or a variable has a type that cannot be trained or averaged.
+    """
+
+    def __init__(self, module: nnx.Module):
+        self._chance: Any = nnx.state(module, nnx.RngState)
+        self.statistics = leaves_by_path(nnx.to_pure_dict(nnx.state(module, _STATISTICS)))
+        _check_types(module, self.statistics)
+        conventions = [*list_conventions(module)]
+        takes_keys = any(convention.keys for convention in conventions)
+        self.is_random = takes_keys or bool(jax.tree.leaves(self._chance))
+        self.flags = {flag for convention in conventions for flag in convention.flags}
+        for _, layer in nnx.iter_modules(module):
+            if _needs_key(layer) and not takes_keys:
+                raise InputError(
+                    "a Dropout layer of the model has no key; construct it with nnx.Dropout(…, rngs=rngs), or give "
+                    "__call__ the argument rngs"
+                )
+            if isinstance(layer, nnx.BatchNorm) and type(layer).__call__ is nnx.BatchNorm.__call__:
+                layer.__class__ = BatchNorm  # which leaves out padding
+        layers = [
+            layer
+            for _, layer in nnx.iter_modules(module)
+            if takes_keys or not isinstance(layer, nnx.Dropout) or layer.rngs is not None
+        ]
+        self._definitions = {}
+        for training in (False, True):
+            if getattr(type(module), method := "train" if training else "eval") is not getattr(nnx.Module, method):
+                getattr(module, method)()
+            for layer in layers:
+                self.flags.update(_set_mode(layer, training))
+            self._definitions[training] = nnx.split(module)[0]
+
+    def extract_params(self, module: nnx.Module) -> PyTree:
+        """Return the `params` of a module that has been initialized."""
+        state, statistics = (nnx.to_pure_dict(nnx.state(module, kind)) for kind in (nnx.Not(nnx.RngState), _STATISTICS))
+
+        def widen(leaf: Any) -> jax.Array:
+            # By default, Flax makes its variables in single precision, even in a run in double precision.
+            leaf = jnp.asarray(leaf)
+            return leaf.astype(working_dtype()) if leaf.dtype == jnp.float32 or _is_discrete(leaf) else leaf
+
+        return jax.tree.map(widen, mark_statistics(state, statistics))
+
+    def restore_types(self, params: PyTree) -> PyTree:
+        """Turn the statistics that are integers or Booleans in the module back into these types."""
+        types = {path: leaf.dtype for path, leaf in self.statistics.items() if _is_discrete(leaf)}
+        return jax.tree_util.tree_map_with_path(
+            lambda path, leaf: leaf.round().astype(types[path]) if path in types else leaf, params
+        )
+
+    def call(
+        self,
+        params: PyTree,
+        x: jax.Array,
+        training: bool,
+        key: jax.Array | None = None,
+        stream: int = 0,
+        method: Callable[[Any, jax.Array, bool, jax.Array | None], Any] | None = None,
+    ) -> tuple[Any, Effects]:
+        """Call the module on inputs `[B, …]`, and return its outputs as they are.
+
+        Each `stream` has its own random numbers for one `key`. `method` replaces `call_module`.
+        """
+        params, states = self.restore_types(params), []
+        if self.is_random:
+            key = jax.random.fold_in(jax.random.key(0) if key is None else key, _RNG_STREAM - stream)
+            leaves, structure = jax.tree.flatten(self._chance)
+            drawn = [
+                jax.random.split(jax.random.fold_in(key, number), leaf.shape)
+                if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+                else jnp.zeros(leaf.shape, leaf.dtype)
+                for number, leaf in enumerate(leaves)
+            ]
+            states, key = [jax.tree.unflatten(structure, drawn)], jax.random.fold_in(key, len(leaves))
+        module = nnx.merge(self._definitions[training], *states, nnx.State(params))
+        with linen.intercept_methods(intercept_batch_norm):
+            outputs = (method or call_module)(module, x, training, key)
+        if not (training and self.statistics):
+            return outputs, Effects({}, module)
+        before = leaves_by_path(params)
+        after = nnx.to_pure_dict(nnx.state(module, nnx.All(_STATISTICS, nnx.Not(nnx.Intermediate))))
+        changed = jax.tree_util.tree_map_with_path(
+            lambda path, leaf: None if leaf is before.get(path, leaf) else leaf.astype(float), after
+        )
+        return outputs, Effects(changed, module)
+
+
+def call_module(module: Any, x: jax.Array, training: bool, key: jax.Array | None) -> Any:
+    """Call a module with the flags and the keys that it takes."""
+    if isinstance(module, OnView):
+        return call_module(module.model, module.select(x), training, key)
+    if isinstance(module, FunctionalModule):
+        return module(x, key)
+    if _is_chain(module):
+        for number, layer in enumerate(module.layers):
+            layer_key = None if key is None else jax.random.fold_in(key, number)
+            x = call_module(layer, x, training, layer_key) if isinstance(layer, nnx.Module) else layer(x)
+        return x
+    positional, keywords = _read_module_convention(module).bind(x, training, key)
+    if training and isinstance(module, nnx.bridge.ToNNX):
+        keywords["mutable"] = MUTABLE
+    return module(*positional, **keywords)
+
+
+def initialize_bridges(module: nnx.Module, example: jax.ShapeDtypeStruct) -> None:
+    """Create the variables of the Linen modules inside an NNX module, unless its constructor has done so."""
+    bridges = [layer for _, layer in nnx.iter_modules(module) if isinstance(layer, nnx.bridge.ToNNX)]
+    if bridges and not any(jax.tree.leaves(nnx.state(bridge, nnx.Not(nnx.RngState))) for bridge in bridges):
+        x = jnp.ones(example.shape, example.dtype)
+        positional, keywords = _read_module_convention(module).bind(x, False, None)
+        nnx.bridge.lazy_init(module, *positional, **keywords)
+
+
+def list_conventions(module: Any) -> Iterator[Convention]:
+    """Yield the conventions of the functions to which `call_module` passes flags and keys."""
+    if isinstance(module, OnView):
+        yield from list_conventions(module.model)
+    elif isinstance(module, FunctionalModule):
+        functions = module._functions()
+        yield functions.convention._replace(flags=(*functions.convention.flags, *functions.fields), keys=("key",))
+    elif type(module).__call__ is nnx.Sequential.__call__:
+        for layer in module.layers:
+            yield from list_conventions(layer) if isinstance(layer, nnx.Module) else ()
+    else:
+        yield _read_module_convention(module)
+
+
+def is_library_layer(layer: nnx.Module) -> bool:
+    """Return whether Flax or ddjax defines the class of a layer."""
+    return type(layer).__module__.partition(".")[0] in ("ddjax", "flax")
+
+
+def leaves_by_path(tree: PyTree) -> dict[Any, Any]:
+    """Return JAX's key path → leaf."""
+    return dict(jax.tree_util.tree_leaves_with_path(tree))
+
+
+def _read_module_convention(module: Any) -> Convention:
+    if isinstance(module, nnx.bridge.ToNNX):
+        return read_linen_convention(module.to_nnx__module)
+    if type(module).__call__.__module__.startswith(("flax.", "ddjax.")):  # these layers have their mode as attributes
+        return read_convention(lambda x, *, rngs=None: None) if _needs_key(module) else Convention({})
+    return read_convention(module.__call__)
+
+
+def _needs_key(layer: Any) -> bool:
+    return isinstance(layer, nnx.Dropout) and layer.rngs is None and layer.rate > 0 and not layer.deterministic
+
+
+def _is_chain(module: Any) -> bool:
+    """Return whether a module is a `Sequential` with layers that need flags or keys, which it may not pass on."""
+    is_sequential = type(module).__call__ is nnx.Sequential.__call__
+    return is_sequential and any(convention.flags or convention.keys for convention in list_conventions(module))
+
+
+def _set_mode(layer: nnx.Module, training: bool) -> list[str]:
+    """Set the flags among the attributes of a layer; return the names of those that a user has defined."""
+    names = []
+    for name, value in [*vars(layer).items()]:
+        if name in FLAGS and (value is None or isinstance(value, bool)):
+            setattr(layer, name, FLAGS[name] == training)
+            names += [name] * (not is_library_layer(layer))
+        elif fields := find_flag_fields(value):
+            setattr(layer, name, set_flag_fields(value, training))
+            names += [f"{name}.{field}".removeprefix("to_nnx__module.") for field in fields]
+    return names
+
+
+def _is_discrete(leaf: Any) -> bool:
+    return not jnp.issubdtype(leaf.dtype, jnp.inexact)
+
+
+def _check_types(module: nnx.Module, statistics: dict[Any, Any]) -> None:
+    for path, leaf in leaves_by_path(nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState)))).items():
+        name = jax.tree_util.keystr(path, simple=True, separator=".")
+        if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key) or leaf.dtype == jnp.uint32:
+            raise InputError(f"the model stores the random key {name}; keep keys in nnx.Rngs, or take them in the call")
+        if _is_discrete(leaf) and path not in statistics:
+            raise InputError(f"the parameter {name} has the type {leaf.dtype}, which has no gradient")
