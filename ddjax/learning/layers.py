@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Collection
+from typing import Any
 
 import jax
 from flax import nnx
@@ -18,12 +19,12 @@ _NORMALIZATION = re.compile(r"(?<!weight)(?<!spectral)norm(ali[sz]ation)?(_?\dd)
 _LINEAR = {"Linear", "Conv", "_ConvNd"}  # their subclasses may be named like ConvNorm
 
 
-def find_normalization_layers(module: nnx.Module) -> frozenset[str] | None:
+def find_normalization_layers(module: nnx.Module, linen_layers: Any = ()) -> frozenset[str] | None:
     """Return the names of the layers whose class, or a base class, is named like `LayerNorm` or `BatchNorm2d`.
 
-    The result is `None` for a pair of functions `(init, apply)`, which has no layers.
+    `linen_layers` is `Behavior.layers`. It is `None` for a pair of functions `(init, apply)`, and so is the result.
     """
-    if (linen_layers := getattr(getattr(module, "_ddjax_behavior", None), "layers", ())) is None:
+    if linen_layers is None:
         return None
     classes = {path: tuple(kind.__name__ for kind in type(layer).__mro__) for path, layer in nnx.iter_modules(module)}
     classes |= {("model",) * isinstance(module, OnView) + (name,): kinds for name, kinds in linen_layers}

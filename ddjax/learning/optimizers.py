@@ -12,6 +12,8 @@ from ddjax.registry import Entry, Registry
 
 # Each of these needs function values, gives every device the same noise, or accepts no schedule.
 _UNUSABLE = {"lbfgs", "noisy_sgd", "optimistic_adam", "rprop", "sm3"}
+# States of the wrappers that discard some steps of an inner optimizer, without counting the others.
+SKIPPING = (optax.contrib.SAMState, optax.ConditionallyMaskState, optax.ConditionallyTransformState)
 _PROBE = (1.0, 0.25, 0.5)  # gradients to which different optimizers respond differently
 
 
@@ -30,6 +32,10 @@ for _name, _factory in vars(optax).items():
 
 class CompleteOptimizer(Entry):
     """Registry entry for an Optax optimizer that a user has already built, including its learning rate."""
+
+
+class CountsRounds(optax.GradientTransformationExtraArgs):
+    """Optimizer whose schedule is a function of the round, so that it counts all steps, even inside `MultiSteps`."""
 
 
 def has_own_learning_rate(optimizer: str) -> bool:
@@ -143,15 +149,35 @@ def set_schedule_count(optimizer: Any, count: jax.Array) -> Any:
     """Set the step count that learning rate schedules read.
 
     Setting this count in each round keeps the learning rate in step with the round number, even if a device takes fewer
-    steps than others or resets its optimizer.
+    steps than others or resets its optimizer. Schedules inside the wrappers `SKIPPING` keep their own counts.
     """
-
-    def is_schedule(node: Any) -> bool:
-        # The second class holds the count of a schedule in `optax.inject_hyperparams`.
-        return isinstance(node, optax.ScaleByScheduleState) or type(node).__name__ == "WrappedScheduleState"
-
     return jax.tree.map(
-        lambda node: node._replace(count=jnp.asarray(count, jnp.int32)) if is_schedule(node) else node,
+        lambda node: node._replace(count=jnp.asarray(count, jnp.int32)) if is_schedule_state(node) else node,
         optimizer,
-        is_leaf=is_schedule,
+        is_leaf=lambda node: is_schedule_state(node) or isinstance(node, SKIPPING),
     )
+
+
+def count_accumulated_updates(optimizer: Any) -> Any:
+    """Let the schedules inside `optax.MultiSteps` count its updates, as in Optax, and not its minibatches."""
+
+    def recount(node: Any) -> Any:
+        if not isinstance(node, optax.MultiStepsState):
+            return node
+        inner = set_schedule_count(node.inner_opt_state, node.gradient_step)
+        return node._replace(inner_opt_state=count_accumulated_updates(inner))
+
+    return jax.tree.map(recount, optimizer, is_leaf=lambda node: isinstance(node, optax.MultiStepsState))
+
+
+def is_schedule_state(node: Any) -> bool:
+    """Return whether a part of an optimizer's state is the count of a schedule, such as `ScaleByScheduleState`."""
+    return getattr(node, "_fields", ()) == ("count",) and "Schedule" in type(node).__name__
+
+
+def find_states(optimizer: Any, *kinds: type) -> list[Any]:
+    """List the parts of an optimizer's state that have one of these types, also those within one another."""
+    parts = [
+        node for node in jax.tree.leaves(optimizer, lambda node: isinstance(node, kinds)) if isinstance(node, kinds)
+    ]
+    return [state for part in parts for state in (part, *find_states([*part], *kinds))]

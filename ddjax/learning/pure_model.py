@@ -1,5 +1,6 @@
 """Flax modules as pure functions of their parameters, their running statistics, and a key."""
 
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -15,9 +16,10 @@ from ddjax.learning.dataflow import returns_probabilities
 from ddjax.learning.dp_sgd import Clipped
 from ddjax.learning.freezing import stop_frozen_gradients
 from ddjax.learning.layers import find_normalization_layers
+from ddjax.learning.optimizers import CountsRounds, count_accumulated_updates
+from ddjax.models.build import Constructor
 from ddjax.models.dense import Dense
 from ddjax.models.flax.conventions import find_prediction
-from ddjax.models.flax.examination import Behavior
 from ddjax.models.flax.functional import FunctionalModule
 from ddjax.models.flax.split import SplitModule, call_module, is_library_layer, leaves_by_path
 from ddjax.models.flax.substitution import call_with_substitutes
@@ -64,10 +66,8 @@ class PureModel:
 
     def __init__(self, build: Callable[[nnx.Rngs], nnx.Module], classifies: bool = False):
         module = nnx.eval_shape(lambda: build(nnx.Rngs(0)))
-        self._build, self._allows_kernels = build, not hasattr(module, "without_kernels")
-        self._split = SplitModule(module)
-        self._behavior: Behavior | None = getattr(module, "_ddjax_behavior", None)
-        self._convolve = getattr(module, "_ddjax_convolve", None)
+        self._model = build if isinstance(build, Constructor) else Constructor(build)
+        self._split, self._behavior = SplitModule(module), self._model.behavior
         self.has_statistics = self._behavior.has_statistics if self._behavior else bool(self._split.statistics)
         self.is_random = (self._behavior or self._split).is_random
         self._classifies, self._probabilities = classifies, dict[bool, bool]()
@@ -76,7 +76,7 @@ class PureModel:
         self._inspected = classifies and any(map(_is_foreign, layers))
         self.is_causal = hasattr(module, "at_each_token") or bool(self._behavior and self._behavior.causal)
         self.loss, self.starts = getattr(module, "_ddjax_loss", None), getattr(module, "_ddjax_starts", None)
-        self.normalization = find_normalization_layers(module)
+        self.normalization = find_normalization_layers(module, self._behavior.layers if self._behavior else ())
         self.frozen = "".join(layer.frozen for layer in layers if isinstance(layer, TorchModule))
         self.definition = Clipped(self._outputs_for_clipping, module)
 
@@ -101,7 +101,7 @@ class PureModel:
                 return module.at_each_token(x)
             if isinstance(module, OnView):
                 module, x = module.model, module.select(x)
-            outputs = call_module(module, x.reshape(len(x), *behavior.layout) if behavior else x, training, key)
+            outputs = call_module(module, jnp.reshape(x, (len(x), *behavior.layout)) if behavior else x, training, key)
             if not isinstance(outputs, jax.Array):
                 outputs = by_name(outputs)[find_prediction(outputs, len(x), behavior and behavior.outputs)]
             return select_last_token(outputs, x) if behavior and behavior.causal and not at_each_token else outputs
@@ -110,22 +110,22 @@ class PureModel:
             outputs, effects = self._split.call(params, x, training, key, stream, method)
             return outputs, effects.statistics
 
-        if self._convolve and behavior and behavior.slides and sharding.mesh_platform() == "cpu":
-            return call_with_substitutes(forward, self._convolve, params, x)
+        if behavior and behavior.slides and sharding.mesh_platform() == "cpu":
+            return call_with_substitutes(forward, self._model.convolve, params, x)
         return forward(params, x)
 
     def init(self, key: jax.Array) -> PyTree:
         """Draw initial `params`."""
-        return self._split.extract_params(self._build(nnx.Rngs(key)))
+        return self._split.extract_params(self._model(nnx.Rngs(key)))
 
     def outputs(self, params: PyTree, x: jax.Array) -> jax.Array:
         """Compute the outputs in evaluation mode: with the running statistics, and without randomness."""
-        with allow_kernels(self._allows_kernels):
+        with allow_kernels(self._model.allows_kernels):
             return self._to_logits(self._call(params, x, False)[0], params, x, training=False)
 
     def _outputs_for_clipping(self, params: PyTree, x: jax.Array, squares: jax.Array | None) -> jax.Array:
         params = fill_missing(self.trained(params), jax.lax.stop_gradient(params)) if self._split.statistics else params
-        with allow_kernels(self._allows_kernels):
+        with allow_kernels(self._model.allows_kernels):
             outputs, _ = self._call(stop_frozen_gradients(params), x, True, squares=squares)
         return self._to_logits(outputs, params, x, training=True)
 
@@ -168,7 +168,7 @@ class PureModel:
           InputError: the model has a BatchNorm layer without running statistics. The error is also raised if `weight`
             is given for a model with running statistics, but no layer uses `weight`.
         """
-        with weighted_examples(weight) as readers, allow_kernels(self._allows_kernels):
+        with weighted_examples(weight) as readers, allow_kernels(self._model.allows_kernels):
             outputs, statistics = self._call(stop_frozen_gradients(params), x, True, key, stream, at_each_token)
         if readers and not self.has_statistics:
             raise InputError(
@@ -217,9 +217,14 @@ def optimizer_steps(
         return Device(params, optimizer.init(_drop_missing(trained(params))))
 
     def update(device: Device, gradient: PyTree) -> Device:
-        updates, state = call_with_safe_roots(
-            optimizer.update, _drop_missing(trained(gradient)), device.optimizer, _drop_missing(trained(device.params))
-        )
+        state = device.optimizer if isinstance(optimizer, CountsRounds) else count_accumulated_updates(device.optimizer)
+        params = _drop_missing(trained(device.params))
+        updates, state = call_with_safe_roots(optimizer.update, _drop_missing(trained(gradient)), state, params)
+        if any(map(operator.ne, *(map(jnp.shape, jax.tree.leaves(tree)) for tree in (updates, params)))):
+            raise InputError(
+                "the optimizer's updates do not have the shapes of the parameters; it gets the mean gradient of a "
+                "minibatch, so use --epsilon for DP-SGD"
+            )
         changes = _replace_leaves(leaves_by_path(updates), jax.tree.map(jnp.negative, gradient))
         return Device(optax.apply_updates(device.params, changes), state)
 

@@ -1,5 +1,6 @@
 """Construction of models by name."""
 
+import dataclasses
 import re
 from collections.abc import Callable
 from fractions import Fraction
@@ -13,6 +14,7 @@ from jax import lax
 from ddjax.backend import sharding, strategies
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models import convolution as products
+from ddjax.models.flax.examination import Behavior
 from ddjax.models.kernels import operations as kernels
 from ddjax.models.modules import NetworkEntry, examine_entry, make_module, module_entry
 from ddjax.models.pytorch import TorchModule
@@ -25,6 +27,27 @@ CONVOLUTIONS: dict[str, Callable] = {
     "products": products.conv_general_dilated,
     "native": lax.conv_general_dilated,
 }
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Constructor:
+    """Function `(rngs) → nnx.Module`, with what a learner needs to know about its modules.
+
+    Attributes:
+      build: the function.
+      behavior: what a user's JAX model does with the inputs; `None` for other models, and if the inputs are unknown.
+      convolve: implementation of convolutions.
+      allows_kernels: whether pooling and normalization may use the CPU kernels.
+    """
+
+    build: Callable[[nnx.Rngs], nnx.Module]
+    behavior: Behavior | None = None
+    convolve: Callable[..., jax.Array] = lax.conv_general_dilated
+    allows_kernels: bool = True
+
+    def __call__(self, rngs: nnx.Rngs) -> nnx.Module:
+        """Construct a module."""
+        return self.build(rngs)
 
 
 def build_model(
@@ -106,14 +129,9 @@ def build_model(
         for _, layer in nnx.iter_modules(module):
             if isinstance(layer, nnx.Conv | TorchModule):
                 layer.conv_general_dilated = convolve
-        if behavior:
-            module._ddjax_behavior, module._ddjax_convolve = behavior, convolve  # type: ignore[attr-defined]
-        if convolution not in ("", "kernels"):
-            module.without_kernels = True  # type: ignore[attr-defined]  # also for pooling and normalization
         return module
 
-    build.notes = behavior.notes if behavior else ()  # type: ignore[attr-defined]
-    return build
+    return Constructor(build, behavior, convolve, allows_kernels=convolution in ("", "kernels"))
 
 
 def resolve_convolution(requested: str = "") -> str:

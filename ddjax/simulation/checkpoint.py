@@ -144,7 +144,10 @@ class Checkpoints:
                 raise InputError(
                     f"{self._name(step)} is from another run: {name} has shape {saved_shape}, not {list(leaf.shape)}"
                 )
-        leaves = args.StandardRestore({name: leaf for name, leaf in arrays.items() if name not in new})
+        needed = {name: leaf for name, leaf in arrays.items() if name not in new}
+        # Up to commit ca758137, optimizers also had a state for the variables of a model that are no parameters.
+        unused = {name: np.zeros(shape) for name, shape in progress["shapes"].items() if ".optimizer" in name}
+        leaves = args.StandardRestore(unused | needed)
         restored = self._manager.restore(step, args=args.Composite(state=leaves)).state | new
         snapshot = jax.tree_util.tree_map_with_path(
             lambda path, leaf: restored.get(jax.tree_util.keystr(path), leaf), template

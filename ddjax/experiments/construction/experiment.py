@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, cast
 
@@ -12,7 +13,7 @@ from ddjax.algorithms import AlgorithmEntry
 from ddjax.backend import host, sharding, strategies
 from ddjax.backend.memo import is_sharing
 from ddjax.errors import DivergedError, InputError
-from ddjax.experiments.construction import capacity, execution, factory, inputs, pretrained, weights
+from ddjax.experiments.construction import capacity, execution, factory, inputs, optimizers, pretrained, weights
 from ddjax.experiments.construction.autotuning import Strategies, Tuning, TuningOptions, autotune
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.byzantine import draw_byzantine_devices
@@ -240,6 +241,9 @@ def _build_experiment(
     step_size = factory.consensus_step_size(resolved, mixer, topology)
     # The compiled program gets only shapes, so that it does not keep the data in memory.
     data_shapes = tree_shapes(problem)
+    trial = hyperparameters | {"consensus_step_size": step_size or 0.0, "learning_rate": 1.0}
+    build_trial = functools.partial(factory.build_population, resolved, data_shapes, outputs, groups, trial)
+    optimizers.check_steps(resolved, trial, build_trial)
     rate = settings.learning_rate or factory.learning_rate(resolved, problem, outputs, groups, hyperparameters)
     hyperparameters |= {"consensus_step_size": step_size or 0.0, "learning_rate": rate}
 
@@ -304,6 +308,13 @@ def _build_experiment(
         if built.learner.frozen
     }:
         facts["frozen"] = frozen
+    rebuild_algorithm = functools.partial(
+        factory.build_algorithm, problem=data_shapes, outputs=outputs, groups=groups, values=hyperparameters
+    )
+    facts["notes"] = [
+        *facts["notes"],
+        *optimizers.check_state(resolved, experiment.population, experiment.problem, rebuild_algorithm),
+    ]
     for choice in enabled_measurements(settings):
         choice.entry.check(experiment)
     if not settings.autotune:

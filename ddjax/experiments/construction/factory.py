@@ -45,6 +45,7 @@ from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.noise import with_gradient_noise
 from ddjax.learning.optimizers import (
     OPTIMIZERS,
+    CountsRounds,
     build_optimizer,
     build_server_optimizer,
     default_weight_decay,
@@ -255,10 +256,8 @@ def _build_model(settings: Settings, problem: Problem, outputs: int, name: str, 
 def describe_models(settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup]) -> list[str]:
     """Return notes on how the user's JAX models are called, such as which flag selects their mode."""
     models = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
-    notes = (
-        f"{name} {note}" for name, view in models for note in _build_model(settings, problem, outputs, name, view).notes
-    )
-    return [*dict.fromkeys(notes)]
+    behaviors = [(name, _build_model(settings, problem, outputs, name, view).behavior) for name, view in models]
+    return [*dict.fromkeys(f"{name} {note}" for name, behavior in behaviors if behavior for note in behavior.notes)]
 
 
 def build_population(
@@ -290,6 +289,10 @@ def build_population(
         _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps),
         values.get("weight_decay"),
     )
+    if not (
+        has_own_learning_rate(settings.optimizer) or schedules.is_complete_schedule(settings.learning_rate_schedule)
+    ):
+        optimizer = CountsRounds(optimizer.init, optimizer.update)
     distills = "reference_batch_size" in resolved.used
     # All runs that share a program build with the same object as their settings (see `Blueprint`).
     architectures = Identity(settings), tuple(groups)
@@ -454,7 +457,7 @@ def _factory_arguments(
         elif name == "staleness_weight" and name not in ADDED_SETTINGS:
             value = STALENESS_WEIGHTS.parse(value).build()
         elif name == "server_optimizer":
-            value = _build_server_optimizer(settings, values)
+            value = build_configured_server_optimizer(settings, values)
         if value is not None or parameter != "aggregate":  # a user's entry may reuse the settings of `fedavg`
             arguments[parameter] = value
     return arguments
@@ -471,7 +474,10 @@ def _schedule_rates_by_round(settings: Settings, initial: Any, steps: int) -> op
     return lambda round: by_step(round * steps)
 
 
-def _build_server_optimizer(settings: Settings, values: Hyperparameters) -> optax.GradientTransformation | None:
+def build_configured_server_optimizer(
+    settings: Settings, values: Hyperparameters
+) -> optax.GradientTransformation | None:
+    """Build the optimizer that `server_optimizer` names; `None` if the setting is empty."""
     if not settings.server_optimizer:
         return None
     numbers = values["server_learning_rate"], values["momentum"], values["server_epsilon"]
@@ -484,7 +490,7 @@ def _supply_server_options(resolved: ResolvedSettings, values: Hyperparameters) 
     return ServerOptions(
         servers.drawn_fraction(settings) if "client_fraction" in names else 1.0,
         _build_compressor(settings.compressor) if "compressor" in names else None,
-        _build_server_optimizer(settings, values) if "server_optimizer" in names else None,
+        build_configured_server_optimizer(settings, values) if "server_optimizer" in names else None,
         servers.build_clipping(settings) if "update_clipping_norm" in names else None,
     )
 
