@@ -100,9 +100,11 @@ nav:
   - Guides:
       - Algorithms: algorithms.md
       - Distributed distillation: method.md
+      - How it works: how_it_works.md
       - Data: data.md
       - Non-IID partitions: partitions.md
       - Models and local training: models.md
+      - Flax models: flax.md
       - PyTorch models: pytorch.md
       - Pretrained models: pretrained.md
       - Communication: communication.md

@@ -35,6 +35,8 @@ class _StatisticKey:
     It compares and prints like the plain key.
     """
 
+    is_constant = False
+
 
 class _StatisticName(_StatisticKey, str):
     pass
@@ -48,24 +50,23 @@ class _StatisticPath(_StatisticKey, tuple):
     pass
 
 
-def mark_statistics(params: dict, statistics: dict) -> dict:
+def mark_statistics(params: dict, statistics: dict, constant: bool = False) -> dict:
     """Mark the entries of the nested dictionary `params` that also occur in `statistics` as running statistics.
 
     An entry is marked by giving its dictionary key a special type. Every pytree that is computed from the parameters,
     such as a difference or a gradient, therefore keeps the mark, and mixers recognize statistics in the messages of any
-    algorithm.
+    algorithm. `constant` says that training never changes them.
     """
     marked = {}
     for key, value in params.items():
         if key not in statistics:
             marked[key] = value
         elif isinstance(value, dict):
-            marked[key] = mark_statistics(value, statistics[key])
+            marked[key] = mark_statistics(value, statistics[key], constant)
         else:
-            kind = (
-                _StatisticName if isinstance(key, str) else _StatisticIndex if isinstance(key, int) else _StatisticPath
-            )
-            marked[kind(key)] = value
+            kinds = {str: _StatisticName, int: _StatisticIndex, tuple: _StatisticPath}
+            mark = next(kind(key) for plain, kind in kinds.items() if isinstance(key, plain))
+            mark.is_constant, marked[mark] = constant, value
     return marked
 
 
@@ -77,6 +78,12 @@ def unmark_statistics(params: PyTree) -> PyTree:
         type(key).__bases__[-1](key) if isinstance(key, _StatisticKey) else key: unmark_statistics(value)
         for key, value in params.items()
     }
+
+
+def has_changing_statistics(x: PyTree) -> bool:
+    """Return whether `x` has running statistics other than constants."""
+    keys = (getattr(entry, "key", None) for path, _ in jax.tree_util.tree_leaves_with_path(x) for entry in path)
+    return any(isinstance(key, _StatisticKey) and not key.is_constant for key in keys)
 
 
 def without_statistics(x: PyTree) -> PyTree:

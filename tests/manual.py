@@ -18,7 +18,6 @@ NOT_RUN = {
     r"^#SBATCH": "needs Slurm; test_signals.py stops and resumes a run by SIGUSR1",
     r"^dask |--scheduler=HOST": "needs a cluster; test_dask.py starts one",
     r"--coordinator_address": "needs several machines",
-    r"^import wandb$": "needs a package that no extra installs",
     r"^python device_sweep.py": "is a user's script, which test_manual.py runs separately",
     r"^(ddjax|python) \S+ --flagfile=\w+( |$)": "is an experiment on real data; test_docs.py checks its settings",
 }

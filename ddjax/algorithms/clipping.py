@@ -9,7 +9,16 @@ import optax
 from ddjax.algorithms.variants import Update, Uploads
 from ddjax.backend.derivatives import call_with_safe_roots
 from ddjax.errors import InputError, check_number
-from ddjax.stacked import add, fill_missing, norms, scale, subtract, weighted_sum, without_statistics
+from ddjax.stacked import (
+    add,
+    fill_missing,
+    has_changing_statistics,
+    norms,
+    scale,
+    subtract,
+    weighted_sum,
+    without_statistics,
+)
 from ddjax.types import PyTree
 
 
@@ -54,7 +63,7 @@ class ClippedAverage:
         factors = self._factors(uploads.updates)
         if self.noise_multiplier is None:
             return Update(weighted_sum(uploads.weights * factors, uploads.updates))
-        if len(jax.tree.leaves(uploads.updates)) < len(jax.tree.leaves(uploads.parameters)):
+        if has_changing_statistics(uploads.parameters):
             raise InputError("client_epsilon does not cover running statistics; use GroupNorm in place of BatchNorm")
         total = weighted_sum(factors, uploads.updates)
         noise = scale(self.noise_multiplier * self.norm, optax.tree.random_like(key, total))

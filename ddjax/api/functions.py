@@ -68,8 +68,10 @@ def train(
       of PyTorch, Hugging Face or ddjax, or a DataLoader. To give each device its own dataset, pass a list or a
       dictionary of datasets. To give splits, pass `{"train": …, "test": …}`. The two forms can be nested in either
       order.
-    - `models`: a PyTorch or Flax NNX class, a function that constructs a model, or a PyTorch module. With a list of
-      models, the devices are divided evenly among them, and `{model: count}` gives each model its number of devices.
+    - `models`: a class or a module of Flax or PyTorch, a pair of functions `(init, apply)`, or a function that
+      constructs a model. With a list of models, the devices are divided evenly among them, and `{model: count}` gives
+      each model its number of devices.
+    - `weights`: initial weights, as `TrainedRun.variables` returns them; with several models, `{model: variables}`.
     - `optimizer` and `server_optimizer`: an Optax optimizer such as `optax.adam(0.01)`, or a function that takes the
       learning rate and returns an optimizer.
     - `learning_rate`: an Optax schedule, which counts optimizer steps.

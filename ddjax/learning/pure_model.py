@@ -101,7 +101,9 @@ class PureModel:
                 return module.at_each_token(x)
             if isinstance(module, OnView):
                 module, x = module.model, module.select(x)
-            outputs = call_module(module, jnp.reshape(x, (len(x), *behavior.layout)) if behavior else x, training, key)
+            outputs = call_module(
+                module, jnp.asarray(x).reshape(len(x), *behavior.layout) if behavior else x, training, key
+            )
             if not isinstance(outputs, jax.Array):
                 outputs = by_name(outputs)[find_prediction(outputs, len(x), behavior and behavior.outputs)]
             return select_last_token(outputs, x) if behavior and behavior.causal and not at_each_token else outputs
@@ -116,7 +118,7 @@ class PureModel:
 
     def init(self, key: jax.Array) -> PyTree:
         """Draw initial `params`."""
-        return self._split.extract_params(self._model(nnx.Rngs(key)))
+        return self._split.extract_params(self._model(nnx.Rngs(key)), constant=not self.has_statistics)
 
     def outputs(self, params: PyTree, x: jax.Array) -> jax.Array:
         """Compute the outputs in evaluation mode: with the running statistics, and without randomness."""

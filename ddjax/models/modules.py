@@ -17,7 +17,7 @@ from flax import linen, nnx
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models.flax.conventions import FLAGS
-from ddjax.models.flax.examination import Behavior, examine_model
+from ddjax.models.flax.examination import Behavior, examine_model, make_example
 from ddjax.models.flax.functional import FunctionalModule, Functions, is_pair, wrap_linen, wrap_pair
 from ddjax.models.flax.split import call_module, initialize_bridges
 from ddjax.models.hub import Pretrained, is_pretrained, load_language_model, load_pretrained
@@ -250,7 +250,7 @@ def _takes_inputs(
 ) -> bool:
     try:
         if source.library != "torch":
-            x = jax.ShapeDtypeStruct((2, *input_shape), working_dtype())
+            x = make_example((2, *input_shape), False)
 
             def call(x: jax.Array) -> Any:
                 rngs = nnx.Rngs(0)
@@ -453,8 +453,7 @@ def make_module(
     make: Callable, input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs, tokens: bool
 ) -> nnx.Module:
     """Call a constructor of a `ModelEntry`, and return its model as an NNX module that has all its variables."""
-    example = jax.ShapeDtypeStruct((1, *input_shape), int if tokens else working_dtype())
-    return _as_nnx(make(input_shape, outputs, activation, rngs), example, rngs)
+    return _as_nnx(make(input_shape, outputs, activation, rngs), make_example((1, *input_shape), tokens), rngs)
 
 
 def _as_nnx(model: Any, example: Any, rngs: nnx.Rngs) -> nnx.Module:

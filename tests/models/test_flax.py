@@ -149,8 +149,9 @@ def compare_with_plain_linen(model, plain, batch=(X, Y, None), examples=(X, Y), 
 
 @pytest.mark.parametrize(
     "model",
-    [Train, Keywords(), Deterministic, Deterministic(True), Field, Configured(Config()), Mutable, Several, Several(True),
-     constructed_for_a_mode, (Train().init, Train().apply), lambda rngs: nnx.bridge.ToNNX(Train(), rngs=rngs)],
+    [Train, Keywords(), Deterministic, Deterministic(True), Field, Configured(Config()), Mutable, Several,
+     Several(True), constructed_for_a_mode, (Train().init, Train().apply),
+     lambda rngs: nnx.bridge.ToNNX(Train(), rngs=rngs)],
 )  # fmt: skip
 def test_each_convention_of_linen_learns_as_a_plain_loop(model):
     compare_with_plain_linen(model, Train())

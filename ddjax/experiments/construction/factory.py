@@ -63,6 +63,7 @@ from ddjax.models import build_model, by_name, micro_batch_for
 from ddjax.networks import TOPOLOGIES, Faulty, Topology, build_topology
 from ddjax.networks.faults import draw_rates
 from ddjax.networks.topology import build_idle_ring
+from ddjax.registry import BoundSpec, bound_objects
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
@@ -355,12 +356,16 @@ def build_population(
     return population
 
 
+def _make_single_device(resolved: ResolvedSettings, name: str) -> DeviceGroup:
+    return DeviceGroup(BoundSpec(name, bound_objects(resolved.settings.models, resolved.settings.proxy)), 1)
+
+
 def drop_last_layer(
     resolved: ResolvedSettings, problem: Problem, outputs: int, name: str, values: Hyperparameters
 ) -> dict[str, Any]:
     """Return the loaded weights of model `name` without the last layer, so that this layer is initialized randomly."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
-    (group,) = build_population(plain, problem, outputs, [DeviceGroup(name, 1)], {**values, "weights": {}}).groups
+    (group,) = build_population(plain, problem, outputs, [_make_single_device(plain, name)], {**values, "weights": {}}).groups
     last = by_name(mark_last_layer(group.learner, problem))
     if all(last.values()):
         raise InputError(f"--weights={resolved.settings.weights} is for other classes, and {name} has a single layer")
@@ -372,7 +377,7 @@ def weight_metadata(
 ) -> dict[str, Any]:
     """For each model with a weights file, list the parameters missing from the file and the file's unused weights."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
-    groups = [DeviceGroup(name, 1) for name in values["weights"]]
+    groups = [_make_single_device(plain, name) for name in values["weights"]]
     devices = build_population(plain, problem, outputs, groups, values)
     facts = {}
     for spec, group in zip(groups, devices.groups, strict=True):

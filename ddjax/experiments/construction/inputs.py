@@ -36,7 +36,7 @@ from ddjax.models.linear import LINEAR_MODELS
 from ddjax.models.modules import check_embeddings, inspect_model, rename_weights
 from ddjax.models.parameters import load_weights
 from ddjax.networks import TOPOLOGIES, Topology, as_network
-from ddjax.registry import bound_objects
+from ddjax.registry import BoundSpec, bound_objects
 from ddjax.types import Problem
 
 FOR_CLASSES = ("divergence", "temperature", "prior_adjustment", "target_accuracy")  # settings for classification only
@@ -424,9 +424,9 @@ def read_weights(settings: Settings) -> dict[str, dict[str, Any]]:
     if settings.feature_views > 1:
         raise InputError("--weights are for models that see all features, but --feature_views gives each a part")
     arrays = {named.entry.name: named.entry.build for named in bound_objects(settings.weights)}
-    models = {str(name): name for name in _model_names(settings)}  # which carry their classes
+    models = bound_objects(settings.models, settings.proxy)
     return {
-        model: rename_weights(models[model], arrays[path]() if path in arrays else load_weights(path))
+        model: rename_weights(BoundSpec(model, models), arrays[path]() if path in arrays else load_weights(path))
         for model, path in weight_files(settings.values()).items()
     }
 

@@ -32,7 +32,7 @@ _CYCLES = {optax.MultiStepsState: "mini_step", optax.ApplyEvery: "count", optax.
 def check_steps(
     resolved: ResolvedSettings, values: factory.Hyperparameters, build_population: Callable[[], Population]
 ) -> None:
-    """Raise `InputError` if a user's optimizer cannot take a step, for example because it needs the value of the loss."""
+    """Raise `InputError` if a user's optimizer cannot take a step, for example because it needs the loss."""
     if _is_users(resolved, "optimizer"):
         with _refusing("optimizer"):
             for group in build_population().groups:
@@ -82,8 +82,8 @@ def check_state(
     start = f"{settings.algorithm} restarts the optimizer in each round"
     if scheduled:
         raise InputError(
-            f"{start}, and with it the schedule inside {_name(scheduled[0])}; use --learning_rate_schedule, or a larger "
-            "--batch_size instead of accumulation"
+            f"{start}, and with it the schedule inside {_name(scheduled[0])}; use --learning_rate_schedule, or a "
+            "larger --batch_size instead of accumulation"
         )
     if cycles and (settings.local_epochs or not _completes_update(population.groups[0].learner, settings.local_steps)):
         raise InputError(

@@ -300,7 +300,8 @@ class ObjectNames:
     def _name_optimizer(self, optimizer: Any, prefix: str = "") -> str:
         name = self._free_name(f"{prefix}optax")
         if isinstance(optimizer, optax.MultiSteps):
-            optimizer = optimizer.gradient_transformation()
+            complete = CompleteOptimizer(name, lambda learning_rate: optimizer.gradient_transformation())
+            return self._add(OPTIMIZERS, complete, vars(optimizer))
         if isinstance(optimizer, optax.GradientTransformation):
             return self._add(OPTIMIZERS, CompleteOptimizer(name, lambda learning_rate: optimizer), optimizer)
         if not callable(optimizer) or getattr(optimizer, "__module__", "").startswith("torch"):

@@ -300,8 +300,8 @@ def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> T
     Args:
       folder: output folder of `ddjax train`, or `output_dir` of `ddjax.train`.
       include: the user's Python files that define the run's model architectures.
-      models: needed in two cases. If models were passed to `ddjax.train` as classes or functions, pass the same class
-        or function, or a list of them. If the files of pretrained models have moved since the run, repeat the value of
+      models: needed in two cases. If models were passed to `ddjax.train` as Python objects, pass the same object,
+        or a list of them. If the files of pretrained models have moved since the run, repeat the value of
         the run's `models` setting, with the new paths.
 
     Raises:

@@ -79,7 +79,7 @@ def examine_model(
     """
     failures = []
     for layout in layouts:
-        x = jax.ShapeDtypeStruct((_BATCH, *layout), int if tokens else working_dtype())
+        x = make_example((_BATCH, *layout), tokens)
         try:
             behavior = _examine(functools.partial(make, layout), x, outputs, causal, len(layouts) > 1)
             note = f"gets the inputs in the shape {_format_shape(layout)}"
@@ -92,6 +92,11 @@ def examine_model(
     # A wrong layout causes errors of its own, which would hide the real one.
     message, cause = next((failure for failure in failures if not isinstance(failure[1], _LayoutError)), failures[0])
     raise InputError(message) from cause
+
+
+def make_example(shape: tuple[int, ...], tokens: bool) -> jax.ShapeDtypeStruct:
+    """Return abstract inputs, which are token ids or numbers."""
+    return jax.ShapeDtypeStruct(shape, jax.dtypes.canonicalize_dtype(int) if tokens else working_dtype())
 
 
 def _format_shape(layout: tuple[int, ...]) -> str:
@@ -120,7 +125,6 @@ def _examine(
             raise _LayoutError(f"its convolutions take the inputs {[*x.shape]} for a single image")
     training = _trace(split, params, x, outputs, True)
     changes = training.program.outvars[1:]
-    is_pair = isinstance(module, FunctionalModule) and not module._functions().is_linen
     return Behavior(
         x.shape[1:],
         outputs,
@@ -134,7 +138,7 @@ def _examine(
         ),
         slides=bool(convolutions) or any(step.primitive.name.startswith("reduce_window") for step in equations),
         embedding_rows=max(map(_count_embedding_rows, equations), default=0),
-        layers=None if is_pair else _name_layers(training.layers, [*by_name(params)]),
+        layers=None if _is_pair(module) else _name_layers(training.layers, [*by_name(params)]),
         notes=tuple(_describe(module, split, evaluation, training)),
     )
 
@@ -170,6 +174,8 @@ def _describe(module: nnx.Module, split: SplitModule, evaluation: _Trace, traini
         yield f"gets {flags} in training, and the opposite in evaluation"
     if switches := [text for convention in list_conventions(module) for text in convention.list_other_switches()]:
         yield f"keeps {', '.join(dict.fromkeys(switches))} in both modes, because ddjax knows no such flag"
+    if _is_pair(module) and not any(convention.inputs for convention in list_conventions(module)):
+        yield "gets no flag for its mode, because apply hides its arguments in *args"
     if training.prediction:
         yield f"returns several outputs, and the loss takes only the output {training.prediction}"
     if _is_random(evaluation.program):
@@ -183,6 +189,10 @@ def _describe(module: nnx.Module, split: SplitModule, evaluation: _Trace, traini
     before, after = ({*by_name(nnx.to_pure_dict(nnx.state(state, kinds)))} for state in (module, training.module))
     if sown := sorted(name.removeprefix("sown_").removesuffix(".0") for name in after - before):
         yield f"sows {sown[0]}, which is not added to the loss"
+
+
+def _is_pair(module: nnx.Module) -> bool:
+    return isinstance(module, FunctionalModule) and not module._functions().is_linen
 
 
 def _list_equations(program: Jaxpr) -> Iterator[JaxprEqn]:

@@ -66,7 +66,7 @@ class SplitModule:
         self.is_random = takes_keys or bool(jax.tree.leaves(self._chance))
         self.flags = {flag for convention in conventions for flag in convention.flags}
         for _, layer in nnx.iter_modules(module):
-            if _needs_key(layer) and not takes_keys:
+            if _needs_key(layer) and not self.is_random:
                 raise InputError(
                     "a Dropout layer of the model has no key; construct it with nnx.Dropout(…, rngs=rngs), or give "
                     "__call__ the argument rngs"
@@ -76,7 +76,7 @@ class SplitModule:
         layers = [
             layer
             for _, layer in nnx.iter_modules(module)
-            if takes_keys or not isinstance(layer, nnx.Dropout) or layer.rngs is not None
+            if takes_keys or not (isinstance(layer, nnx.Dropout) and layer.rngs is None and layer.deterministic)
         ]
         self._definitions = {}
         for training in (False, True):
@@ -86,8 +86,8 @@ class SplitModule:
                 self.flags.update(_set_mode(layer, training))
             self._definitions[training] = nnx.split(module)[0]
 
-    def extract_params(self, module: nnx.Module) -> PyTree:
-        """Return the `params` of a module that has been initialized."""
+    def extract_params(self, module: nnx.Module, constant: bool = False) -> PyTree:
+        """Return the `params` of an initialized module; `constant` says that training changes no statistic."""
         state, statistics = (nnx.to_pure_dict(nnx.state(module, kind)) for kind in (nnx.Not(nnx.RngState), _STATISTICS))
 
         def widen(leaf: Any) -> jax.Array:
@@ -95,7 +95,7 @@ class SplitModule:
             leaf = jnp.asarray(leaf)
             return leaf.astype(working_dtype()) if leaf.dtype == jnp.float32 or _is_discrete(leaf) else leaf
 
-        return jax.tree.map(widen, mark_statistics(state, statistics))
+        return jax.tree.map(widen, mark_statistics(state, statistics, constant))
 
     def restore_types(self, params: PyTree) -> PyTree:
         """Turn the statistics that are integers or Booleans in the module back into these types."""
@@ -212,7 +212,8 @@ def _is_chain(module: Any) -> bool:
 def _set_mode(layer: nnx.Module, training: bool) -> list[str]:
     """Set the flags among the attributes of a layer; return the names of those that a user has defined."""
     names = []
-    for name, value in [*vars(layer).items()]:
+    inherited = {name: getattr(type(layer), name) for name in FLAGS if hasattr(type(layer), name)}
+    for name, value in (inherited | vars(layer)).items():
         if name in FLAGS and (value is None or isinstance(value, bool)):
             setattr(layer, name, FLAGS[name] == training)
             names += [name] * (not is_library_layer(layer))
