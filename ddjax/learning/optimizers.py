@@ -177,7 +177,7 @@ def is_schedule_state(node: Any) -> bool:
 
 def find_states(optimizer: Any, *kinds: type) -> list[Any]:
     """List the parts of an optimizer's state that have one of these types, also those within one another."""
-    parts = [
+    parts: list[Any] = [
         node for node in jax.tree.leaves(optimizer, lambda node: isinstance(node, kinds)) if isinstance(node, kinds)
     ]
     return [state for part in parts for state in (part, *find_states([*part], *kinds))]

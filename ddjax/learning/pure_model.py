@@ -11,6 +11,7 @@ from flax import nnx
 
 from ddjax.backend import sharding
 from ddjax.backend.derivatives import call_with_safe_roots
+from ddjax.backend.eager import is_eager
 from ddjax.errors import InputError
 from ddjax.learning.dataflow import returns_probabilities
 from ddjax.learning.dp_sgd import Clipped
@@ -21,7 +22,14 @@ from ddjax.models.build import Constructor
 from ddjax.models.dense import Dense
 from ddjax.models.flax.conventions import find_prediction
 from ddjax.models.flax.functional import FunctionalModule
-from ddjax.models.flax.split import SplitModule, call_module, is_library_layer, leaves_by_path
+from ddjax.models.flax.split import (
+    SplitModule,
+    call_module,
+    extract_params,
+    is_library_layer,
+    leaves_by_path,
+    make_abstract_module,
+)
 from ddjax.models.flax.substitution import call_with_substitutes
 from ddjax.models.kernels.operations import allow_kernels
 from ddjax.models.normalization import weighted_examples
@@ -65,7 +73,7 @@ class PureModel:
     """
 
     def __init__(self, build: Callable[[nnx.Rngs], nnx.Module], classifies: bool = False):
-        module = nnx.eval_shape(lambda: build(nnx.Rngs(0)))
+        module = make_abstract_module(build)
         self._model = build if isinstance(build, Constructor) else Constructor(build)
         self._split, self._behavior = SplitModule(module), self._model.behavior
         self.has_statistics = self._behavior.has_statistics if self._behavior else bool(self._split.statistics)
@@ -112,13 +120,13 @@ class PureModel:
             outputs, effects = self._split.call(params, x, training, key, stream, method)
             return outputs, effects.statistics
 
-        if behavior and behavior.slides and sharding.mesh_platform() == "cpu":
+        if behavior and behavior.slides and not is_eager() and sharding.mesh_platform() == "cpu":
             return call_with_substitutes(forward, self._model.convolve, params, x)
         return forward(params, x)
 
     def init(self, key: jax.Array) -> PyTree:
         """Draw initial `params`."""
-        return self._split.extract_params(self._model(nnx.Rngs(key)), constant=not self.has_statistics)
+        return extract_params(self._model(nnx.Rngs(key)), constant=not self.has_statistics)
 
     def outputs(self, params: PyTree, x: jax.Array) -> jax.Array:
         """Compute the outputs in evaluation mode: with the running statistics, and without randomness."""

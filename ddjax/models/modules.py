@@ -19,7 +19,7 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.flax.examination import Behavior, examine_model, make_example
 from ddjax.models.flax.functional import FunctionalModule, Functions, is_pair, wrap_linen, wrap_pair
-from ddjax.models.flax.split import call_module, initialize_bridges
+from ddjax.models.flax.split import call_module, initialize_bridges, make_abstract_module
 from ddjax.models.hub import Pretrained, is_pretrained, load_language_model, load_pretrained
 from ddjax.models.mlp import mlp_entry
 from ddjax.models.pytorch import CausalTorchModule, Network, TorchModule
@@ -187,7 +187,8 @@ class Source:
         arguments = {name: value for name, value in values.items() if name in self.parameters}
         call = ", ".join(f"{name}={value}" for name, value in arguments.items() if name != "rngs")
         try:
-            model = _without_methods(self.source(**arguments))
+            with nnx.use_eager_sharding(False):  # annotations refer to the mesh of the model's author
+                model = _without_methods(self.source(**arguments))
         except InputError:
             raise
         except Exception as error:  # of any type, from the user's code
@@ -329,7 +330,7 @@ def _pretrained_entry(name: str, pretrained: Pretrained) -> ModelEntry:
 
     def causal(
         input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs, adapters: str = ""
-    ) -> nnx.Module:
+    ) -> Any:
         source = _language_model(name, pretrained)
         return _build_module(source, input_shape, outputs, activation, rngs, True, adapters, causal=True)
 
@@ -427,7 +428,7 @@ def _build_module(
     tokens: bool = False,
     adapters: str = "",
     causal: bool = False,
-) -> nnx.Module:
+) -> nnx.Module | Functions:
     if source.library == "torch":
         kind = CausalTorchModule if causal else TorchModule
         return kind(_convert_torch_module(source, input_shape, outputs, tokens, adapters, causal), rngs)
@@ -582,7 +583,7 @@ def _find_traits(source: Source) -> ModelTraits:
 def _inspect_source(source: Source) -> ModelTraits:
     channels = source._guess_channels()
     if source.library == "nnx":
-        model = nnx.eval_shape(lambda: source._call(channels, 10, nnx.Rngs(0)))
+        model = make_abstract_module(functools.partial(source._call, channels, 10))
         layers = [layer for _, layer in nnx.iter_modules(model)]
         rows = max((layer.num_embeddings for layer in layers if isinstance(layer, nnx.Embed)), default=0)
         kernels = [layer.kernel_size for layer in layers if isinstance(layer, nnx.Conv)]

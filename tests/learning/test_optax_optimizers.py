@@ -35,6 +35,7 @@ WRAPPED = {
 CONTRIBUTED = "acprop ademamix adopt dadapt_adamw dog dowg muon prodigy schedule_free_adamw schedule_free_sgd"
 WRAPPED |= {name: functools.partial(getattr(contrib, name), RATE) for name in CONTRIBUTED.split()}
 WRAPPED |= {name: functools.partial(entry.build, RATE) for name, entry in OPTIMIZERS.own.items()}
+WRAPPED["fromage"] = lambda: optax.fromage(0.1)  # in Optax 0.2.6, the schedule of its weight decay stands still
 
 
 def init(key, x):
@@ -92,12 +93,18 @@ def test_steps_whose_count_a_round_sets_are_those_of_a_plain_loop(name):
     [
         ("dsgd", 1, WRAPPED["MultiSteps"]()),
         ("fedavg", 2, optax.MultiSteps(optax.sgd(0.1), 2)),
-        ("fedavg", 2, optax.chain(optax.add_decayed_weights(RATE), optax.sgd(RATE))),
     ],
 )
 def test_a_run_takes_the_steps_of_a_plain_loop(algorithm, local_steps, optimizer):
     run = train(optimizer, algorithm=algorithm, local_steps=local_steps, rounds=6 // local_steps)
     assert_same(run.variables(), plain_loop(optimizer, 6))
+
+
+@pytest.mark.slow
+def test_a_schedule_of_the_weight_decay_continues_when_fedavg_restarts_the_optimizer():
+    run = train(optax.chain(optax.add_decayed_weights(RATE), optax.sgd(0.1)))
+    decay = optax.inject_hyperparams(optax.add_decayed_weights)(RATE)
+    assert_same(run.variables(), plain_loop(optax.chain(decay, optax.sgd(0.1)), 6))
 
 
 @pytest.mark.slow

@@ -175,7 +175,7 @@ def test_other_collections_of_linen_change_as_in_a_plain_loop():
             if train and not self.is_initializing():
                 steps.value += 1
             dense = linen.Dense(3, kernel_init=linen.with_partitioning(linen.initializers.normal(1), (None, "model")))
-            x = dense(x[:, order.value.astype(int)] / (1 + steps.value))
+            x = dense(jnp.take(x, order.value.astype(int), 1) / (1 + steps.value))
             return linen.SpectralNorm(linen.Dense(3))(x, update_stats=train)
 
     compare_with_plain_linen(Stateful, Stateful(), batch=(X, Y, jnp.ones(6)))
@@ -355,7 +355,7 @@ def test_a_failed_substitution_continues_in_plain_jax(monkeypatch):
         (linen.Sequential([Train()]), ["training never changes, such as layers_0.BatchNorm_0.mean"]),
         (linen.Sequential([linen.Dense(3), linen.Dropout(0.5, deterministic=False)]), ["random numbers in evaluation"]),
         (lambda rngs: nnx.WeightNorm(nnx.Linear(4, 3, rngs=rngs), rngs=rngs), ["overwrites the parameter"]),
-        (linen.Dense(3), []),
+        (lambda rngs: nnx.Linear(4, 3, kernel_init=nnx.with_partitioning(linen.ones, (None, "model")), rngs=rngs), []),
     ],
 )
 def test_a_run_says_how_it_calls_a_model(model, notes):

@@ -365,7 +365,9 @@ def drop_last_layer(
 ) -> dict[str, Any]:
     """Return the loaded weights of model `name` without the last layer, so that this layer is initialized randomly."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
-    (group,) = build_population(plain, problem, outputs, [_make_single_device(plain, name)], {**values, "weights": {}}).groups
+    (group,) = build_population(
+        plain, problem, outputs, [_make_single_device(plain, name)], {**values, "weights": {}}
+    ).groups
     last = by_name(mark_last_layer(group.learner, problem))
     if all(last.values()):
         raise InputError(f"--weights={resolved.settings.weights} is for other classes, and {name} has a single layer")

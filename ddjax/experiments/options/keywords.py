@@ -124,8 +124,8 @@ def _convert_axes(
         axes["models"] = [names.name_models(item, counts[0]) for item in models]
     if weights is not None:
         specs = "+".join([*axes.get("models", ()), *axes.get("proxy", ())]).split("+")
-        models = {spec.partition(":")[0] for spec in specs}
-        axes["weights"] = ["" if item is None else names.name_weights(item, models) for item in weights]
+        stems = {spec.partition(":")[0] for spec in specs}
+        axes["weights"] = ["" if item is None else names.name_weights(item, stems) for item in weights]
     _check_complete_objects(axes, fields)
     return axes
 

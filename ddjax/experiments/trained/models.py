@@ -25,7 +25,7 @@ from ddjax.experiments.trained.storage import Contents, Trained, load_models
 from ddjax.learning import CLASSIFICATION, REGRESSION, Group, Population, supervised_learner
 from ddjax.models import MODELS, build_model, by_name, from_names
 from ddjax.models.flax.functional import FunctionalModule, arrange_variables
-from ddjax.models.flax.split import SplitModule
+from ddjax.models.flax.split import SplitModule, make_abstract_module
 from ddjax.models.modules import is_converted
 from ddjax.models.pytorch.graph import find_networks
 from ddjax.models.views import view_range, view_shape
@@ -204,8 +204,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
             if self._can_construct(trained):
                 raise InputError(f"{trained.model!r} is a PyTorch model, whose weights state_dict() returns")
-            make = self._constructor(trained.model, trained.view)
-            module: Any = nnx.eval_shape(lambda: make(nnx.Rngs(0)))
+            module: Any = make_abstract_module(self._constructor(trained.model, trained.view))
             params = SplitModule(module).restore_types(from_names(weights, self._check(trained)))
         if trained.view != (0, 1):
             module, params = module.model, params["model"]

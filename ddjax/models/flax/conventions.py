@@ -36,7 +36,7 @@ class Convention(NamedTuple):
 
     def bind(self, x: jax.Array, training: bool, key: jax.Array | None) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and the keyword arguments of a call; optional keys are given only in training."""
-        values = {self.inputs: x} | {name: FLAGS[name] == training for name in self.flags}
+        values: dict[str, Any] = {self.inputs: x} | {name: FLAGS[name] == training for name in self.flags}
         for number, name in enumerate(self.keys):
             if training or self.parameters[name].default is _EMPTY:
                 drawn = jax.random.fold_in(jax.random.key(0) if key is None else key, number)
@@ -107,7 +107,7 @@ def find_flag_fields(record: Any) -> list[str]:
 
 def set_flag_fields(record: Any, training: bool) -> Any:
     """Return a copy of a dataclass in which the fields that `find_flag_fields` names are set for one mode."""
-    changes = {
+    changes: dict[str, Any] = {
         name: set_flag_fields(getattr(record, name), training) if inner else FLAGS[name] == training
         for name, _, inner in (path.partition(".") for path in find_flag_fields(record))
     }

@@ -11,7 +11,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import FLAGS, find_prediction
 from ddjax.models.flax.functional import FunctionalModule
-from ddjax.models.flax.split import SplitModule, leaves_by_path, list_conventions
+from ddjax.models.flax.split import SplitModule, leaves_by_path, list_conventions, make_abstract_module, widen_types
 from ddjax.models.kernels.operations import allow_kernels
 from ddjax.models.normalization import weighted_examples
 from ddjax.models.parameters import by_name
@@ -77,7 +77,7 @@ def examine_model(
     Raises:
       InputError: the model fails for all layouts.
     """
-    failures = []
+    failures: list[tuple[str, Exception]] = []
     for layout in layouts:
         x = make_example((_BATCH, *layout), tokens)
         try:
@@ -106,9 +106,9 @@ def _format_shape(layout: tuple[int, ...]) -> str:
 def _examine(
     make: Callable[[nnx.Rngs], nnx.Module], x: Any, outputs: int, causal: bool, checks_layout: bool
 ) -> Behavior:
-    module = nnx.eval_shape(lambda: make(nnx.Rngs(0)))
+    module = make_abstract_module(make)
     split = SplitModule(module)
-    params = jax.eval_shape(split.extract_params, module)
+    params = jax.eval_shape(widen_types, nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState))))
     if len(jax.tree.leaves(params)) == len(split.statistics):
         raise InputError("it has no parameters to train")
     causal = causal and not hasattr(module, "at_each_token")
@@ -223,7 +223,7 @@ def _slides_over_examples(convolution: Any) -> bool:
 
 
 def _count_embedding_rows(step: Any) -> int:
-    shape = step.invars[0].aval.shape if step.primitive.name == "gather" else ()
+    shape: Any = step.invars[0].aval.shape if step.primitive.name == "gather" else ()
     looks_up = len(shape) == 2 and shape[0] != _BATCH and step.params["slice_sizes"] == (1, shape[1])
     return shape[0] if looks_up and step.invars[1].aval.size % _BATCH == 0 else 0
 

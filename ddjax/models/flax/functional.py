@@ -127,7 +127,8 @@ class FunctionalModule(nnx.Module):
 
     def __init__(self, functions: Functions, example: jax.ShapeDtypeStruct, rngs: nnx.Rngs):
         variables = functions.init(rngs.params(), jnp.ones(example.shape, example.dtype))
-        self._functions, self._structure, self.deterministic = lambda: functions, jax.tree.structure(variables), False
+        self._functions, self.deterministic = lambda: functions, False  # Flax would look for arrays in a tuple
+        self._structure: Any = jax.tree.structure(variables)
         for name, value in by_name(variables).items():
             if not hasattr(value, "dtype") and not isinstance(value, float):
                 raise InputError(f"init must return only arrays, but {name} is a {type(value).__name__}")

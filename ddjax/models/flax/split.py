@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import linen, nnx
 
 from ddjax.errors import InputError
@@ -46,7 +47,7 @@ class SplitModule:
     has all other variables and arrays except for random keys. These count as running statistics.
 
     Args:
-      module: abstract module, from `nnx.eval_shape`; it is modified.
+      module: abstract module, from `make_abstract_module`; it is modified.
 
     Attributes:
       statistics: path → shape and original dtype of each running statistic.
@@ -85,17 +86,6 @@ class SplitModule:
             for layer in layers:
                 self.flags.update(_set_mode(layer, training))
             self._definitions[training] = nnx.split(module)[0]
-
-    def extract_params(self, module: nnx.Module, constant: bool = False) -> PyTree:
-        """Return the `params` of an initialized module; `constant` says that training changes no statistic."""
-        state, statistics = (nnx.to_pure_dict(nnx.state(module, kind)) for kind in (nnx.Not(nnx.RngState), _STATISTICS))
-
-        def widen(leaf: Any) -> jax.Array:
-            # By default, Flax makes its variables in single precision, even in a run in double precision.
-            leaf = jnp.asarray(leaf)
-            return leaf.astype(working_dtype()) if leaf.dtype == jnp.float32 or _is_discrete(leaf) else leaf
-
-        return jax.tree.map(widen, mark_statistics(state, statistics, constant))
 
     def restore_types(self, params: PyTree) -> PyTree:
         """Turn the statistics that are integers or Booleans in the module back into these types."""
@@ -139,6 +129,38 @@ class SplitModule:
             lambda path, leaf: None if leaf is before.get(path, leaf) else leaf.astype(float), after
         )
         return outputs, Effects(changed, module)
+
+
+def make_abstract_module(build: Callable[[nnx.Rngs], nnx.Module]) -> nnx.Module:
+    """Construct a module without computing its variables; older versions of `nnx.eval_shape` lose its plain arrays."""
+    definitions = []
+
+    def construct() -> nnx.State:
+        definition, state = nnx.split(build(nnx.Rngs(0)))
+        definitions.append(definition)
+        return state
+
+    def fill(leaf: Any) -> Any:
+        is_plain = isinstance(leaf, jax.ShapeDtypeStruct) and isinstance(leaf.dtype, np.dtype)
+        return np.broadcast_to(np.zeros((), leaf.dtype), leaf.shape) if is_plain else leaf
+
+    state = jax.tree.map(fill, jax.eval_shape(construct), is_leaf=lambda node: isinstance(node, nnx.Variable))
+    return nnx.merge(definitions[0], state)
+
+
+def extract_params(module: nnx.Module, constant: bool) -> PyTree:
+    """Return the `params` of an initialized module; `constant` says that training changes no statistic."""
+    state, statistics = (nnx.to_pure_dict(nnx.state(module, kind)) for kind in (nnx.Not(nnx.RngState), _STATISTICS))
+    return widen_types(mark_statistics(state, statistics, constant))
+
+
+def widen_types(state: PyTree) -> PyTree:
+    """Convert integers, which are to be averaged, and Flax's default of float32 to the precision of the run."""
+
+    def widen(leaf: jax.Array) -> jax.Array:
+        return leaf.astype(working_dtype()) if leaf.dtype == jnp.float32 or _is_discrete(leaf) else leaf
+
+    return jax.tree.map(lambda leaf: widen(jnp.asarray(leaf)), state)
 
 
 def call_module(module: Any, x: jax.Array, training: bool, key: jax.Array | None) -> Any:

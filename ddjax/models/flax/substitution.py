@@ -20,7 +20,7 @@ from ddjax.models.pytorch.pooling import window_maxima, window_sums
 def call_with_substitutes(function: Callable, convolve: Callable, *arguments: Any) -> Any:
     """Return `function(*arguments)`, computed with `convolve` for convolutions, and with ddjax's pooling."""
     traced, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
-    substitutes = {
+    substitutes: dict[str, Callable] = {
         "conv_general_dilated": functools.partial(_convolve, convolve),
         "reduce_window_max": _max_pool,
         "reduce_window_sum": _sum_pool,
@@ -86,7 +86,7 @@ def _max_pool(x: jax.Array, **options: Any) -> jax.Array:
     )
 
     def plain(x: jax.Array) -> jax.Array:
-        x = lax.pad(x, jnp.asarray(-jnp.inf, x.dtype), [(*pad, 0) for pad in padding])
+        x = lax.pad(x, jnp.asarray(-jnp.inf, x.dtype), [(low, high, 0) for low, high in padding])
         for axis in reversed(range(x.ndim)):  # the first of equal values gets the gradient, as in XLA
             if sizes[axis] * strides[axis] > 1:
                 x = window_maxima(x, axis, sizes[axis], strides[axis], 0, gaps[axis], False)
@@ -102,7 +102,7 @@ def _sum_pool(x: jax.Array, **options: Any) -> jax.Array:
     sizes, strides, padding = (options[name] for name in ("window_dimensions", "window_strides", "padding"))
     if max(options["window_dilation"]) > 1:
         return lax.reduce_window(x, 0.0, lax.add, sizes, strides, padding, window_dilation=options["window_dilation"])
-    x = lax.pad(x, jnp.zeros((), x.dtype), [(*pad, 0) for pad in padding])
+    x = lax.pad(x, jnp.zeros((), x.dtype), [(low, high, 0) for low, high in padding])
     for axis in range(x.ndim):
         if sizes[axis] * strides[axis] > 1:
             x = window_sums(x, axis, sizes[axis], strides[axis], 0, False)
