@@ -115,6 +115,7 @@ def build_model(
             raise InputError(f"adapters are for pretrained PyTorch models, but {name!r} is not one")
         make = partial(make, adapters=adapters)
 
+    tokens = tokens or entry.tokens
     behavior = examine_entry(entry, make, input_shape, outputs, activation, tokens, next_token)
     layout = behavior.layout if behavior else input_shape
 

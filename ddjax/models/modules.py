@@ -18,7 +18,7 @@ from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.flax.examination import Behavior, examine_model, make_example
-from ddjax.models.flax.functional import FunctionalModule, Functions, is_pair, wrap_linen, wrap_pair
+from ddjax.models.flax.functional import FunctionalModule, Functions, wrap_linen, wrap_pair
 from ddjax.models.flax.split import call_module, initialize_bridges, make_abstract_module
 from ddjax.models.hub import Pretrained, is_pretrained, load_language_model, load_pretrained
 from ddjax.models.mlp import mlp_entry
@@ -41,6 +41,18 @@ def is_torch(source: Any) -> bool:
     torch = sys.modules.get("torch")
     kind = source if isinstance(source, type) else type(source)
     return torch is not None and issubclass(kind, torch.nn.Module)
+
+
+def is_pair(model: Any) -> bool:
+    """Return whether `model` is `(init, apply)`, as opposed to two models or two constructors."""
+    if not (isinstance(model, tuple) and len(model) == 2 and all(map(callable, model))):
+        return False
+    if any(isinstance(part, type) or find_library(part) for part in model):
+        return False
+    with contextlib.suppress(ValueError):  # a built-in function has no signature
+        parameters = inspect.signature(model[1]).parameters
+        return len(parameters) > 1 and any(required_arguments(parameters))
+    return False
 
 
 def find_library(model: Any) -> str:
@@ -196,11 +208,8 @@ class Source:
             hint *= not inspect.isroutine(function)
             raise InputError(f"{self.name}({call}) fails: {type(error).__name__}: {text}{hint}") from error
         if not is_model(model):
-            raise InputError(
-                f"{self.name}({call}) gives a {type(model).__name__}, which is no module of Flax or PyTorch; "
-                f"{_OTHER_LIBRARIES}"
-            )
-        self._library = self._library or find_library(model)
+            raise InputError(f"model {self.name!r} returns {type(model).__name__}, not a module; {_OTHER_LIBRARIES}")
+        self._library = find_library(model)
         if is_torch(model):
             count = len([*model.parameters()])
             if count != self._tensor_counts.setdefault(call, count):
@@ -494,8 +503,14 @@ def examine_entry(
     layouts = [input_shape]
     if source and not tokens:
         layouts += [(*input_shape, 1)] * (len(input_shape) < 3) + [(math.prod(input_shape),)]
-    arguments = entry.name, make, tuple(layouts), outputs, ACTIVATIONS.parse(activation), tokens, causal
-    behavior = _examine_once(*arguments, working_dtype())
+    examine = functools.partial(_examine_once, entry.name, make, outputs, ACTIVATIONS.parse(activation), causal)
+    try:
+        behavior = examine(tuple(layouts), tokens, working_dtype())
+    except InputError:
+        if not tokens and (not source or source.library == "nnx"):
+            with contextlib.suppress(InputError):  # NNX needs no example, so callers may leave token ids undeclared
+                return examine((input_shape,), True, working_dtype())
+        raise
     if source:
         source.behavior = behavior
     return behavior
@@ -503,7 +518,7 @@ def examine_entry(
 
 @functools.lru_cache(maxsize=64)
 def _examine_once(
-    name: str, make: Callable, layouts: tuple, outputs: int, activation: Any, tokens: bool, causal: bool, dtype: Any
+    name: str, make: Callable, outputs: int, activation: Any, causal: bool, layouts: tuple, tokens: bool, dtype: Any
 ) -> Behavior:
     def construct(layout: tuple[int, ...], rngs: nnx.Rngs) -> nnx.Module:
         return make_module(make, layout, outputs, activation.build(), rngs, tokens)

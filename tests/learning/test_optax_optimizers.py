@@ -102,7 +102,7 @@ def test_a_run_takes_the_steps_of_a_plain_loop(algorithm, local_steps, optimizer
 
 @pytest.mark.slow
 def test_a_schedule_of_the_weight_decay_continues_when_fedavg_restarts_the_optimizer():
-    run = train(optax.chain(optax.add_decayed_weights(RATE), optax.sgd(0.1)))
+    run = train(optax.chain(optax.add_decayed_weights(RATE), optax.sgd(0.1)), local_steps=1, rounds=6)
     decay = optax.inject_hyperparams(optax.add_decayed_weights)(RATE)
     assert_same(run.variables(), plain_loop(optax.chain(decay, optax.sgd(0.1)), 6))
 

@@ -50,7 +50,7 @@ def assert_close(actual, expected):
 
 def linen_loop(start, init, train, evaluate, optimizer=OPTIMIZER):
     """Take three steps from `start`, where `train(variables) → (loss, new collections)`."""
-    like = jax.eval_shape(init)
+    like = linen.meta.unbox(jax.eval_shape(init))
     variables = {name: from_names(start, like[name]) for name in like if name != "losses"}
 
     def step(_, carry):
@@ -194,7 +194,7 @@ class Nnx(nnx.Module):
     def __call__(self, x, *, train):
         self.steps[...] += int(train)
         self.sow(nnx.Intermediate, "inputs", x)
-        x = self.norm(x[:, self.order] * self.table[...], use_running_average=not train) + self.positions
+        x = self.norm(jnp.take(x, self.order, 1) * self.table[...], use_running_average=not train) + self.positions
         return self.out(x * (1 + self.training)), x
 
 
@@ -346,15 +346,24 @@ def test_a_failed_substitution_continues_in_plain_jax(monkeypatch):
         assert substitution.call_with_substitutes(lambda x: linen.max_pool(x, (2, 2)), jax.lax.conv, x) == x.max()
 
 
+class AlwaysTraining(nnx.Module):
+    def __init__(self, rngs):
+        self.norm = nnx.BatchNorm(4, rngs=rngs)
+
+    def __call__(self, x):
+        return self.norm(x, use_running_average=False)[:, :3]
+
+
 @pytest.mark.parametrize(
     ("model", "notes"),
     [
         (Train, ["gets train=True in training"]),
+        (AlwaysTraining, ["uses the statistics of the batch in evaluation"]),
         (Configured(Config()), ["gets config.use_running_average=False in training"]),
         (Several, ["gets train=True", "keeps verbose=False", "only the output 2", "sows losses"]),
         (linen.Sequential([Train()]), ["training never changes, such as layers_0.BatchNorm_0.mean"]),
         (linen.Sequential([linen.Dense(3), linen.Dropout(0.5, deterministic=False)]), ["random numbers in evaluation"]),
-        (lambda rngs: nnx.WeightNorm(nnx.Linear(4, 3, rngs=rngs), rngs=rngs), ["overwrites the parameter"]),
+        (lambda rngs: nnx.SpectralNorm(nnx.Linear(4, 3, rngs=rngs), rngs=rngs), ["overwrites the parameter"]),
         (lambda rngs: nnx.Linear(4, 3, kernel_init=nnx.with_partitioning(linen.ones, (None, "model")), rngs=rngs), []),
     ],
 )

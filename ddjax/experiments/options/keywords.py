@@ -17,7 +17,7 @@ from ddjax.experiments.options.flag_files import expand_flag_files, included_fil
 from ddjax.experiments.options.grids import Grid, blaming, collect_grids, list_assignments, name_grid, take_label
 from ddjax.experiments.options.objects import ObjectNames
 from ddjax.learning.optimizers import has_own_learning_rate
-from ddjax.models.flax.functional import is_pair
+from ddjax.models.modules import is_pair
 from ddjax.schedules import is_complete_schedule
 
 # Setting → the character that joins its parts, for settings that a list may give.

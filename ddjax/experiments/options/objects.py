@@ -32,8 +32,7 @@ from ddjax.mixing import COMPRESSORS, MIXERS, Compressor, MixerEntry
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.models import MODELS, by_name
 from ddjax.models.flax.conventions import FLAGS
-from ddjax.models.flax.functional import is_pair
-from ddjax.models.modules import find_library, is_torch, module_entry, name_model
+from ddjax.models.modules import find_library, is_pair, is_torch, module_entry, name_model
 from ddjax.models.pytorch.state import torch_state
 from ddjax.networks import TOPOLOGIES, Topology, TopologyEntry
 from ddjax.phrases import format_count

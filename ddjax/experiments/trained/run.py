@@ -30,7 +30,7 @@ from ddjax.experiments.storage.resuming import saved_config
 from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.storage import Contents, collect_models, select_models
 from ddjax.models import MODELS
-from ddjax.models.flax.functional import is_pair
+from ddjax.models.modules import is_pair
 from ddjax.phrases import format_count
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
 from ddjax.simulation.runner import evaluate_snapshot

@@ -69,8 +69,8 @@ def read_convention(function: Callable, skipped: int = 0) -> Convention:
         if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     }
     flags, keys = tuple(name for name in parameters if name in FLAGS), tuple(filter(_KEY.fullmatch, parameters))
-    inputs, *others = [name for name in parameters if name not in (*flags, *keys)] or [""]
-    if required := [name for name in others if parameters[name].default is _EMPTY]:
+    inputs, *further = [name for name in parameters if name not in (*flags, *keys)] or [""]
+    if required := [name for name in further if parameters[name].default is _EMPTY]:
         raise InputError(
             f"the model is called with its inputs, but it also needs the argument {required[0]!r}; wrap it in a model "
             "that supplies this argument"

@@ -58,6 +58,7 @@ class _Trace(NamedTuple):
     module: nnx.Module
     overwritten: list[str]
     layers: dict[tuple[str, ...], tuple[str, ...]]
+    uses_batch_statistics: bool
 
 
 class _LayoutError(InputError):
@@ -164,9 +165,9 @@ def _trace(split: SplitModule, params: Any, x: Any, outputs: int, training: bool
                 )
         return [by_name(results)[prediction], *jax.tree.leaves(statistics)]
 
-    with weighted_examples(None), allow_kernels(False), linen.intercept_methods(record):
+    with weighted_examples(None) as readers, allow_kernels(False), linen.intercept_methods(record):
         program = jax.make_jaxpr(forward)(params, x, jax.eval_shape(jax.random.key, 0)).jaxpr
-    return _Trace(program, *details, layers)  # type: ignore[call-arg]
+    return _Trace(program, *details, layers, bool(readers))  # type: ignore[call-arg]
 
 
 def _describe(module: nnx.Module, split: SplitModule, evaluation: _Trace, training: _Trace) -> Iterator[str]:
@@ -180,6 +181,8 @@ def _describe(module: nnx.Module, split: SplitModule, evaluation: _Trace, traini
         yield f"returns several outputs, and the loss takes only the output {training.prediction}"
     if _is_random(evaluation.program):
         yield "draws random numbers in evaluation, too, where it always gets the same key"
+    if evaluation.uses_batch_statistics:
+        yield "uses the statistics of the batch in evaluation, too, so a prediction depends on the other examples"
     if split.statistics and len(training.program.outvars) == 1:
         first = jax.tree_util.keystr(next(iter(split.statistics)), simple=True, separator=".")
         yield f"has variables that are no parameters and that training never changes, such as {first}"

@@ -47,17 +47,6 @@ class Functions(NamedTuple):
         return name.partition(".")[2] if self.is_linen else name or "params"
 
 
-def is_pair(model: Any) -> bool:
-    """Return whether `model` is `(init, apply)`, as opposed to two constructors, which need no inputs."""
-    if not (isinstance(model, tuple) and len(model) == 2 and all(map(callable, model))):
-        return False
-    if any(isinstance(part, type | nnx.Module | linen.Module) or hasattr(part, "forward") for part in model):
-        return False
-    parameters = inspect.signature(model[1]).parameters
-    constructs = not {"rngs", "num_classes", "n_classes", "in_channels"}.isdisjoint([*parameters][:2])
-    return len(parameters) > 1 and next(iter(parameters.values())).default is inspect.Parameter.empty and not constructs
-
-
 def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
     """Return the functions of a Linen module, which may have been constructed separately for training."""
     modules = {False: set_flag_fields(evaluated, False), True: set_flag_fields(trained, True)}

@@ -86,8 +86,6 @@ def convert_module(
     with torch.random.fork_rng(devices=[]), recorder:
         torch.manual_seed(0)
         module = make()
-        if not isinstance(module, torch.nn.Module):
-            raise InputError(f"model {name!r} is a function that returns {type(module).__name__}, not a module")
         if not tokens and {parameter.dtype for parameter in module.parameters()} == {torch.float64}:
             dtype, example = torch.float64, example.double()
         if any(map(torch.nn.parameter.is_lazy, module.parameters())):
