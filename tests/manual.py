@@ -18,7 +18,6 @@ NOT_RUN = {
     r"^#SBATCH": "needs Slurm; test_cluster.py submits it",
     r"^dask |--scheduler=HOST": "needs a cluster; test_dask.py starts one",
     r"--flagfile=counts.flags": "is a batch job, which test_cluster.py runs",
-    r"^import wandb$": "needs a package that no extra installs",
     r"^python device_sweep.py": "is a user's script, which test_manual.py runs separately",
     r"^(ddjax|python) \S+ --flagfile=\w+( |$)": "is an experiment on real data; test_docs.py checks its settings",
 }

@@ -1,5 +1,6 @@
 """Construction of models by name."""
 
+import dataclasses
 import re
 from collections.abc import Callable
 from fractions import Fraction
@@ -13,8 +14,9 @@ from jax import lax
 from ddjax.backend import sharding, strategies
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models import convolution as products
+from ddjax.models.flax.examination import Behavior
 from ddjax.models.kernels import operations as kernels
-from ddjax.models.modules import NetworkEntry, module_entry
+from ddjax.models.modules import NetworkEntry, examine_entry, make_module, module_entry
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.registry import ACTIVATIONS, MODELS
 from ddjax.models.views import OnView, view_range, view_shape
@@ -25,6 +27,27 @@ CONVOLUTIONS: dict[str, Callable] = {
     "products": products.conv_general_dilated,
     "native": lax.conv_general_dilated,
 }
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Constructor:
+    """Function `(rngs) → nnx.Module`, with what a learner needs to know about its modules.
+
+    Attributes:
+      build: the function.
+      behavior: what a user's JAX model does with the inputs; `None` for other models, and if the inputs are unknown.
+      convolve: implementation of convolutions.
+      allows_kernels: whether pooling and normalization may use the CPU kernels.
+    """
+
+    build: Callable[[nnx.Rngs], nnx.Module]
+    behavior: Behavior | None = None
+    convolve: Callable[..., jax.Array] = lax.conv_general_dilated
+    allows_kernels: bool = True
+
+    def __call__(self, rngs: nnx.Rngs) -> nnx.Module:
+        """Construct a module."""
+        return self.build(rngs)
 
 
 def build_model(
@@ -41,9 +64,9 @@ def build_model(
     """Return a function that constructs models with the architecture `name`.
 
     Args:
-      name: name of a model in `MODELS`. Instead of a name, you can pass a PyTorch or Flax NNX class, a function that
-        constructs a module, or an already constructed PyTorch module. In the last case, all devices start from the
-        parameters of that module.
+      name: name of a model in `MODELS`. Instead of a name, you can pass a class or a module of Flax or PyTorch, a
+        function that constructs a module, or a pair of functions `(init, apply)`. If a module has parameters, all
+        devices start from them.
       input_shape: shape of one example, without a batch axis.
       outputs: number `K` of classes, or of numbers to predict.
       activation: name in `ACTIVATIONS`; GELU by default, because the convergence proof needs smooth models.
@@ -92,22 +115,24 @@ def build_model(
             raise InputError(f"adapters are for pretrained PyTorch models, but {name!r} is not one")
         make = partial(make, adapters=adapters)
 
+    tokens = tokens or entry.tokens
+    behavior = examine_entry(entry, make, input_shape, outputs, activation, tokens, next_token)
+    layout = behavior.layout if behavior else input_shape
+
     def convolve(*arguments: Any, **options: Any) -> jax.Array:
         return CONVOLUTIONS[resolve_convolution(convolution)](*arguments, **options)
 
     def build(rngs: nnx.Rngs) -> nnx.Module:
         def model(rngs: nnx.Rngs) -> nnx.Module:
-            return make(input_shape, outputs, function, rngs)
+            return make_module(make, layout, outputs, function, rngs, tokens)
 
         module = model(rngs) if view == (0, 1) else OnView(model, *view_range(full_shape, *view), rngs)
         for _, layer in nnx.iter_modules(module):
             if isinstance(layer, nnx.Conv | TorchModule):
                 layer.conv_general_dilated = convolve
-        if convolution not in ("", "kernels"):
-            module.without_kernels = True  # type: ignore[attr-defined]  # also for pooling and normalization
         return module
 
-    return build
+    return Constructor(build, behavior, convolve, allows_kernels=convolution in ("", "kernels"))
 
 
 def resolve_convolution(requested: str = "") -> str:

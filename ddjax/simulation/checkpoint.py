@@ -90,8 +90,11 @@ class Checkpoints:
         try:
             with _read_quietly():
                 progress = self._progress(step)
-                read = functools.partial(self._read, step)
-                snapshot, evaluation = rebuild_checkpoint(self._name(step), progress, simulation, read)
+                # Up to commit ca758137, optimizers also had a state for a model's variables that are no parameters.
+                unused = {name: np.zeros(shape) for name, shape in progress["shapes"].items() if ".optimizer" in name}
+                snapshot, evaluation = rebuild_checkpoint(
+                    self._name(step), progress, simulation, lambda shapes: self._read(step, unused | shapes)
+                )
             if progress["format"] == 1:
                 self._check(step, simulation.measure(snapshot.state), evaluation)
                 snapshot = snapshot._replace(state=upgrade(snapshot.state), totals=simulation.begin(snapshot.state))

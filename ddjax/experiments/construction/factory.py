@@ -45,6 +45,7 @@ from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.noise import with_gradient_noise
 from ddjax.learning.optimizers import (
     OPTIMIZERS,
+    CountsRounds,
     build_optimizer,
     build_server_optimizer,
     default_weight_decay,
@@ -62,6 +63,7 @@ from ddjax.models import build_model, by_name, micro_batch_for
 from ddjax.networks import TOPOLOGIES, Faulty, Topology, build_topology
 from ddjax.networks.faults import draw_rates
 from ddjax.networks.topology import build_idle_ring
+from ddjax.registry import BoundSpec, bound_objects
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
@@ -245,6 +247,20 @@ def black_pixel(facts: Mapping[str, Any]) -> float:
     return -scaling["offset"] / scaling["scale"] if scaling["how"] == "whole" else 0.0
 
 
+def _build_model(settings: Settings, problem: Problem, outputs: int, name: str, view: tuple[int, int]) -> Any:
+    tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
+    arguments = name, problem.x.shape[1:], outputs, settings.activation, settings.convolution, tokens, view
+    options = adapter_spec(settings.adapters), settings.task == NEXT_TOKEN
+    return compute_once((build_model, arguments, options), lambda: build_model(*arguments, *options))
+
+
+def describe_models(settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup]) -> list[str]:
+    """Return notes on how the user's JAX models are called, such as which flag selects their mode."""
+    models = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
+    behaviors = [(name, _build_model(settings, problem, outputs, name, view).behavior) for name, view in models]
+    return [*dict.fromkeys(f"{name} {note}" for name, behavior in behaviors if behavior for note in behavior.notes)]
+
+
 def build_population(
     resolved: ResolvedSettings,
     problem: Problem,
@@ -274,7 +290,10 @@ def build_population(
         _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps),
         values.get("weight_decay"),
     )
-    tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
+    if not (
+        has_own_learning_rate(settings.optimizer) or schedules.is_complete_schedule(settings.learning_rate_schedule)
+    ):
+        optimizer = CountsRounds(optimizer.init, optimizer.update)
     distills = "reference_batch_size" in resolved.used
     # All runs that share a program build with the same object as their settings (see `Blueprint`).
     architectures = Identity(settings), tuple(groups)
@@ -285,10 +304,8 @@ def build_population(
 
         The result is cached, because algorithms detect equal architectures by checking for the same learner object.
         """
-        arguments = name, problem.x.shape[1:], outputs, settings.activation, settings.convolution, tokens, view
-        options = adapter_spec(settings.adapters), settings.task == NEXT_TOKEN
         built = supervised_learner(
-            compute_once((build_model, arguments, options), lambda: build_model(*arguments, *options)),
+            _build_model(settings, problem, outputs, name, view),
             optimizer,
             task=task,
             distillation_weight=values["distillation_weight"],
@@ -339,12 +356,18 @@ def build_population(
     return population
 
 
+def _make_single_device(resolved: ResolvedSettings, name: str) -> DeviceGroup:
+    return DeviceGroup(BoundSpec(name, bound_objects(resolved.settings.models, resolved.settings.proxy)), 1)
+
+
 def drop_last_layer(
     resolved: ResolvedSettings, problem: Problem, outputs: int, name: str, values: Hyperparameters
 ) -> dict[str, Any]:
     """Return the loaded weights of model `name` without the last layer, so that this layer is initialized randomly."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
-    (group,) = build_population(plain, problem, outputs, [DeviceGroup(name, 1)], {**values, "weights": {}}).groups
+    (group,) = build_population(
+        plain, problem, outputs, [_make_single_device(plain, name)], {**values, "weights": {}}
+    ).groups
     last = by_name(mark_last_layer(group.learner, problem))
     if all(last.values()):
         raise InputError(f"--weights={resolved.settings.weights} is for other classes, and {name} has a single layer")
@@ -356,7 +379,7 @@ def weight_metadata(
 ) -> dict[str, Any]:
     """For each model with a weights file, list the parameters missing from the file and the file's unused weights."""
     plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
-    groups = [DeviceGroup(name, 1) for name in values["weights"]]
+    groups = [_make_single_device(plain, name) for name in values["weights"]]
     devices = build_population(plain, problem, outputs, groups, values)
     facts = {}
     for spec, group in zip(groups, devices.groups, strict=True):
@@ -441,7 +464,7 @@ def _factory_arguments(
         elif name == "staleness_weight" and name not in ADDED_SETTINGS:
             value = STALENESS_WEIGHTS.parse(value).build()
         elif name == "server_optimizer":
-            value = _build_server_optimizer(settings, values)
+            value = build_configured_server_optimizer(settings, values)
         if value is not None or parameter != "aggregate":  # a user's entry may reuse the settings of `fedavg`
             arguments[parameter] = value
     return arguments
@@ -458,7 +481,10 @@ def _schedule_rates_by_round(settings: Settings, initial: Any, steps: int) -> op
     return lambda round: by_step(round * steps)
 
 
-def _build_server_optimizer(settings: Settings, values: Hyperparameters) -> optax.GradientTransformation | None:
+def build_configured_server_optimizer(
+    settings: Settings, values: Hyperparameters
+) -> optax.GradientTransformation | None:
+    """Build the optimizer that `server_optimizer` names; `None` if the setting is empty."""
     if not settings.server_optimizer:
         return None
     numbers = values["server_learning_rate"], values["momentum"], values["server_epsilon"]
@@ -471,7 +497,7 @@ def _supply_server_options(resolved: ResolvedSettings, values: Hyperparameters) 
     return ServerOptions(
         servers.drawn_fraction(settings) if "client_fraction" in names else 1.0,
         _build_compressor(settings.compressor) if "compressor" in names else None,
-        _build_server_optimizer(settings, values) if "server_optimizer" in names else None,
+        build_configured_server_optimizer(settings, values) if "server_optimizer" in names else None,
         servers.build_clipping(settings) if "update_clipping_norm" in names else None,
     )
 

@@ -32,6 +32,7 @@ from ddjax.experiments.storage.resuming import saved_config
 from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.storage import Contents, collect_models, select_models
 from ddjax.models import MODELS
+from ddjax.models.modules import is_pair
 from ddjax.phrases import format_count
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
 from ddjax.simulation.runner import evaluate_snapshot
@@ -240,6 +241,26 @@ class TrainedRun:
         """
         return self.models.state_dict(device)
 
+    def variables(self, device: str | int = "average") -> Any:
+        """Return the trained weights of a device's JAX model, in the form that the model itself takes.
+
+        The model expects the scaled inputs that the method `examples` returns. The setting `weights` takes the result
+        as initial weights.
+
+        Args:
+          device: name or number of a device, or `average` for the mean parameters of all devices.
+
+        Returns:
+          A pytree of NumPy arrays. For Linen, this is the dictionary of collections for `module.apply`. For NNX and
+          for built-in models, it is the argument of `nnx.update(module, …)`. For a pair `(init, apply)`, it has the
+          structure of the result of `init`.
+
+        Raises:
+          InputError: the run has no model for `device`; the model is a PyTorch model; or the user's model was not
+            passed to `load_run`.
+        """
+        return self.models.variables(device)
+
     def tensor(self, data: Any, device: str | int | None = None) -> Any:
         """Convert new examples to the scaled inputs of a PyTorch model; images are `[M, channels, height, width]`.
 
@@ -281,8 +302,8 @@ def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> T
     Args:
       folder: path or fsspec URL of the `output_dir` of a run, or of the subfolder `cells/NAME` of a sweep.
       include: the user's Python files that define the run's model architectures.
-      models: needed in two cases. If models were passed to `ddjax.train` as classes or functions, pass the same class
-        or function, or a list of them. If the files of pretrained models have moved since the run, repeat the value of
+      models: needed in two cases. If models were passed to `ddjax.train` as Python objects, pass the same object,
+        or a list of them. If the files of pretrained models have moved since the run, repeat the value of
         the run's `models` setting, with the new paths.
 
     Raises:
@@ -299,7 +320,7 @@ def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> T
     if isinstance(models, str):
         return TrainedRun(folder, include, models=models)
     names = ObjectNames()
-    for model in models if isinstance(models, list | tuple | dict) else [models]:
+    for model in models if isinstance(models, list | tuple | dict) and not is_pair(models) else [models]:
         names.name("models", model)
     return TrainedRun(folder, include, objects=names.objects)
 
