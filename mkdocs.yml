@@ -110,7 +110,8 @@ nav:
       - Communication: communication.md
       - Failures and Byzantine robustness: robustness.md
       - Privacy: privacy.md
-      - Experiments and clusters: experiments.md
+      - Experiments: experiments.md
+      - Batch jobs: clusters.md
       - Convergence studies: convergence.md
       - Python interface: python.md
       - Execution: execution.md
