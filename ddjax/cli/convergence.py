@@ -4,7 +4,7 @@
     ddjax convergence --topology=ring,directed_ring --consensus=tracking --precision=float64
 
 The command takes comma-separated lists, as `ddjax sweep` does. A *curve* is one combination of flags, run with every
-seed, and a *study* is the set of all curves. docs/convergence.md lists the files that it writes into --output_dir.
+seed, and a *study* is the set of all curves. docs/reference/outputs.md lists the files in --output_dir.
 """
 
 import contextlib
