@@ -184,15 +184,15 @@ def sweep(
     its own settings, pass a list of dictionaries as `grid`; each dictionary overrides the other keywords.
 
     Files are written only if you set `output_dir`; repeating the call then resumes the sweep from its checkpoints.
-    After an interrupt, the function returns the finished runs with a warning, or re-raises `KeyboardInterrupt` if there
-    are no results yet. Runs that fail or diverge cause a warning, too.
+    After an interrupt, the function returns the finished runs with a warning, or re-raises `KeyboardInterrupt` if no
+    run has begun. Runs that fail or diverge cause a warning, too.
 
     Args:
       *positional: not accepted; every setting is a keyword.
-      callbacks: as in `train`, but the calls for different runs alternate; no two calls overlap. A function gets a row
+      callbacks: as in `train`, but calls for different runs may interleave; they never overlap. A function gets a row
         of the table as a dictionary: the run's name `cell`, the settings that the run uses, and the metrics. A subclass
         of `Callback` is instantiated for each run. An instance gets the events of all runs, and is closed at the end.
-        An exception in a callback fails only that run.
+        An exception in a callback fails only that run. A resumed run reports its last evaluation again.
       verbose: whether to print which runs the sweep will make, and to show a progress bar.
       **settings: the settings; `flagfile` reads more settings from a flag file. `output_dir` is another name for
         `sweep_dir`.

@@ -19,8 +19,11 @@ class _Serialized(Callback):
 
     def _serialize(self, method: Callable[[RunState], Any]) -> Callable[[RunState], Any]:
         def call(run: RunState) -> Any:
-            with self._lock:
-                return method(run)
+            try:
+                with self._lock:
+                    return method(run)
+            except Exception as error:  # of any type, from the user's code
+                raise RuntimeError(f"a callback raised {type(error).__name__}: {error}") from error
 
         return call
 

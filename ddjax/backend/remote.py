@@ -36,16 +36,19 @@ class RemoteError(InputError):
 
 
 class Remote:
-    """File or folder at a URL. Methods take names relative to the URL, and raise `RemoteError` if a request fails."""
+    """File or folder at a URL. Methods take names relative to the URL, and raise `RemoteError` if a request fails.
 
-    def __init__(self, url: str):
+    `typed` is the URL that the user wrote, if it is another one.
+    """
+
+    def __init__(self, url: str, typed: str = ""):
         import fsspec  # slow to import
 
         self.url = url.rstrip("/")
         try:
             self._files, root = fsspec.url_to_fs(url)
         except Exception as error:  # of many types, from the package of the protocol
-            raise RemoteError(f"{url!r} cannot be opened: {_describe_error(error)}") from None
+            raise RemoteError(f"{typed or url!r} cannot be opened: {_describe_error(error)}") from None
         self._root = root.rstrip("/")
 
     def _request(self, method: str, *arguments: Any, size: int = 0, **options: Any) -> Any:

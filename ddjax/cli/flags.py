@@ -27,7 +27,13 @@ from ddjax.registry import describe_overridden
 CommandLine = GivenSettings
 
 
-def _reword_flag_error(message: str) -> str:
+_SWEEP_HINTS = (
+    ("Unknown command line flag 'output_dir'.*", "the folder of a sweep is set with --sweep_dir, not --output_dir"),
+    ("Unknown command line flag 'resume'.*", "a sweep needs no --resume; the same command continues it"),
+)
+
+
+def _reword_flag_error(message: str, fields: Mapping[str, Field]) -> str:
     """Make absl's error message plainer if a value has the wrong type, or if a sweep's flag is used elsewhere."""
     for pattern, replacement in (
         ("invalid literal for int.*", "must be a whole number"),
@@ -35,6 +41,7 @@ def _reword_flag_error(message: str) -> str:
         (r"\('Non-boolean argument.*", "must be true or false"),
         ("Unknown command line flag 'label'.*", 'a label belongs in a grid, as in --grid="algorithm=dsgd label=Ours"'),
         (r"Unknown command line flag '(seeds|grid)'.*", rf"--\1 is a flag of {command_invocation('sweep')}"),
+        *(_SWEEP_HINTS if "sweep_dir" in fields else ()),
     ):
         message = re.sub(pattern, replacement, message)
     return message
@@ -107,7 +114,7 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
     except flags.Error as error:
         flag = re.match(r"flag --(\w+)=(.*?): ", str(error), re.DOTALL)
         raise InputError(
-            _add_sweep_hint(_reword_flag_error(str(error)), fields, {flag[1]: flag[2]} if flag else {})
+            _add_sweep_hint(_reword_flag_error(str(error), fields), fields, {flag[1]: flag[2]} if flag else {})
         ) from None
     values = {
         name: tuple(definitions[name].value or ()) if field.kind is tuple else definitions[name].value

@@ -186,3 +186,17 @@ def test_a_recipe_learns_digits(library, tmp_path, monkeypatch):
         else apply(*run.variables(), *arguments, False)[0]
     )
     np.testing.assert_allclose(nnx.softmax(logits), run.models["average"](digits), atol=1e-4)
+
+
+def test_examples_have_the_channel_axis_that_the_model_needs(tmp_path):
+    class Gray(linen.Module):
+        @linen.compact
+        def __call__(self, x):
+            return linen.Dense(3)(linen.Conv(2, (2, 2))(x).mean((1, 2)))
+
+    images = X.reshape(-1, 2, 2)
+    run = ddjax.train(**RUN | {"dataset": (images, Y)}, models=Gray, output_dir=tmp_path)
+    for opened in (run, ddjax.load_run(tmp_path, models=Gray)):
+        logits = Gray().apply(opened.variables(), opened.examples(images))
+        np.testing.assert_allclose(jax.nn.softmax(logits), run.models["average"](images), atol=1e-5)
+    assert ddjax.load_run(tmp_path).examples(images).shape == images.shape

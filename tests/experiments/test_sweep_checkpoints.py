@@ -17,6 +17,7 @@ from commands import posix_only, rows
 from commands import sweep as call
 
 import ddjax
+from ddjax.errors import InputError
 from ddjax.experiments.sweeps import checkpoints, pool
 from ddjax.simulation import Checkpoints, batch, checkpoint, runner
 
@@ -160,7 +161,7 @@ def test_callbacks_follow_each_run_and_can_stop_or_fail_it(runs_at_once):
             closed.append(self.name)
 
     settings = SMALL | {"learning_rate": [0.1, 0.2, 0.3], "runs_at_once": runs_at_once}
-    with pytest.warns(UserWarning, match="1 of 3 runs failed; the first because the tracker is down"):
+    with pytest.warns(UserWarning, match="1 of 3 runs failed; the first because a callback raised RuntimeError: the"):
         results = ddjax.sweep(**settings, callbacks=[logged.append, Tracker])
     assert results.groupby("learning_rate")["round"].max().to_dict() == {0.1: 9, 0.2: 3}
     assert len(closed) == len({*closed}) == 3
@@ -207,3 +208,11 @@ def test_a_checkpoint_on_the_host_keeps_keys_and_narrow_numbers_and_logs_nothing
     restored = checkpoint.place_arrays(checkpoint.read_checkpoint(manager, 1)[0], leaves)
     assert all(np.all(restored[name] == leaf) and restored[name].dtype == leaf.dtype for name, leaf in leaves.items())
     assert not [record for record in caplog.records if record.levelname == "INFO"]
+
+
+def test_load_run_explains_a_sweep_and_its_missing_models(tmp_path):
+    ddjax.sweep(**SMALL, output_dir=tmp_path)
+    with pytest.raises(InputError, match="it holds a sweep, whose runs are in cells/NAME"):
+        ddjax.load_run(tmp_path)
+    with pytest.raises(InputError, match="a sweep keeps them only with --model_megabytes"):
+        ddjax.load_run(next(tmp_path.glob("cells/*"))).variables()

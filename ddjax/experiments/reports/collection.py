@@ -28,7 +28,7 @@ from ddjax.experiments.reports.curves import (
 from ddjax.experiments.reports.labels import setting_title
 from ddjax.experiments.reports.measures import report_measures
 from ddjax.experiments.reports.networks import draw_graphs
-from ddjax.experiments.reports.page import MARK, render_page
+from ddjax.experiments.reports.page import MARK, count_planned_runs, render_page
 from ddjax.experiments.reports.panels import build_panels, has_different_devices
 from ddjax.experiments.reports.read import Sweep, read_example_counts
 from ddjax.experiments.reports.tables import build_tables
@@ -72,7 +72,7 @@ class Report:
     def __repr__(self) -> str:
         counts = ", ".join(f"{count} {status}" for status, count in self._sweep.cells["status"].value_counts().items())
         against = f" against {self._curves.x}" if self._curves.x else ""
-        runs = len(self._sweep.cells)
+        runs = count_planned_runs(self._sweep)
         return f"{runs:,} run{'s' * (runs != 1)}, {counts}: {self._sweep.metric}{against}"
 
     def table(

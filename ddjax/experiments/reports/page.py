@@ -25,15 +25,19 @@ def _table_with_link(name: str, table: Table) -> str:
     return f'{table.html()}<p><a href="{name}.tex">LaTeX</a></p>'
 
 
+def count_planned_runs(sweep: Sweep) -> int:
+    """Count the runs of a report, including those that have not ended yet."""
+    # A tuned sweep also has runs that were selected for a limited communication budget, which a report leaves out.
+    return len({*sweep.cells.index, *(name for about in sweep.about for name in about["cells"] if not sweep.picked)})
+
+
 def _describe_sweep(sweep: Sweep, curves: Curves, table: pd.DataFrame) -> str:
     """Say how many runs, plotted curves and seeds a sweep has, and how many runs finished, diverged or failed."""
-    # A tuned sweep also has runs that were selected for a limited communication budget, which a report leaves out.
-    planned = len({*sweep.cells.index, *(name for about in sweep.about for name in about["cells"] if not sweep.picked)})
     counts = ", ".join(f"{table[status].sum()} {status}" for status in ("done", "diverged", "failed"))
     against = f" over {format_count(curves.cells['x'].nunique(), 'value')} of {curves.x}" if curves.x else ""
     return (
-        f"{format_count(planned, 'run')}: {counts}. {format_count(len(curves.labels), 'curve')}{against}, "
-        f"{describe_seeds(table)} each."
+        f"{format_count(count_planned_runs(sweep), 'run')}: {counts}. "
+        f"{format_count(len(curves.labels), 'curve')}{against}, {describe_seeds(table)} each."
     )
 
 

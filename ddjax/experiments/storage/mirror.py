@@ -49,7 +49,7 @@ class Mirror:
         parent, _, name = self.url.rpartition("/")
         if not parent.partition("://")[2] or _is_hidden(name):
             raise InputError(f"{self.url!r} is not a folder within a bucket; add a name, as in {self.url}/first")
-        self._remote = Remote(parent)
+        self._remote = Remote(parent, self.url)
         self._root = Path(tempfile.mkdtemp(prefix="ddjax-")).resolve()
         self._empty, self.local = self._root / ".empty", str(self._root / name)
         self._empty.touch()

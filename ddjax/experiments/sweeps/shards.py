@@ -82,8 +82,8 @@ def find_shard(text: str, host_devices: int, warn: Callable[[str], None]) -> Sha
         except execution.JoinError as error:
             raise InputError(
                 "--shard=auto needs an array job of Slurm, or processes that jax.distributed finds, as under srun or "
-                f"on a TPU pod ({str(error).partition('auto: ')[2]}); elsewhere, give --shard=i/n"
-            ) from None
+                "on a TPU pod; elsewhere, give --shard=i/n"
+            ) from error
     number, total = task or (0, 1)
     if not jax.distributed.is_initialized():
         return Shard(number, total)

@@ -231,6 +231,16 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
                     return x.reshape(len(x), *network.shape)
         return channels_first(x)
 
+    def _reshape_for_jax(self, x: np.ndarray, device: str | int | None) -> np.ndarray:
+        """Give inputs `[M, …]` the shape that the user's JAX model of a device got in training."""
+        trained = self._models[0] if device is None else self.select(device)[0]
+        if not trained.included or trained.view != (0, 1):
+            return x
+        with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
+            make: Any = None if self._can_construct(trained) else self._constructor(trained.model, trained.view)
+        is_reshaped = make and make.behavior and make.behavior.layout != tuple(self._config["data"]["inputs"]["shape"])
+        return x.reshape(len(x), *make.behavior.layout) if is_reshaped else x
+
     def _can_construct(self, trained: Trained) -> bool:
         """Return whether `trained` is a PyTorch model whose architecture can be rebuilt here.
 
@@ -263,7 +273,9 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         if trained.devices and "_average_model" not in head:
             if len(self._models) == 1 and all((array == array[0]).all() for array in trained.params.values()):
                 return trained._replace(params={name: array[:1] for name, array in trained.params.items()})
-            raise InputError("this run has no average model, because its devices did not average their parameters")
+            raise InputError(
+                "this run has no average model, because its devices did not average their parameters; name a device"
+            )
         return trained._replace(
             params={name: array.mean(0, dtype=array.dtype, keepdims=True) for name, array in trained.params.items()}
         )
@@ -343,9 +355,13 @@ def _explain_missing_models(folder: Path) -> str:
     start, path = f"{str(folder)!r} holds no trained models, because", shlex.quote(str(folder))
     resume = f"{command_invocation('train')} --resume --output_dir={path}"
     try:
-        counts = json.loads((folder / "summary.json").read_text("utf-8")).get("models")
+        summary = json.loads((folder / "summary.json").read_text("utf-8"))
     except (OSError, ValueError):
         return f"{start} the run is not complete; continue with {resume}"
+    if summary.get("status") == "diverged":
+        return f"{start} the run diverged"
+    if (counts := summary.get("models")) is None and "status" in summary:
+        return f"{start} a sweep keeps them only with --model_megabytes; repeat it with that flag in a new folder"
     if counts is None:
         return f"{start} an earlier version of ddjax did not keep them; if the run has a checkpoint, {resume} adds them"
     if not counts["trained"]:

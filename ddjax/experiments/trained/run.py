@@ -85,7 +85,9 @@ class TrainedRun:
             self._config = contents.config if contents else saved_config(self.path)
             self._flags, self._metadata = self._config["flags"], self._config["data"]
         except (InputError, KeyError):
-            raise InputError(f"{as_url(folder) or str(self.path)!r} holds no run (no readable config.json)") from None
+            is_sweep = self.path is not None and (self.path / "sweep.json").exists()
+            reason = "it holds a sweep, whose runs are in cells/NAME" if is_sweep else "no readable config.json"
+            raise InputError(f"{as_url(folder) or str(self.path)!r} holds no run ({reason})") from None
         self.classes: tuple[str, ...] = tuple(self._metadata["classes"] or ())
         self._included = bool(include or objects or contents)
         self._places = find_new_places(self._flags["models"], models) if models else {}
@@ -136,9 +138,11 @@ class TrainedRun:
     @functools.cached_property
     def models(self) -> "TrainedModels":
         """Mapping from each device to its trained model; see `TrainedModels`."""
-        return TrainedModels(
-            self.path, self._config, self.examples, self._included, self._places, self._objects, self._contents
-        )
+        recorded = self._included, self._places, self._objects, self._contents
+        return TrainedModels(self.path, self._config, lambda data: self._read(data).x, *recorded)
+
+    def _has_models(self) -> bool:
+        return bool(self._contents.models) if self._contents else any(self.path.glob("models/*"))
 
     def _headline(self) -> str:
         flags, last = self._flags, self.metrics.iloc[-1]
@@ -167,12 +171,15 @@ class TrainedRun:
             + f'<img src="data:image/png;base64,{base64.b64encode(image).decode()}" width="720" alt="learning curves">'
         )
 
-    def examples(self, data: Any) -> np.ndarray:
+    def examples(self, data: Any, device: str | int | None = None) -> np.ndarray:
         """Preprocess new examples into the array `[M, …]` that the models take as input.
 
-        Preprocessing may, for instance, scale the values and move the channels to the last axis.
+        Preprocessing may, for instance, scale the values and move the channels to the last axis. If a user's JAX model
+        needed another shape in training, such as `[M, H, W, 1]` for gray images, the result has that shape. The model
+        is that of `device`, or else the run's first model.
         """
-        return self._read(data).x
+        x = self._read(data).x
+        return self.models._reshape_for_jax(x, device) if self._included and self._has_models() else x
 
     def predict(self, data: Any, device: str | int = "mean") -> "pd.DataFrame":
         """Predict the targets of new examples.
@@ -275,12 +282,8 @@ class TrainedRun:
         """
         import torch  # an optional extra
 
-        x = self.examples(data)
-        x = (
-            self.models.arrange_inputs(x, device)
-            if self._contents or any(self.path.glob("models/*"))
-            else channels_first(x)
-        )
+        x = self._read(data).x
+        x = self.models.arrange_inputs(x, device) if self._has_models() else channels_first(x)
         return torch.from_numpy(np.ascontiguousarray(x, np.int64 if self._metadata["inputs"]["tokens"] else None))
 
     def _read(self, data: Any) -> NewExamples:
