@@ -258,7 +258,13 @@ def describe_models(settings: Settings, problem: Problem, outputs: int, groups: 
     """Return notes on how the user's JAX models are called, such as which flag selects their mode."""
     models = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
     behaviors = [(name, _build_model(settings, problem, outputs, name, view).behavior) for name, view in models]
-    return [*dict.fromkeys(f"{name} {note}" for name, behavior in behaviors if behavior for note in behavior.notes)]
+    notes = [f"{name} {note}" for name, behavior in behaviors if behavior for note in behavior.notes]
+    if find_revision(settings) < 3 and any(b.notes or b.has_statistics for _, b in behaviors if b):
+        notes.append(
+            "this run began with a version of ddjax that ignored a Flax model's train flag and trained all its "
+            "variables; the remaining rounds are corrected"
+        )
+    return [*dict.fromkeys(notes)]
 
 
 def build_population(

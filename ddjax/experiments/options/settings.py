@@ -290,7 +290,8 @@ class Settings:
     weights: str = _network(
         "",
         "Initial weights of the devices, as a .safetensors file; with several models, write "
-        "mlp:a.safetensors+cnn:b.safetensors. Default: random weights.",
+        "mlp:a.safetensors+cnn:b.safetensors. In Python, you may also pass run.variables(). "
+        "Default: random weights.",
         kw_only=True,
     )
     adapters: str = _network(

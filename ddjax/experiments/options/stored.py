@@ -13,8 +13,8 @@ _OF_SECOND_FORMAT = "distillation_epochs"
 _OF_GRADIENT = {"consensus_step_size": 0.0, "consensus_step_size_schedule": "constant"}
 
 # Revision of the computations, which `config.json` records. It grows with each release that corrects results. Runs
-# without a record, those of commit 9ea86058 and earlier, have the revision 0, and those of ff833ea3 have 1.
-LATEST_REVISION = 2
+# without a record, those of commit 9ea86058 and earlier, have the revision 0. Commit ff833ea3 has 1, and ca758137 2.
+LATEST_REVISION = 3
 
 
 def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,11 +1,15 @@
 """Faults of earlier releases that make stored results wrong, with the warnings that reports and sweeps give."""
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from ddjax.experiments.options.fields import Role, builtin_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.stored import upgrade_flags
+from ddjax.learning import OPTIMIZERS
+from ddjax.models import MODELS
+from ddjax.registry import Registry
 
 Runs = Sequence[Mapping[str, Any]]  # for each run, setting → value, with every built-in setting
 _WRONG_NOISE = (
@@ -29,6 +33,12 @@ def _shared_noise(runs: Runs) -> bool:
         if run["client_epsilon"] and not run["augment"]:  # runs that augment images share no program
             deltas.setdefault(repr([run[name] for name in names]), set()).add(run["delta"])
     return any(len(values) > 1 for values in deltas.values())
+
+
+def _uses_own_code(runs: Runs, setting: str, registry: Registry) -> bool:
+    """Return whether a run's `setting` names a component from the user's code."""
+    names = (name for run in runs if run["has_code"] for name in re.findall(r"(?:^|[+,])(\w+)", run[setting] or ""))
+    return any(re.sub(r"(_\d+)+$", "", name) not in registry.own for name in names)  # mlp_64_32 is built in
 
 
 # For each revision, the faults that it corrected: whether one affects the earlier runs of a sweep, and the warning.
@@ -81,6 +91,18 @@ _CORRECTIONS[2] = [
         "--gradient_noise also disturbed distillation steps, and was not averaged over the devices in centralized",
     ),
 ]
+# These faults depend on the user's code, which `config.json` does not describe.
+_CORRECTIONS[3] = [
+    (
+        lambda runs: _uses_own_code(runs, "models", MODELS),
+        "if its models are written in Flax, their train flag was ignored, and all their variables were trained",
+    ),
+    (
+        lambda runs: _uses_own_code(runs, "optimizer", OPTIMIZERS),
+        "if its optimizer has a schedule inside a wrapper such as MultiSteps, or for the weight decay, that schedule "
+        "counted the wrong steps",
+    ),
+]
 
 
 def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -91,9 +113,18 @@ def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> l
       configs: content of each run's `config.json`.
     """
     defaults = Settings().values()
-    runs = [(config.get("revision", 0), defaults | upgrade_flags(config.get("flags", {}))) for config in configs]
+    runs = [
+        (
+            config.get("revision", 0),
+            defaults
+            | upgrade_flags(config.get("flags", {}))
+            | {"has_code": bool(config.get("include") or config.get("objects"))},
+        )
+        for config in configs
+    ]
     return [
-        f"{folder!r} has wrong results from an earlier version of ddjax: {text}; repeat these runs in a new folder"
+        f"{folder!r} {'may have' if text.startswith('if ') else 'has'} wrong results from an earlier version of ddjax: "
+        f"{text}; repeat these runs in a new folder"
         for corrected, faults in _CORRECTIONS.items()
         for affects, text in faults
         if affects([run for revision, run in runs if revision < corrected])
