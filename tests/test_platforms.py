@@ -16,8 +16,10 @@ from ddjax import InputError
 from ddjax.cli.convergence import plan_study_runs
 from ddjax.cli.flags import parse_command_line
 from ddjax.experiments.storage.files import FolderLock
+from ddjax.experiments.studies.running import plan_study, prepare_study
 from ddjax.experiments.studies.settings import study_fields
 from ddjax.experiments.sweeps import cluster
+from ddjax.experiments.sweeps.reporter import Reporter
 
 WITHOUT_UNIX = """
 import os, signal, sys
@@ -55,10 +57,12 @@ def test_without_locks_the_file_itself_keeps_a_second_run_out(tmp_path, monkeypa
 
 
 @pytest.mark.parametrize(("backend", "precision"), [("gpu", "float64"), ("tpu", "float32")])
-def test_a_study_takes_the_precision_that_its_backend_supports(monkeypatch, backend, precision):
+def test_a_study_takes_the_precision_that_its_backend_supports(monkeypatch, tmp_path, backend, precision):
     monkeypatch.setattr(jax, "default_backend", lambda: backend)
-    (run,) = plan_study_runs(parse_command_line(study_fields(), ["", "--algorithm=dsgd", "--target_error=1e-3"]))
-    assert run.settings.precision == precision
+    request = parse_command_line(study_fields(), ["", "--algorithm=dsgd", "--target_error=1e-3"])
+    (run,) = plan_study_runs(request)
+    (executed,) = plan_study(prepare_study(request, tmp_path, Reporter()), print)
+    assert run.settings.precision == executed.settings.precision == precision
 
 
 def test_a_scheduler_is_asked_from_a_running_event_loop():

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+import jax
 import pandas as pd
 
 from ddjax.backend.waits import observe_waits, waiting_for
@@ -44,6 +45,9 @@ def plan_study_runs(command_line: CommandLine) -> list[SweepRun]:
 
     Omitted flags take the defaults of `ddjax convergence`, which differ from those of `ddjax sweep`.
     """
+    if "precision" not in command_line.present and jax.default_backend() == "tpu":
+        values, present = command_line.values | {"precision": "float32"}, command_line.present | {"precision"}
+        command_line = command_line._replace(values=values, present=present)
     return running.plan_study(command_line, _Console().warn)
 
 

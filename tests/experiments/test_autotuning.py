@@ -52,7 +52,7 @@ def search(monkeypatch):
     def make(seconds, names=autotuning.STRATEGIES, **options):
         def rebuild(strategies):
             simulation = types.SimpleNamespace(
-                init=lambda key: (), layout=(), shapes=types.SimpleNamespace(state=()), strategies=strategies
+                init=lambda key: (), mesh=None, layout=(), shapes=types.SimpleNamespace(state=()), strategies=strategies
             )
             return types.SimpleNamespace(simulation=simulation, resolved=types.SimpleNamespace(settings=SMALL))
 

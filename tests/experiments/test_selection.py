@@ -75,6 +75,7 @@ def test_the_best_on_average_over_seeds_is_picked_at_each_number_of_bytes():
         ],
     )
     lost = [cell.name for cell in cells if cell.settings.learning_rate == 0.4 and cell.settings.seed == 1]
+    table.loc[table.cell.isin(lost), "status"] = "diverged"
     table = table[~(table.cell.isin(lost) & (table["round"] == 6))]
     sweep = SweepSettings(select="accuracy_mean@validation")
     found = selection.choose_best_settings(cells, table, "accuracy_mean", sweep)
@@ -161,6 +162,7 @@ def test_what_is_lost_on_the_test_set_is_in_no_mean():
     """Three seeds: one finishes, one diverges, and one sends three times as much, which exceeds 20 bytes."""
     cells = planned(*TINY, "--algorithm=dsgd", "--seeds=3")
     table = results(cells, lambda cell: (0.3, 0.6 + 0.1 * cell.settings.seed)).assign(accuracy_min=0.2)
+    table.loc[table.cell == cells[1].name, "status"] = "diverged"
     table = table[~((table.cell == cells[1].name) & (table["round"] == 6))]
     table.loc[table.cell == cells[2].name, "bytes_sent_total"] *= 3
     sweep = SweepSettings(select="accuracy_mean@validation")

@@ -1,6 +1,7 @@
 """What a user's model does, as one trace in each mode reveals it."""
 
 import functools
+import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -88,11 +89,16 @@ def examine_model(
         except InputError as error:
             failures.append((f"model {name!r}: {error}", error))
         except Exception as error:  # of any type, from the user's code
-            text = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
-            failures.append((f"model {name!r} fails for inputs {_format_shape(layout)}: {text}", error))
+            failures.append((f"model {name!r} fails for inputs {_format_shape(layout)}: {_explain(error)}", error))
     # A wrong layout causes errors of its own, which would hide the real one.
     message, cause = next((failure for failure in failures if not isinstance(failure[1], _LayoutError)), failures[0])
     raise InputError(message) from cause
+
+
+def _explain(error: Exception) -> str:
+    if sizes := re.search(r"lhs feature dimension size divided .* but (\d+) // (\d+) != (\d+)", str(error)):
+        return f"a convolution expects {int(sizes[2]) * int(sizes[3])} channels, but its input has {sizes[1]}"
+    return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
 
 
 def make_example(shape: tuple[int, ...], tokens: bool) -> jax.ShapeDtypeStruct:
