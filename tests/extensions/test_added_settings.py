@@ -140,11 +140,8 @@ def test_no_released_flag_of_a_command_can_be_added():
     fields = sweep_fields() | study_fields() | advise.advice_fields()
     released = json.loads((Path(__file__).parents[1] / "released/0fe83f4/surface.json").read_text())["flags"]
     accepted = {name for name in fields if not refuses(name)}
-    assert accepted == fields.keys() - {*released["sweep"], *released["convergence"], *released["advise"]} - {
-        "head",
-        "liars",
-        "prior_adjustment",
-    }
+    taken = {name for command in ("train", "sweep", "convergence", "advise") for name in released[command]}
+    assert accepted == fields.keys() - taken - {"head", "liars", "prior_adjustment"}
 
 
 def test_a_setting_that_no_entry_takes_is_refused():
