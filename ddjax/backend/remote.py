@@ -27,8 +27,8 @@ def as_url(location: object) -> str:
 
     if match[2]:
         return text
-    # `pathlib` merges the two slashes.
-    return text.replace(":/", "://", 1) if match[1] in fsspec.available_protocols() else ""
+    # `pathlib` merges the two slashes. `hf:/folder` is no URL, but a local dataset for the package `datasets`.
+    return text.replace(":/", "://", 1) if match[1] in {*fsspec.available_protocols()} - {"hf"} else ""
 
 
 class RemoteError(InputError):
