@@ -56,7 +56,7 @@ def find_dataset(spec: Any) -> DatasetEntry:
     """
     if not isinstance(spec, str | Path):
         return DATASETS[find_object_format(spec)]
-    if as_url(spec):
+    if as_url(spec) and ("://" in str(spec) or str(spec).partition(":")[0] not in DATASETS):
         return find_dataset(find_local_copy(spec, refresh=False))
     spec = as_spec(spec)
     by_name = {entry.name: entry for entry in DATASETS.entries() if not entry.form}
