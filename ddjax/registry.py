@@ -8,16 +8,34 @@ that it uses. Users choose a component by a *specification*: its name followed b
 
 import contextlib
 import dataclasses
+import functools
+import inspect
 import math
 import pickle
+import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from ddjax.deprecated.calls import assign_entry, call_entry
-from ddjax.errors import InputError, unknown_name_error
+from ddjax.errors import InputError, check_number, unknown_name_error
 
 Parser = Callable[[str], Any]
+_NO_DEFAULT = inspect.Parameter.empty
+# Flags and keywords that are no settings of a run, and columns of the tables in which a setting gets a column, too.
+_RESERVED = re.compile(
+    "help|helpfull|helpshort|h|flagfile|callbacks|verbose|parameter_mixer"
+    "|seeds|zip|exclude|sweep_dir|shard|scheduler|select|select_per|select_megabytes|trials|trial_seeds"
+    "|points|window|endpoints|megabytes_per_day|days|steps"
+    "|cell|status|reason|round|curve|x|time|place|lost|done|failed|diverged|validation|megabytes|worst_device"
+    "|disagreement|loss|distillation_loss|device_steps|rounds_per_second"
+    r"|(ensemble_)?(accuracy|mse)|(accuracy|mse)_(\w+_)?(mean|min|max|std|model)\w*|(bytes|seconds|joules)_\w+"
+    r"|(f1_macro|roc_auc|r2|perplexity|balanced_accuracy)_\w+"
+)
+# Later options of sweeps and studies, which `add_setting` may still replace.
+_LATER = re.compile(
+    "grid|label|runs_at_once|all_accelerators|target_error|error|cost|step_sizes|weigh_by_examples|measure_at"
+)
 
 
 def integer_in_range(minimum: int = 0, maximum: int = 2**31 - 1) -> Parser:
@@ -73,6 +91,49 @@ class Argument(NamedTuple):
     optional: bool = False
 
 
+class Parameter(NamedTuple):
+    """Setting that belongs to one algorithm or mixer; it becomes a flag, a keyword and a column of sweeps.
+
+    Attributes:
+      help: text that `--help` shows.
+      minimum: smallest allowed number.
+      maximum: largest allowed number.
+      positive: whether the number must be above 0, and above `minimum`.
+      static: whether a float is passed as a Python number, so that it can be used in an `if` or a shape. Each value
+        then needs its own compilation. Otherwise, it is a traced scalar. Values of other types are always static.
+      default: a float, an int, a bool or a str, which also gives the type; `None` for a float that must be given. It is
+        usually left out, and then taken from the signature of the entry's function.
+    """
+
+    help: str
+    minimum: float = -math.inf
+    maximum: float | None = None
+    positive: bool = False
+    static: bool = False
+    default: Any = _NO_DEFAULT
+
+    def check(self, name: str) -> None:
+        """Raise `InputError` if the name is not available, or the default has another type or is out of bounds."""
+        if not (isinstance(name, str) and name.isidentifier() and name[0] != "_"):
+            raise InputError(f"the name of a setting must begin with a letter, and be valid in Python: {name!r}")
+        if _RESERVED.fullmatch(name):
+            raise InputError(f"ddjax uses the name {name!r} for an option or a column; rename your parameter")
+        if not (isinstance(self.default, bool | int | float | str | None) and isinstance(self.help, str)):
+            raise InputError(
+                f"setting {name!r} needs a default that is a float, an int, a bool or a str, and a help text; got "
+                f"{self.default!r} and {self.help!r}"
+            )
+        lowest, highest = max(self.minimum, 0) if self.positive else self.minimum, self.maximum
+        if not isinstance(self.default, bool | str):
+            check_number(name, self.default, lowest, math.inf if highest is None else highest, positive=self.positive)
+        elif lowest > -math.inf or highest is not None:
+            raise InputError(f"setting {name!r} has bounds, but its default {self.default!r} is not a number")
+
+
+class _Checked(dict):
+    """Parameters that an entry has checked, and that its copies inherit."""
+
+
 @dataclasses.dataclass(frozen=True)
 class Entry:
     """Named component, such as an algorithm or a topology.
@@ -120,15 +181,39 @@ class ConfiguredEntry(Entry):
     """Named component whose `build` function receives the values of experiment settings.
 
     Attributes:
-      settings: map from each parameter of `build` to the name of the setting that supplies its value.
+      settings: map from arguments of `build` to the names of the shared settings that supply their values.
+      parameters: map from further arguments of `build` to their descriptions. Other entries may use these names for
+        something else.
     """
 
     settings: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    parameters: Mapping[str, Parameter] = dataclasses.field(default_factory=dict, kw_only=True)
+
+    def __post_init__(self) -> None:
+        for name, parameter in self.declared.items():
+            parameter.check(name)
+            if _LATER.fullmatch(name):
+                raise InputError(f"ddjax uses the name {name!r} for an option; rename your parameter")
+        for name in () if isinstance(self.parameters, _Checked) else self.parameters.keys() - self.declared.keys():
+            raise InputError(f"{self.name} declares a parameter {name!r}, but its function has no such argument")
+        object.__setattr__(self, "parameters", _Checked(self.parameters))
+
+    @functools.cached_property
+    def declared(self) -> dict[str, Parameter]:
+        """The `parameters` with their defaults. A copy of an entry keeps those that its function takes."""
+        arguments = inspect.signature(self.build, follow_wrapped=False).parameters if self.parameters else {}
+        defaults = {name: None if item.default is item.empty else item.default for name, item in arguments.items()}
+        defaults |= {name: item.default for name, item in self.parameters.items() if item.default is not _NO_DEFAULT}
+        return {
+            name: parameter._replace(default=defaults[name])
+            for name, parameter in self.parameters.items()
+            if name in defaults and self.settings.get(name, name) == name
+        }
 
     @property
     def taken(self) -> tuple[str, ...]:
         """Names of the experiment settings whose values are passed to `build`."""
-        return tuple(self.settings.values())
+        return *self.settings.values(), *(name for name in self.declared if name not in self.settings)
 
 
 E = TypeVar("E", bound=Entry)
@@ -406,6 +491,12 @@ class Registry(Generic[E]):
                 del self._entries[entry.name]
             else:
                 self._entries[entry.name] = former
+
+    def vary(self, spec: str, **changes: Any) -> BoundSpec:
+        """Return a specification that stands for a copy of its entry with other attributes."""
+        entry = self.parse(spec).entry
+        named = next((named for named in bound_objects(spec) if named.entry is entry), NamedObject(self, entry))
+        return BoundSpec(spec, [named._replace(entry=dataclasses.replace(entry, **changes))])
 
     def close(self) -> None:
         """Close the registry, so that later calls of `add` raise `InputError`."""

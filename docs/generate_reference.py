@@ -17,7 +17,7 @@ from ddjax.cli.predict import PredictSettings
 from ddjax.cli.report import ReportSettings
 from ddjax.experiments import Settings
 from ddjax.experiments.benchmarks.settings import BenchmarkSettings
-from ddjax.experiments.options.fields import builtin_fields
+from ddjax.experiments.options.parameters import list_shipped_fields
 from ddjax.experiments.options.resolution import used_by
 from ddjax.experiments.studies.settings import StudySettings
 from ddjax.experiments.sweeps.plan import SweepSettings
@@ -65,7 +65,7 @@ def settings_page():
     ]
     for command, (settings, note) in COMMANDS.items():
         sections = {}
-        for field in builtin_fields(settings).values():
+        for field in list_shipped_fields(settings).values():
             sections.setdefault(field.section, []).append(format_row(field, settings is Settings))
         lines += [f"## ddjax {command}", "", *[note, ""] * bool(note)]
         for title, rows in sections.items():

@@ -37,7 +37,7 @@ from small import small_problem
 from ddjax import registry
 from ddjax.experiments import training
 from ddjax.experiments.construction import execution
-from ddjax.experiments.options import extensions, fields
+from ddjax.experiments.options import extensions, parameters
 
 gc.set_threshold(100_000, 20)  # tracing makes many objects, and little of it is garbage in cycles
 execution._extend_collective_timeout()  # also in the processes that tests start
@@ -181,7 +181,7 @@ def _forgetful() -> Iterator[None]:
         for kind in registry._registries:
             patch.setattr(kind, "_entries", dict(kind._entries))
         patch.setattr(extensions, "_included", dict(extensions._included))
-        with mock.patch.dict(fields.ADDED_SETTINGS):
+        with mock.patch.dict(parameters.ADDED_SETTINGS):
             yield
 
 

@@ -96,12 +96,19 @@ def test_each_layer_imports_only_from_those_before_it():
         parts = ("ddjax", *path.relative_to(PACKAGE).with_suffix("").parts)
         for package, layers in ((("ddjax",), LAYERS), (("ddjax", "experiments"), EXPERIMENTS)):
             depth, rank = len(package), {room: rank for rank, rooms in enumerate(layers) for room in rooms}
-            if parts[:depth] != package or parts[depth] == "__init__":
+            if parts[:depth] != package or parts[depth] in ("__init__", "migration"):
                 continue
             for module in imports(path):
                 *above, room = module.split(".")[: depth + 1]
                 if tuple(above) == package and room in rank:
                     assert rank[room] <= rank[parts[depth]], f"{path}: {module}"
+
+
+def test_only_the_code_that_opens_folders_knows_earlier_releases():
+    readers = {"api", "figures", "migration", "reports", "storage", "studies", "sweeps", "trained", "training.py"}
+    for path in files():
+        if any(module.startswith("ddjax.experiments.migration") for module in imports(path)):
+            assert readers & {*path.relative_to(PACKAGE).parts}, path
 
 
 def test_no_files_import_each_other():

@@ -25,7 +25,7 @@ from ddjax.cli.predict import PredictSettings
 from ddjax.cli.report import ReportSettings
 from ddjax.experiments.benchmarks.settings import BenchmarkSettings, benchmark_fields, expand_cases
 from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.resolution import check_settings
 from ddjax.experiments.studies.settings import study_fields
 

@@ -24,7 +24,7 @@ from ddjax import data
 from ddjax.cli.flags import parse_command_line
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.overview import data_lines
 from ddjax.networks import build_topology
 

@@ -306,7 +306,7 @@ def present_files(tmp_path_factory):
     assert train(["train.py", *small, f"--output_dir={folder / 'run'}"]) == 0
     # `timings.csv` has a column for each setting that varies.
     varied = ["--algorithm=dsgd,fedavg", "--local_epochs=0,1", "--optimizer=sgd,adam", "--learning_rate=0.1,0.01"]
-    varied += ["--zip=algorithm,local_epochs,optimizer,learning_rate", "--private_test=0.3"]
+    varied += ["--zip=algorithm,local_epochs,optimizer,learning_rate", "--private_test=0.3", "--seeds=2"]
     assert sweep.main(["sweep.py", *small, *varied, f"--sweep_dir={folder / 'sweep'}"]) == 0
     return {"train.py": written(folder / "run"), "sweep.py": written(folder / "sweep")}
 

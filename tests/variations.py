@@ -21,12 +21,12 @@ from refusals import check_refusal
 from ddjax import InputError
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.fields import builtin_fields
 from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.parameters import list_shipped_fields
 from ddjax.experiments.options.resolution import check_settings
 from ddjax.models import by_name
 
-FIELDS = builtin_fields(Settings)
+FIELDS = list_shipped_fields(Settings)
 _FOLDER = tempfile.TemporaryDirectory()
 FILES = Path(_FOLDER.name)
 

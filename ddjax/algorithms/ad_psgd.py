@@ -87,7 +87,7 @@ def ad_psgd(population: Population) -> Algorithm:
             in_order = partial(_average_in_order, replaces=change is None)
             return map_column_shards(in_order, schedule, pairs).reshape(size, 2, *params.shape[1:])
 
-        changes = subtract(trained.params if population._legacy else without_statistics(trained.params), state.starts)
+        changes = subtract(without_statistics(trained.params), state.starts)
         pairs = jax.tree.map(average, devices.params, changes, trained.params)
         params, read = (jax.tree.map(lambda leaf, part=part: leaf[:, part], pairs) for part in (0, 1))
         receivers, senders = matrix.pairs()

@@ -13,6 +13,7 @@ from ddjax.learning import Population, draw_without_replacement, infer_task, rou
 from ddjax.learning.reference_phase import check_reference_batch
 from ddjax.mixing import Compressor
 from ddjax.mixing.base import compress_messages, compressed_bytes
+from ddjax.mixing.compression import require_contraction
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.stacked import expand_like, select_devices
 from ddjax.types import Algorithm, Device, Info, Learner, Problem, PyTree, Traffic
@@ -87,7 +88,8 @@ def async_distillation(
 
     def message_bytes(problem: Problem) -> Traffic:
         shape = size, reference_batch_size, population.outputs_count(problem)
-        return Traffic({"value": compressed_bytes(compressor, jax.ShapeDtypeStruct(shape, jnp.result_type(float)))})
+        checked = require_contraction(compressor)
+        return Traffic({"value": compressed_bytes(checked, jax.ShapeDtypeStruct(shape, jnp.result_type(float)))})
 
     def pace(problem: Problem) -> events.Pace:
         matrix = problem.network.at_round(jax.random.key(0), 0).sent

@@ -188,7 +188,7 @@ ALGORITHMS.add(
         refuses={"audit": "its attacker does not model soft decisions on random views"},
         mixes="soft_decisions",
         parameter_mixer="parameter_mixer",
-        traits={"teaches_first"},
+        traits={"new_inputs", "teaches_first"},
         title="Augmented distillation",
         recommended={"optimizer": "adam", "learning_rate": 0.0015, "distillation_weight": 5.0, "mixing": "tree"},
     )

@@ -336,7 +336,7 @@ ALGORITHMS.add(
             name: name for name in ("reference_batch_size", "learning_rate", "divergence", "temperature", "ablate")
         },
         uses=(*TRAINING, *MIXING),
-        traits={"digests"},
+        traits={"new_inputs", "digests"},
         refuses={"audit": "its attacker does not model logits on mixtures of reference examples"},
         mixes="logits",
         contents={"value": "{batch} {logits}"},

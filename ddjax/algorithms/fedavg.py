@@ -253,11 +253,8 @@ class _Rounds:
             options.server_optimizer or optax.identity(), group.learner.trained
         )
         if variant.is_frozen:
-            learner = with_frozen_parameters(group.learner, self._without_frozen, not population._legacy)
-            self.group = group._replace(learner=learner)
+            self.group = group._replace(learner=with_frozen_parameters(group.learner, self._without_frozen))
         self._attack, self._rule = split_receiver(population.heard)
-        if population._legacy:  # the rule came before clipping and before the weights of q-FedAvg
-            self._attack, self._rule = population.heard, None
         self._is_private = options.clipping is not None and options.clipping.noise_multiplier is not None
         if self._is_private and (self._rule or variant.report or variant.finish is not Variant().finish):
             raise InputError(

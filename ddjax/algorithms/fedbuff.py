@@ -17,6 +17,7 @@ from ddjax.learning import Population, draw_without_replacement, round_keys, sin
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.mixing import Compressor
 from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
+from ddjax.mixing.compression import require_contraction
 from ddjax.mixing.server import hear_updates
 from ddjax.registry import Argument, Entry, Registry, number_in_range
 from ddjax.stacked import (
@@ -181,7 +182,10 @@ def _build_server(
     restart_server, update_server = optimizer_steps(server_optimizer or optax.identity(), group.learner.trained)
 
     def message_bytes(problem: Problem) -> Traffic:
-        upload, download = compressed_bytes(compressor, population.parameters), stacked_bytes(population.parameters)
+        upload, download = (
+            compressed_bytes(require_contraction(compressor), population.parameters),
+            stacked_bytes(population.parameters),
+        )
         return Traffic(up={"parameters": upload}, down={"parameters": download})
 
     def pace(problem: Problem) -> events.Pace:

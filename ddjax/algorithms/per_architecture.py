@@ -13,7 +13,7 @@ from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.learning import Phase, Population
 from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
-from ddjax.mixing.compression import Compressor
+from ddjax.mixing.compression import Compressor, require_contraction
 from ddjax.networks import Faulty
 from ddjax.types import Algorithm, Problem, PyTree, Traffic
 
@@ -92,7 +92,8 @@ def average_per_architecture(
 
     def message_bytes(problem: Problem) -> Traffic:
         shapes = (population.shapes[numbers[0]].params for numbers, _ in architectures)
-        sizes = {kind: compressed_bytes(compressor, params) for kind, params in zip(kinds, shapes, strict=True)}
+        checked = require_contraction(compressor)
+        sizes = {kind: compressed_bytes(checked, params) for kind, params in zip(kinds, shapes, strict=True)}
         return Traffic(up=sizes, down=sizes)
 
     def check(problem: Problem) -> None:

@@ -59,7 +59,8 @@ TRAITS = {
     "asynchronous": "Simulated time decides what is learned, so a run has exactly one hardware profile.",
     "teaches_first": "Devices compute and exchange their predictions before their local steps.",
     "digests": "After the exchange, devices make one pass over the round's reference examples, apart from their steps.",
-    "fits": "After the exchange, devices fit the message by `fit_iterations` iterations of conjugate gradients.",
+    "new_inputs": "Each round has new reference inputs, so a mixer carries no compression errors to the next round.",
+    "fits": "Deprecated: the entry has the `reference_flops` of student distillation.",
     "exact_mean": "The algorithm needs the mean of all devices, so the default mixer `average` stands for `tree`.",
     "method": "The algorithm is a function of flat arrays; see `ddjax.method`.",
     "penalizes": "The algorithm transforms gradients, so `weight_decay` is a part of them, not of the optimizer.",
@@ -117,6 +118,10 @@ class AlgorithmEntry(ConfiguredEntry):
         function of the settings.
       warnings: functions `(Experiment) → str`, each of which says why the run's settings handicap the algorithm, or
         returns an empty string.
+      reference_flops: cost of the algorithm for the simulated time, as `(settings, forward, backward) → (before,
+        after)`. It gets the FLOPs of a device's two passes over one example, and returns those that the device spends
+        on each reference example before and after the exchange. By default, reference examples are part of each step.
+      specialize: `(entry, settings) → entry`, for an algorithm whose settings depend on its parameters.
     """
 
     mixes: str = ""
@@ -134,8 +139,15 @@ class AlgorithmEntry(ConfiguredEntry):
     title: str = ""
     recommended: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     warnings: tuple[Callable[[Any], str], ...] = ()
+    reference_flops: Callable[[Any, Any, Any], tuple[Any, Any]] | None = dataclasses.field(default=None, kw_only=True)
+    specialize: Callable[["AlgorithmEntry", Any], "AlgorithmEntry"] | None = dataclasses.field(
+        default=None, kw_only=True
+    )
 
     def __post_init__(self) -> None:
+        super().__post_init__()
+        if "fits" in self.traits and not self.reference_flops:
+            object.__setattr__(self, "reference_flops", ALGORITHMS.own["student_distillation"].reference_flops)
         if self.offers is None:
             object.__setattr__(self, "offers", (self.mixes or self.sends).replace("logits", "soft_decisions"))
         if not self.family:

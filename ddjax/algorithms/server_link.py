@@ -7,6 +7,7 @@ import jax.numpy as jnp
 
 from ddjax.mixing import Compressor
 from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
+from ddjax.mixing.compression import require_contraction
 from ddjax.networks import Faulty
 from ddjax.stacked import select_devices, stacked_bytes
 from ddjax.types import Problem, PyTree, Traffic
@@ -78,6 +79,7 @@ class ServerLink(NamedTuple):
 
 def server_link(compressor: Compressor | None, problem: Problem, taking: int) -> ServerLink:
     """Make the `ServerLink` for a problem; `taking` is the number of devices that the server draws in a round."""
+    compressor = require_contraction(compressor)
     return ServerLink(compressor, taking < len(problem.private_indices) or isinstance(problem.network, Faulty))
 
 

@@ -12,12 +12,14 @@ from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, check_number
 from ddjax.learning import CLASSIFICATION, Group, Population, round_keys
-from ddjax.learning.gauss_newton import fit_outputs, linearize_outputs
+from ddjax.learning.gauss_newton import STEP_LENGTHS, fit_outputs, linearize_outputs
 from ddjax.learning.projection import add_input_noise
 from ddjax.learning.reference_phase import check_reference_batch, draw_reference
 from ddjax.learning.views import VIEWS, choose_views
 from ddjax.mixing.checks import check_mixing
+from ddjax.mixing.compression import COMPRESSORS, shrinks_messages
 from ddjax.networks import Faulty
+from ddjax.registry import Parameter
 from ddjax.stacked import fill_missing
 from ddjax.types import Algorithm, Device, Info, Learner, Mixer, Problem, PyTree, Traffic
 
@@ -205,9 +207,17 @@ def _calibrate_statistics(learner: Learner, params: PyTree, x: jax.Array, key: j
 
 
 def _warn_of_bias(run: Any) -> str:
-    name = run.settings.compressor.partition(":")[0]
-    advice = "student_distillation cannot correct that, because its views are new in each round; use uint8 or bits:4"
-    return f"the compressor {name} shrinks messages, and {advice}" * (name in ("sign", "top_k", "random_k", "qsgd"))
+    if not ((spec := run.settings.compressor) and shrinks_messages(COMPRESSORS.parse(spec).build())):
+        return ""
+    return (
+        f"the compressor {spec.partition(':')[0]} shrinks messages, and student_distillation cannot correct that, "
+        "because its views are new in each round; use uint8 or bits:4"
+    )
+
+
+def _count_reference_flops(settings: Any, forward: Any, backward: Any) -> tuple[Any, Any]:
+    """Count each product with the Jacobian or with its transpose as a backward pass."""
+    return forward + backward, (2 * settings.fit_iterations + 1) * backward + len(STEP_LENGTHS) * forward
 
 
 ALGORITHMS.add(
@@ -215,6 +225,11 @@ ALGORITHMS.add(
         "student_distillation",
         student_distillation,
         settings={name: name for name in ("reference_batch_size", "fit_iterations", "views")},
+        parameters={
+            "pull": Parameter("Fraction of their disagreement that different students try to remove in a round.", 0, 1),
+            "decay": Parameter("Fraction of a teacher's residual that is kept from round to round.", 0, 1),
+            "damping": Parameter("λ: damping of a student's fit, relative to the mean eigenvalue of J Jᵀ.", 0),
+        },
         uses=(*TRAINING, "mixing", "compressor"),
         refuses={
             "audit": "its attacker does not model messages that are projections of updates",
@@ -222,7 +237,8 @@ ALGORITHMS.add(
         },
         mixes="logits",
         contents={"value": "{batch} {logits}"},
-        traits={"exact_mean", "fits"},
+        traits={"exact_mean", "new_inputs"},
+        reference_flops=_count_reference_flops,
         warnings=(_warn_of_bias,),
         title="Student distillation",
         recommended={

@@ -22,8 +22,10 @@ from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.cli.streams import write_encodable
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, GivenSettings, builtin_fields, stored_name
-from ddjax.experiments.options.presets import read_with_presets
+from ddjax.experiments.migration.loaders import restore_loaders
+from ddjax.experiments.options.fields import Field, Sweep, builtin_fields, stored_name
+from ddjax.experiments.options.parameters import list_shipped_fields
+from ddjax.experiments.options.request import GivenSettings, read_with_presets
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, MetricsLogger
 from ddjax.experiments.stopwatch import Clock
@@ -110,7 +112,8 @@ def train(
         raise InputError(f"callbacks takes a list of functions or of ddjax.Callback instances, got {callbacks!r}")
     observers = [item if isinstance(item, Callback) else MetricsLogger(item) for item in callbacks]
     caller = Caller(_say if verbose else lambda text: None, _warn, lambda: bool(signals.pending_signal()))
-    with errors_in_keywords():
+    with errors_in_keywords(keywords):
+        keywords = restore_loaders(keywords)
         request, collector = read_keywords(keywords, sweeping=False), RunCollector()
         waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
         with signals.handle_signals("ddjax.train", ends=False, second_raises=True), waits:
@@ -223,7 +226,7 @@ def sweep(
         raise InputError("output_dir and sweep_dir are the same setting; give only one")
     with (
         _save_on_signals("ddjax.sweep", verbose),
-        errors_in_keywords(),
+        errors_in_keywords(keywords),
         tempfile.TemporaryDirectory(prefix="ddjax-") as temporary,
         contextlib.closing(SweepCallbacks(callbacks)) as make_callbacks,
     ):
@@ -251,9 +254,9 @@ def sweep(
 
 def _refuse_without_folder(request: GivenSettings) -> None:
     """Raise `InputError` if a sweep or a study that has no folder has a setting that needs one."""
-    fields = plan.sweep_fields()
+    fields = builtin_fields(plan.SweepSettings) | plan.WHOLE
     for name in ("tensorboard", "shard", "checkpoint_minutes", "model_megabytes"):
-        if name in request.present - {*ADDED_SETTINGS} and request.values[name] not in (fields[name].default, 0):
+        if name in request.present - {*plan.LISTED} and request.values[name] not in (fields[name].default, 0):
             raise InputError(f"{name} needs a folder; set output_dir")
 
 
@@ -312,5 +315,6 @@ def _document_keywords(function: Any, settings: Mapping[str, Field]) -> None:
     function.__doc__ = "\n".join([inspect.cleandoc(function.__doc__ or ""), *lines])
 
 
-_document_keywords(train, builtin_fields(Settings))
-_document_keywords(sweep, builtin_fields(plan.SweepSettings) | plan.BUILTIN_LISTED | plan.WHOLE)
+_SWEPT = {name: field for name, field in list_shipped_fields(Settings).items() if field.sweep is Sweep.LIST}
+_document_keywords(train, list_shipped_fields(Settings))
+_document_keywords(sweep, builtin_fields(plan.SweepSettings) | _SWEPT | plan.WHOLE)

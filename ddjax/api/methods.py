@@ -6,14 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
+from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.errors import InputError
-from ddjax.experiments.options.added import add_method_parameter
-from ddjax.experiments.options.fields import ADDED_SETTINGS, builtin_fields
+from ddjax.experiments.options.fields import builtin_fields
+from ddjax.experiments.options.parameters import ADDED_SETTINGS
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.studies.settings import StudySettings
-from ddjax.registry import record_registrations
+from ddjax.registry import Parameter, record_registrations
 
 # Settings of ddjax that a method may take, because they do nothing but reach an algorithm.
 _SHARED = {"learning_rate", "local_steps", "momentum", "proximal_weight"}
@@ -36,7 +35,8 @@ def method(
     `repeat`. JAX compiles the function, so it must use `jax.numpy`, and `net.cond` in place of `if`.
 
     `step_size` is the round's `learning_rate`; a third parameter without a default may have any name. Each further
-    parameter becomes a keyword and a flag, with the type of its default, or a float without one. Running statistics, as
+    parameter becomes a keyword and a flag, with the type of its default, or a float without one. It belongs to this
+    method alone; a run is refused if it needs a setting of the same name, such as `batch_size`. Running statistics, as
     in BatchNorm, stay on their devices. A method refuses partial participation, lost messages, attacks, privacy and
     simulated time.
 
@@ -52,7 +52,7 @@ def method(
       An `AlgorithmEntry` for the setting `algorithm`. It is also registered under the name of the function.
 
     Raises:
-      InputError: the function has another signature, or ddjax uses the name of a parameter for something else.
+      InputError: the function has another signature, or a parameter has the name of an option or a column of sweeps.
 
     Examples:
       >>> @ddjax.method
@@ -64,28 +64,22 @@ def method(
     if function is None:
         return partial(method, state=state, fixed_graph=fixed_graph, stochastic=stochastic, title=title)
     entry = make_method_entry(function, state, fixed_graph, stochastic, title=title)
-    defaults: dict[str, Any] = {}
-    for name, parameter in [*inspect.signature(function).parameters.items()][2:]:
-        default = None if parameter.default is parameter.empty else parameter.default
-        defaults |= _declare_parameter(entry, entry.settings[name], default)
-    entry = dataclasses.replace(entry, defaults=defaults)
+    defaults, parameters = {}, {}
+    for argument, item in [*inspect.signature(function).parameters.items()][2:]:
+        name, default = entry.settings[argument], None if item.default is item.empty else item.default
+        field = builtin_fields(Settings)[name] if name in _SHARED else ADDED_SETTINGS.get(name)
+        if field and default in (None, field.default):
+            continue
+        if name not in _SHARED:
+            parameters[name] = Parameter(f"Parameter of {entry.name}.", default=default)
+        elif name == "learning_rate" or getattr(Settings, name):
+            raise InputError(
+                f"{entry.name}: this parameter gets the setting {name!r}, which has a default of its own; leave out "
+                f"your default, and give {name}={default} when you run the method"
+            )
+        else:
+            defaults[name] = default
+    entry = dataclasses.replace(entry, defaults=defaults, parameters=parameters)
     with record_registrations([former for former in ALGORITHMS.entries() if "method" in former.traits]):
         ALGORITHMS.add(entry)
     return entry
-
-
-def _declare_parameter(entry: AlgorithmEntry, name: str, default: Any) -> dict[str, Any]:
-    """Make sure that a setting exists for a parameter, and return the parameter's part of `AlgorithmEntry.defaults`."""
-    field = ADDED_SETTINGS.get(name) or (builtin_fields(Settings) | builtin_fields(StudySettings)).get(name)
-    if field is None or field.default is None:
-        add_method_parameter(name, default)
-    elif name not in (*_SHARED, *ADDED_SETTINGS):
-        raise InputError(f"{entry.name}: ddjax has a setting {name!r} with another meaning; rename your parameter")
-    elif default == field.default:
-        return {}
-    elif default is not None and (field.default or name == "learning_rate"):
-        raise InputError(
-            f"{entry.name}: this parameter gets the setting {name!r}, which has a default of its own; leave out your "
-            f"default, and give {name}={default} when you run the method"
-        )
-    return {} if default is None else {name: default}

@@ -18,8 +18,10 @@ from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.construction.factory import OPTIONAL
 from ddjax.experiments.construction.recommended import apply_recommended
-from ddjax.experiments.options.fields import GivenSettings, Role, Sweep, setting_fields
+from ddjax.experiments.options.fields import Role, Sweep
 from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.parameters import setting_fields
+from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.resolution import drop_unused_settings, unused_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.simulation.pure import compute_run_metrics
@@ -64,7 +66,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
       >>> metrics["accuracy_mean"].shape, metrics["bytes_sent_total"][0].tolist()
       ((2, 3), [0.0, 208000.0, 416000.0])
     """
-    with errors_in_keywords(), jax.core.eval_context():  # the caller may be tracing
+    with errors_in_keywords(settings), jax.core.eval_context():  # the caller may be tracing
         request = read_keywords(settings, sweeping=False)
         chosen = drop_unused_settings(apply_recommended(request.take(Settings), request.present), request.inherited)
         experiment = build(chosen, sharding.make_device_mesh(jax.local_devices()[:1]))
@@ -73,11 +75,11 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         zeros = jax.tree.map(np.asarray, experiment.simulation.zeros())
         # Arrays that are not bound to a mesh follow the caller's other arguments to any accelerator.
         data = jax.device_put(jax.device_get(experiment.problem))
-    simulation, fields = experiment.simulation, setting_fields(Settings)
+    simulation, fields = experiment.simulation, setting_fields(chosen)
     used = experiment.resolved.used.intersection(
         () if open_core(simulation).compiles_values else simulation.hyperparameters
     )
-    names = sorted(name for name in used if fields[name].role is Role.HYPERPARAMETER)
+    keys = {fields[key].name: key for key in sorted(used) if fields[key].role is Role.HYPERPARAMETER}
 
     @jax.custom_jvp
     def watch_derivative(hyperparameters: dict[str, Any]) -> dict[str, Any]:
@@ -107,15 +109,16 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
 
     def run(problem: Problem, key: jax.Array, **hyperparameters: Any) -> dict[str, jax.Array]:
         for name, value in hyperparameters.items():
-            if name in OPTIONAL and name not in simulation.hyperparameters:
+            if name in OPTIONAL and keys.get(name, name) not in simulation.hyperparameters:
                 raise InputError(f"to vary {name}, give it a positive value in make_run_function")
-            if name not in names:
-                raise InputError(f"{name} is not a hyperparameter of this run, which has {', '.join(names) or 'none'}")
+            if name not in keys:
+                raise InputError(f"{name} is not a hyperparameter of this run, which has {', '.join(keys) or 'none'}")
             if isinstance(value, list | tuple) or jnp.ndim(value):
                 raise InputError(f"{name} takes one number; for several values, use jax.vmap")
         if key.shape != (() if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.PRNGKey(0).shape):
             raise InputError("the first argument must be one key, such as jax.random.key(0); for several, use jax.vmap")
         typed = jax.random.wrap_key_data(key) if key.shape else key
+        hyperparameters = {keys[name]: value for name, value in hyperparameters.items()}
         with execution.precision_scope(chosen):
             algorithm, sizes = make_algorithm(watch_derivative(hyperparameters)), simulation.message_bytes
             return compute_run_metrics(algorithm, problem, typed, zeros, sizes, chosen.rounds, chosen.eval_every)

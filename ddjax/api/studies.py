@@ -9,7 +9,7 @@ from ddjax.api.functions import _refuse_without_folder, _Reporter, _save_on_sign
 from ddjax.api.translation import errors_in_keywords, read_keywords
 from ddjax.errors import InputError
 from ddjax.experiments.options.keywords import include_named_files
-from ddjax.experiments.options.presets import read_with_presets
+from ddjax.experiments.options.request import read_with_presets
 from ddjax.experiments.reports.study import Study, write_study
 from ddjax.experiments.studies.device_loss import DeviceLoss, convert_device_loss
 from ddjax.experiments.studies.rules import read_rule, takes_rule
@@ -55,7 +55,7 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
         raise InputError(f"loss determines {twice[0]}; leave {twice[0]} out")
     folder = settings.get("output_dir") or settings.pop("sweep_dir", None)
     saving = _save_on_signals("ddjax.convergence", verbose)
-    with saving, errors_in_keywords(), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
+    with saving, errors_in_keywords(settings), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
         include_named_files(settings)  # they may add settings
         keywords = _read_rules(settings) | implied | {"output_dir": folder or temporary}
         request = read_with_presets(lambda: read_keywords(keywords, sweeping=True, fields=study_fields), {})
@@ -71,9 +71,9 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
 
 
 def _read_rules(value: Any, name: str = "grid") -> Any:
-    """Convert the formulas and ranges among keywords, also within their lists and grids."""
-    if name == "grid" and isinstance(value, Mapping):
+    """Convert the formulas and ranges among keywords, also within their lists, grids and exclusions."""
+    if name in ("grid", "exclude") and isinstance(value, Mapping):
         return {key: _read_rules(item, key) for key, item in value.items()}
-    if (name == "grid" or takes_rule(name)) and type(value) in (list, tuple):
+    if (name in ("grid", "exclude") or takes_rule(name)) and type(value) in (list, tuple):
         return [_read_rules(item, name) for item in value]
     return read_rule(name, value) if takes_rule(name) else value

@@ -6,31 +6,21 @@ Keyword arguments become settings, and command-line flags in errors and printed 
 import contextlib
 import difflib
 import re
-from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import (
-    ADDED_SETTINGS,
-    Field,
-    GivenSettings,
-    builtin_fields,
-    setting_fields,
-    stored_name,
-)
+from ddjax.experiments.options.fields import Field, builtin_fields, stored_name
 from ddjax.experiments.options.grids import Grid, blaming
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
+from ddjax.experiments.options.parameters import list_parameter_fields, offer_parameters, setting_fields
+from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.studies.rules import Rule
 from ddjax.experiments.studies.settings import StudySettings
 from ddjax.experiments.sweeps.plan import LISTED, SweepSettings, sweep_fields
 from ddjax.registry import as_spec, bound_objects
 
-_FIELDS = ChainMap(
-    ADDED_SETTINGS, builtin_fields(Settings), builtin_fields(SweepSettings), builtin_fields(StudySettings)
-)
 # Keywords of other tools, for the hint of an error.
 _USUAL_ELSEWHERE = {"lr": "learning_rate", "epochs": "local_epochs", "clients": "devices", "num_clients": "devices"}
 _USUAL_ELSEWHERE |= {"server_lr": "server_learning_rate", "step_size": "learning_rate"}
@@ -39,6 +29,11 @@ _FLAG = re.compile(
     r"\b(?:ddjax [a-z]+|tfds build \S+|dask worker(?: \S+)?|srun)(?: --\S+)+"
     r"|(?<![\w-])--(?P<name>\w+)(?:=(?P<value>'[^']*'|\S*?)(?=[,;:.)]?(?:\s|$)))?"
 )
+
+
+def _list_all_fields() -> dict[str, Field]:
+    of_commands = builtin_fields(StudySettings) | builtin_fields(SweepSettings)
+    return of_commands | setting_fields(Settings)
 
 
 def in_keywords(message: str) -> str:
@@ -50,7 +45,7 @@ def in_keywords(message: str) -> str:
     """
 
     def rewrite(flag: re.Match) -> str:
-        if (field := _FIELDS.get(stored_name(flag["name"] or ""))) is None:
+        if (field := _list_all_fields().get(stored_name(flag["name"] or ""))) is None:
             return flag[0]
         if (value := flag["value"]) is None:
             return field.flag + "=True" * (field.kind is bool)
@@ -61,13 +56,17 @@ def in_keywords(message: str) -> str:
 
 
 @contextlib.contextmanager
-def errors_in_keywords() -> Iterator[None]:
-    """Rewrite the message of an `InputError` raised in the `with` block, so that it names keywords, not flags."""
-    try:
-        yield
-    except InputError as error:
-        error.args = (in_keywords(str(error)),)
-        raise
+def errors_in_keywords(keywords: Mapping[str, Any] | None = None) -> Iterator[None]:
+    """Rewrite the message of an `InputError` raised in the `with` block, so that it names keywords, not flags.
+
+    Within the block, the parameters of the algorithms among `keywords` count as keywords, too.
+    """
+    with offer_parameters(keywords or {}):
+        try:
+            yield
+        except InputError as error:
+            error.args = (in_keywords(str(error)),)
+            raise
 
 
 def read_keywords(
@@ -86,18 +85,24 @@ def read_keywords(
       InputError: a keyword is unknown, or its value has the wrong type.
     """
     keywords = {name: value for name, value in keywords.items() if value is not None}
-    keywords |= dict(keywords.pop("added", ()))  # as in `dataclasses.asdict(settings)`
+    keywords.pop("split_options", None)  # as in `dataclasses.asdict(settings)`
     include_named_files(keywords)  # first, because they may add settings
     accepted, listed = (fields(), LISTED) if sweeping else (setting_fields(Settings), ())
+    if "added" in keywords:  # the defaults of built-in settings must not reach parameters of the same names
+        shared = list_parameter_fields(Settings).keys() & builtin_fields(Settings).keys()
+        keywords = {name: x for name, x in keywords.items() if name not in shared or x != getattr(Settings, name)}
+    keywords |= {key if key in accepted else key.removesuffix("_"): x for key, x in keywords.pop("added", ())}
     for name in keywords.keys() - {"flagfile"}:
         _check_name(name, accepted)
-    values, inherited = convert_keywords(keywords, {name: _FIELDS[name] for name in accepted}, listed)
-    grids = () if "grid" in ADDED_SETTINGS else tuple(map(_check_grid, values.pop("grid", ())))
+    typed = {name: field for name, field in _list_all_fields().items() if name in accepted}
+    values, inherited = convert_keywords(keywords, typed, listed)
+    grids = () if "grid" in listed or not sweeping else tuple(_check_grid(g, typed) for g in values.pop("grid", ()))
     for name, value in values.items():
+        field = typed[name]
         values[name] = (
-            [item if isinstance(item, Rule) else as_spec(_cast(name, item)) for item in value]
+            [x if field.kind is float and isinstance(x, str) else as_spec(_cast(field, x)) for x in value]
             if name in listed
-            else _cast(name, value)
+            else _cast(field, value)
         )
     axes = [part[name] for part in (values, *(grid.lists for grid in grids)) for name in part if name in listed]
     if values.get("scheduler") and any(bound_objects(*axis) for axis in axes):
@@ -106,20 +111,19 @@ def read_keywords(
     return GivenSettings(defaults | values, frozenset(values), [], inherited, grids=grids)
 
 
-def _check_grid(grid: Grid) -> Grid:
+def _check_grid(grid: Grid, fields: Mapping[str, Field]) -> Grid:
     """Check the types of a grid's values, and turn them into texts, as flags give them."""
     with blaming(grid.name):
         lists = {
-            name: [item if isinstance(item, str) else as_spec(_cast(name, item)) for item in axis]
+            name: [item if isinstance(item, str) else as_spec(_cast(fields[name], item)) for item in axis]
             for name, axis in grid.lists.items()
         }
     return grid._replace(lists=lists)
 
 
-def _cast(name: str, value: Any) -> Any:
+def _cast(field: Field, value: Any) -> Any:
     """Give a value the type of its setting; raise `InputError` if it has another type, or is out of bounds."""
-    field = _FIELDS[name]
-    if isinstance(value, list) and name in LISTED:
+    if isinstance(value, list) and field.name in LISTED:
         raise InputError(f"{field.flag} takes one value; for a list of values, use ddjax.sweep")
     field.check(value)
     return field.cast(value)
@@ -129,7 +133,7 @@ def _check_name(keyword: str, accepted: Mapping[str, Field]) -> None:
     """Raise `InputError` if `keyword` does not name one of the `accepted` settings."""
     if (name := stored_name(keyword)) in accepted:
         return
-    if name in _FIELDS and "target_error" in accepted:
+    if name in _list_all_fields() and "target_error" in accepted:
         raise InputError(f"{keyword} has no effect on a convergence study" + "; use ddjax.train" * (name == "debug"))
     for function, settings in (("train", Settings), ("sweep", SweepSettings), ("convergence", StudySettings)):
         if name in setting_fields(settings):

@@ -24,7 +24,8 @@ from ddjax.commands import command_invocation, message_prefix
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.formatting.units import format_number
-from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, setting_fields
+from ddjax.experiments.options.fields import Field
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files
@@ -59,12 +60,11 @@ def advice_fields() -> dict[str, Field]:
 
     The sweep flags take their defaults from the default search space.
     """
+    space = default_search_space()
     flags = {
-        name: dataclasses.replace(
-            field, default=field.default if name in ADDED_SETTINGS else default_search_space().values[name]
-        )
+        name: dataclasses.replace(field, default=space.values[name]) if name in space.present else field
         for name, field in plan.sweep_fields().items()
-        if name not in _DERIVED and not name.startswith("select") and (name != "grid" or name in ADDED_SETTINGS)
+        if name not in _DERIVED and not name.startswith("select") and (name != "grid" or name in LISTED)
     }
     return setting_fields(Limits) | flags
 

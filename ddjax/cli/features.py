@@ -29,7 +29,8 @@ from ddjax.data.preprocessing.transform import describe_unscaled
 from ddjax.errors import InputError
 from ddjax.experiments.formatting.units import format_bytes, format_duration
 from ddjax.experiments.options.extensions import include_digests
-from ddjax.experiments.options.fields import setting, setting_fields
+from ddjax.experiments.options.fields import setting
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.files import atomic_output_path, errors_with_filename
 from ddjax.models.hub import Pretrained, is_pretrained

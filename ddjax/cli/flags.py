@@ -16,11 +16,11 @@ from ddjax.cli.help_texts import full_help, help_on, main_help
 from ddjax.commands import command_invocation
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Field, GivenSettings, Sweep
-from ddjax.experiments.options.fields import setting_fields as fields_of
+from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Field, Sweep
 from ddjax.experiments.options.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
 from ddjax.experiments.options.grids import collect_grids, list_assignments
-from ddjax.experiments.options.presets import read_with_presets
+from ddjax.experiments.options.parameters import setting_fields as fields_of
+from ddjax.experiments.options.request import GivenSettings, read_with_presets
 from ddjax.experiments.options.settings import Settings
 from ddjax.registry import describe_overridden
 
@@ -104,9 +104,10 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
         float: flags.DEFINE_float,
         bool: flags.DEFINE_boolean,
         tuple: flags.DEFINE_multi_string,
+        object: flags.DEFINE_string,
     }
     for name, field in fields.items():
-        default = list(field.default) if field.kind is tuple else field.default
+        default = list(field.default) if field.kind is tuple else None if field.kind is object else field.default
         define[field.kind](name, default, field.help, flag_values=definitions)
     expanded = _expand_switches(expand_flag_files(argv[1:]), fields)
     try:
@@ -121,6 +122,8 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
         for name, field in fields.items()
     }
     present = frozenset(name for name in fields if definitions[name].present)
+    for name in (name for name, field in fields.items() if field.kind is object):
+        values[name] = fields[name].parse(str(values[name])) if name in present else fields[name].default
     if replaced := _overridden_arguments(definitions, argv[1:]):
         print(f"note: --flagfile comes after {' '.join(replaced)}, and overrides it", file=sys.stderr)
     listed = [name for name, field in fields_of(Settings).items() if field.sweep is Sweep.LIST]

@@ -5,7 +5,7 @@ import textwrap
 from collections.abc import Iterable, Mapping
 
 from ddjax.errors import unknown_name_error
-from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, stored_name
+from ddjax.experiments.options.fields import ADDED_SECTION, Field, stored_name
 from ddjax.experiments.options.flag_files import PUBLISHED, bundled_flag_files
 from ddjax.experiments.options.resolution import used_by
 
@@ -37,7 +37,13 @@ def main_help(summary: str, fields: Mapping[str, Field]) -> str:
     """
     if not fields:
         return summary
-    main = [f for f in fields.values() if f.name in (*MAIN, *ADDED_SETTINGS) or (f.registry and f.registry.additions())]
+    main = [
+        field
+        for field in fields.values()
+        if field.name in MAIN
+        or field.section.startswith(ADDED_SECTION)
+        or (field.registry and field.registry.additions())
+    ]
     main = main if main and len(fields) > _FEW else list(fields.values())
     width = max(len(field.flag) for field in main) + 6
     lines = [summary, ""]

@@ -19,7 +19,8 @@ from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.commands import command_invocation
 from ddjax.errors import InputError
 from ddjax.experiments.figures.run_figures import plot, plot_confusion, plot_network, plot_partition, plot_timeline
-from ddjax.experiments.options.fields import setting, setting_fields
+from ddjax.experiments.options.fields import setting
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.storage.mirror import download_folder
 
 _OF_ONE_RUN = {

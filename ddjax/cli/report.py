@@ -21,7 +21,8 @@ from functools import partial
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.commands import command_invocation
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import setting, setting_fields
+from ddjax.experiments.options.fields import setting
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.reports.writing import write_report
 

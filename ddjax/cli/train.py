@@ -19,7 +19,7 @@ from ddjax.cli import console, signals
 from ddjax.cli.flags import CommandLine, one_line, run_with_flags
 from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.commands import command_invocation, message_prefix
-from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.stopwatch import Clock, process_age

@@ -120,8 +120,6 @@ class Metadata(TypedDict):
       digest: digest of the data and the graph. This entry and the entries below it are added when an experiment is
         built.
       files: digest of each file that the run reads, by path.
-      legacy_models: whether the run was started by an older version of ddjax, which did not record which pretrained
-        models a run uses.
       pretrained: origin of each pretrained model, by model name.
       frozen: digest of each model's frozen parameters, by model name. Models without frozen parameters have no entry.
       weights: mismatches between each model and the `--weights` file, by model name: the parameters that the file
@@ -141,8 +139,6 @@ class Metadata(TypedDict):
     owners: NotRequired[Owners]
     digest: NotRequired[str]
     files: NotRequired[dict[str, str]]
-    legacy_models: NotRequired[bool]
-    legacy_inputs: NotRequired[bool]
     pretrained: NotRequired[dict[str, dict[str, Any]]]
     frozen: NotRequired[dict[str, str]]
     weights: NotRequired[dict[str, dict[str, Any]]]

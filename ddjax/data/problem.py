@@ -138,13 +138,13 @@ def make_problem(
       audit: whether each example is assigned to the local test set by an independent random draw, as a
         membership-inference attack requires.
       whole_owners: if true, no owner of examples (such as a writer in FEMNIST) has examples both on a training device
-        and on one of the `new_devices`. Set it to false only to resume runs that began with commit de43cb1.
+        and on one of the `new_devices`.
       extra_test: a second test set, which is read, scaled and labelled like the first: arrays `(x, y)`, a pandas
         `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. This set is not used with
         `evaluate_on="validation"`.
       reading: settings with which the dataset was read; a path in `extra_test` is read with the same settings.
       keep_clients: if true, each owner that gets a device of its own keeps at least one example when the validation
-        examples and the reference set are drawn. Set it to false only to resume runs of commit 0fe83f4 and earlier.
+        examples and the reference set are drawn.
 
     Raises:
       InputError: an argument is invalid or does not suit the dataset (see `prepare_problem`).

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import scipy.sparse
 
+from ddjax.backend import host
 from ddjax.data.examples import Examples
 from ddjax.data.limits import check_memory
 from ddjax.data.rows import Streamed
@@ -16,6 +17,10 @@ from ddjax.types import working_dtype
 MATRIX = "matrix"  # key in `Dataset.source` of the matrix to which the row numbers refer
 _LARGEST = 2**34  # bytes of a sparse array after it has become dense
 _DENSEST = 0.25  # share of nonzero entries from which a dense product is faster
+
+
+class DenseSizeError(InputError):
+    """Sparse inputs are too large to become dense."""
 
 
 class SparseRows(Streamed):
@@ -49,11 +54,8 @@ def resolve_sparse(parts: Sequence[Examples], sparse_above: int) -> list[Example
         numbers = np.split(_number_rows(matrix).astype(dtype)[:, None], np.cumsum([x.shape[0] for x in matrices])[:-1])
         source = {MATRIX: matrix, "shape": [columns]}
         return [part._replace(x=x, source={**part.source, **source}) for part, x in zip(parts, numbers, strict=True)]
-    if size > _LARGEST:
-        raise InputError(
-            f"{path}: a dense array of {columns:,} columns in {rows:,} rows needs {size / 1e9:.0f} GB; use "
-            "fewer columns, or keep them sparse with a linear model and an algorithm that sends parameters"
-        )
+    if size > min(_LARGEST, host.available_host_memory()):
+        raise DenseSizeError(f"{path}: a dense array of {columns:,} columns in {rows:,} rows needs {size / 1e9:.0f} GB")
     check_memory(path, size)
     return [part._replace(x=part.x.matrix.toarray()) if isinstance(part.x, SparseRows) else part for part in parts]
 

@@ -323,7 +323,7 @@ NAMES: dict[str, dict[str, str]] = {
         "sources": "read_sources",
     },
     "experiments.options.fields": {
-        "fields": "setting_fields",
+        "fields": "experiments.options.parameters.setting_fields",
     },
     "experiments.options.measurements": {
         "chosen": "enabled_measurements",
@@ -430,7 +430,7 @@ NAMES: dict[str, dict[str, str]] = {
     "experiments.storage.resuming": {
         "moved": "find_moved_files",
         "resumed": "restore_saved_settings",
-        "upgraded_state": "upgrade_state",
+        "upgraded_state": "experiments.migration.runs.upgrade_state",
     },
     "experiments.studies.curves": {
         "alike": "group_differing_in",

@@ -26,8 +26,9 @@ from ddjax.experiments.formatting.units import (
     format_number,
     format_simulated_time,
 )
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Role, setting_fields
+from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Role
 from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE, learns_from_reference, unused_settings
 from ddjax.experiments.storage import records
 from ddjax.learning import TASKS
@@ -125,7 +126,7 @@ def _describe_algorithm(experiment: Experiment) -> str:
     entry, settings, used = experiment.resolved
     fields, elsewhere = setting_fields(settings), {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy", "head"}
     return ", ".join(
-        f"{name} {value}"
+        f"{fields[name].name} {value}"
         for name in dict.fromkeys(entry.names)
         if name in {*used, *entry.fixed} - elsewhere and fields[name].section != "Distillation"
         if (value := getattr(settings, name)) and value != "uniform" and fields[name].role is not Role.EVALUATION
@@ -146,12 +147,12 @@ def _describe_training(experiment: Experiment) -> str:
         text += f", warm-up of {format_count(settings.learning_rate_warmup, 'round')}"
     if radius := experiment.resolved.settings.sam_radius:
         text += f", sharpness-aware with radius {radius:g}"
-    if noise := settings.builtin("gradient_noise"):
+    if noise := settings.gradient_noise:
         text += f", gradient noise {noise:g}"
     if decay := settings.weight_decay or default_weight_decay(settings.optimizer):
         text += f", weight decay {decay:g}"
     for name, words in ("l1_penalty", "L1 penalty"), ("nonconvex_penalty", "nonconvex penalty"):
-        text += f", {words} {weight:g}" if (weight := settings.builtin(name)) else ""
+        text += f", {words} {weight:g}" if (weight := getattr(settings, name)) else ""
     if settings.augment:
         text += f", augmentation {settings.augment} (a black pixel is {black_pixel(experiment.facts):.3g})"
     return text

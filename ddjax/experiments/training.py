@@ -22,13 +22,14 @@ from ddjax.experiments.construction.experiment import build
 from ddjax.experiments.construction.recommended import apply_recommended, list_recommended
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
 from ddjax.experiments.formatting.units import format_duration
-from ddjax.experiments.options.fields import GivenSettings
+from ddjax.experiments.migration.runs import find_stored_array, upgrade_state
 from ddjax.experiments.options.objects import bind_components
+from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.resolution import (
     apply_entry_presets,
     describe_replaced_zeros,
     drop_unused_settings,
-    pin_added_settings,
+    pin_parameters,
     unmet_conditions,
     unused_settings,
 )
@@ -42,7 +43,6 @@ from ddjax.experiments.storage.resuming import (
     recorded_models,
     recorded_strategies,
     restore_saved_settings,
-    upgrade_state,
 )
 from ddjax.experiments.storage.run_folder import RunFolder
 from ddjax.experiments.storage.scalars import Scalars, check_tensorboard
@@ -133,7 +133,7 @@ def _open_and_train(
 ) -> Outcome:
     """Complete and check the settings, start JAX, and train while the folder is locked."""
     settings = bind_components(request.take(Settings))
-    if settings.builtin("recommended"):
+    if settings.recommended:
         values = ", ".join(f"--{name}={value}" for name, value in list_recommended(settings, request.present).items())
         caller.say(f"--recommended sets {values or 'nothing'} for {settings.algorithm}")
         settings = apply_recommended(settings, request.present)
@@ -145,13 +145,13 @@ def _open_and_train(
             if not getattr(settings, name):  # the stored run, which takes precedence over a flag file, lacks it
                 caller.warn(f"{settings.algorithm} cannot apply --{name}; the run continues without it, as it began")
         settings.check()
-        settings = pin_added_settings(bind_components(settings))  # a resumed run may name further components
+        settings = pin_parameters(settings)
         settings = apply_entry_presets(settings)
         stores = caller.own_process or settings.output_dir
         for name in ("resume", "checkpoint_every", "tensorboard"):
             if getattr(settings, name) and not stores:
                 raise InputError(f"--{name} needs a folder; set --output_dir")
-        if settings.builtin("checkpoint_minutes") not in (0, Settings.checkpoint_minutes) and not stores:
+        if settings.checkpoint_minutes not in (0, Settings.checkpoint_minutes) and not stores:
             raise InputError("--checkpoint_minutes needs a folder; set --output_dir")
         if settings.tensorboard:
             check_tensorboard(settings.output_dir)
@@ -201,7 +201,9 @@ def _train(
     memory = capacity.check_and_describe_memory(experiment.simulation)
     resume, earlier_rows = None, []
     if folder and folder.checkpoints.latest() is not None:
-        resume = folder.checkpoints.restore(experiment.simulation, partial(upgrade_state, experiment))
+        resume = folder.checkpoints.restore(
+            experiment.simulation, partial(upgrade_state, experiment), find_stored_array
+        )
         earlier_rows = [row for row in folder.rows() if int(row["round"]) < resume[1].round]
         notes.append(note_changed_messages(experiment, *resume))
     first_round = int(resume[0].state.round) if resume else 0
@@ -215,7 +217,12 @@ def _train(
         reason = "" if resume else ", because the run had no checkpoint"
         lines.append(f"  resumed    at round {first_round:,}{reason}")
     caller.say("\n".join(lines))
-    for warning in (*describe_replaced_zeros(settings, request.present), *describe_weaknesses(experiment)):
+    corrections = folder.list_corrections() if folder and resume else []
+    for warning in (
+        *corrections,
+        *describe_replaced_zeros(settings, request.present),
+        *describe_weaknesses(experiment),
+    ):
         caller.warn(warning)
 
     path, summary = folder.path if folder else None, None
@@ -241,7 +248,7 @@ def _train(
 def _run_to_end(run: Run, saver: Checkpointer | None, interrupted: Callable[[], bool]) -> dict[str, Any] | None:
     """Train a run and take its final measurements; return its summary, or `None` if it was interrupted."""
     experiment = run.state.experiment
-    timer = SaveTimer(experiment.settings.builtin("checkpoint_minutes") if saver else 0)
+    timer = SaveTimer(experiment.settings.checkpoint_minutes if saver else 0)
     with contextlib.closing(run):
         run.notify("on_start")
         while not timer.train_until_due([run], run.train, interrupted):

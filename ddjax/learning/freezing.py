@@ -16,10 +16,10 @@ _select_trained: contextvars.ContextVar[Callable[[PyTree], PyTree] | None] = con
 )
 
 
-def with_frozen_parameters(learner: Learner, select: Callable[[PyTree], PyTree], stops_gradient: bool) -> Learner:
+def with_frozen_parameters(learner: Learner, select: Callable[[PyTree], PyTree]) -> Learner:
     """Wrap a learner so that it changes only the parameters that `select` does not replace by `None`.
 
-    With `stops_gradient`, the others are constants of the loss, so they count in no norm of DP-SGD, SAM or Optax.
+    The others are constants of the loss, so they count in no norm of DP-SGD, SAM or Optax.
     """
 
     def gradient(*arguments: Any, **options: Any) -> tuple[PyTree, StepInfo]:
@@ -34,7 +34,7 @@ def with_frozen_parameters(learner: Learner, select: Callable[[PyTree], PyTree],
         trained = learner.update(device, gradient)
         return trained._replace(params=fill_missing(select(trained.params), device.params))
 
-    return learner._replace(gradient=gradient if stops_gradient else learner.gradient, update=update)
+    return learner._replace(gradient=gradient, update=update)
 
 
 def has_frozen_parameters() -> bool:

@@ -67,9 +67,7 @@ def build_optimizer(name: str, learning_rate: optax.Schedule, weight_decay: Any 
     return optax.chain(optax.add_decayed_weights(weight_decay), choice.build(learning_rate))
 
 
-def build_server_optimizer(
-    name: str, learning_rate: Any, momentum: Any, epsilon: Any, legacy: bool = False
-) -> optax.GradientTransformation:
+def build_server_optimizer(name: str, learning_rate: Any, momentum: Any, epsilon: Any) -> optax.GradientTransformation:
     """Build a server's optimizer by name, with the conventions of the code of Reddi et al. (ICLR 2021).
 
     Accumulators start at 0, and `epsilon` is added to their square root. As in Keras, `adam` and `yogi` add `epsilon`
@@ -80,13 +78,12 @@ def build_server_optimizer(
       learning_rate: step size.
       momentum: momentum coefficient, used by the optimizers named `momentum` and `nesterov`.
       epsilon: `τ`, which adaptive optimizers add to their denominator.
-      legacy: whether `adagrad` and `rmsprop` add `τ` under the root, as in a resumed run of revision 0.
     """
     choice = OPTIMIZERS.parse(name)
     if choice.entry in (OPTIMIZERS.own.get("momentum"), OPTIMIZERS.own.get("nesterov")):
         return optax.sgd(learning_rate, momentum, nesterov=choice.entry.name == "nesterov")
-    options = {"eps": epsilon, "initial_accumulator_value": 0.0, "eps_in_sqrt": legacy}
-    if choice.entry.build is optax.adagrad and not legacy:
+    options = {"eps": epsilon, "initial_accumulator_value": 0.0, "eps_in_sqrt": False}
+    if choice.entry.build is optax.adagrad:
         return optax.chain(_scale_by_adagrad(epsilon), optax.scale(-learning_rate))
     if (scale := {optax.adam: optax.scale_by_adam, optax.yogi: optax.scale_by_yogi}.get(choice.entry.build)) is None:
         bound = getattr(choice.entry.build, "keywords", {})  # by a user's `functools.partial`

@@ -152,8 +152,7 @@ class Population:
     local_epochs: int = 0
     heard: Callable[..., PyTree] = lambda key, round, x, reached, senders=None: x
     server_options: Any = dataclasses.field(default=None, kw_only=True, repr=False)
-    # Whether a run of revision 0 is resumed, which keeps the computations that were corrected since.
-    _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)
+    _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)  # accepted, but without effect
     # Shapes that tracing has found. Populations that differ only in hyperparameters may share them.
     _traced: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
 
@@ -349,7 +348,7 @@ class Population:
                         model: Device, gradient: PyTree
                     ) -> Device:  # also of a second model with a new optimizer
                         optimizer = set_schedule_count(model.optimizer, round * steps + number)
-                        return learner.update(model if self._legacy else model._replace(optimizer=optimizer), gradient)
+                        return learner.update(model._replace(optimizer=optimizer), gradient)
 
                     result = step(LocalStep(corrected, gradient_at, update), device, carried)
                     new_device, carried = _check_result(step, "the pair (device, carried)", result, (device, carried))

@@ -2,14 +2,14 @@
 
 `δ` is the contraction factor that CHOCO-SGD requires, `E‖compress(x) − x‖² ≤ (1 − δ) ‖x‖²` (Koloskova, Stich, Jaggi,
 ICML 2019, assumption 1). The docstring of a compressor states `δ` if it is known for every `x`. To add a compressor,
-write a function that returns a `Compressor`, and add an entry to `COMPRESSORS`. Also add tests that check a bound on
-its compression error, and that compare its message size with a size calculated by hand.
+write a function that returns a `Compressor`, and add an entry to `COMPRESSORS`. The checks and warnings of the
+algorithms follow from `declare_contractive` and `declare_unbiased`.
 """
 
 import functools
 import math
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -37,18 +37,57 @@ class Compressor(NamedTuple):
     message_bytes: Callable[[tuple[int, ...]], int]
 
 
+# The properties are no fields of `Compressor`, on which the names of stored runs depend.
+class _Contractive(Compressor):
+    pass
+
+
 class _Unbiased(Compressor):
-    variance: Callable[[int], float]
+    variance: Callable[[int], float] | None = None
+    contracts: Callable[[int], bool]
 
 
-def declare_unbiased(compressor: Compressor, variance: Callable[[int], float]) -> Compressor:
+def declare_unbiased(
+    compressor: Compressor, variance: Callable[[int], float], contracts: Callable[[int], bool] = lambda size: True
+) -> Compressor:
     """Mark a compressor `C` as unbiased, as `diana` and `marina` require.
 
-    `variance(P)` is the `ω` for which `E‖C(x) − x‖² ≤ ω ‖x‖²` holds for all messages of `P` numbers.
+    Args:
+      compressor: `C`.
+      variance: `(P) → ω`, for which `E‖C(x) − x‖² ≤ ω ‖x‖²` holds for all messages of `P` numbers.
+      contracts: `(P) → bool`, whether the error of a typical message is smaller than the message; `ω < 1` suffices.
+        If it is false, algorithms with error feedback refuse the compressor.
     """
     marked = _Unbiased(*compressor)
-    marked.variance = variance
+    marked.variance, marked.contracts = variance, contracts
     return marked
+
+
+def declare_contractive(compressor: Compressor) -> Compressor:
+    """Mark a compressor as a biased contraction, which suits error feedback, but shrinks messages without it."""
+    return _Contractive(*compressor)
+
+
+def shrinks_messages(compressor: Compressor) -> bool:
+    """Return whether a compressor is declared as a biased contraction."""
+    return isinstance(compressor, _Contractive)
+
+
+def require_contraction(compressor: Compressor | None) -> Any:
+    """Return a compressor for error feedback, whose `message_bytes` refuses a size at which it is not contractive."""
+    if not (isinstance(compressor, _Unbiased) and compressor.variance):
+        return compressor
+
+    def message_bytes(shape: tuple[int, ...]) -> int:
+        count = compressor.message_bytes(shape)
+        if not compressor.contracts(size := math.prod(shape)):
+            raise InputError(
+                f"this unbiased compressor is not contractive for messages of {size:,} numbers, so error feedback "
+                "would diverge at every learning rate; use a contractive compressor such as random_k, top_k or qsgd"
+            )
+        return count
+
+    return declare_unbiased(Compressor(compressor.compress, message_bytes), compressor.variance, compressor.contracts)
 
 
 def number_bytes() -> int:
@@ -93,7 +132,8 @@ def round_to_bits(bits: int) -> Compressor:
         return low + jnp.minimum(jnp.floor((x - low) / step + jax.random.uniform(key, x.shape, x.dtype)), top) * step
 
     rounding = Compressor(compress, lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes())
-    return declare_unbiased(rounding, lambda size: size / 2 / (2**bits - 1) ** 2)
+    # The errors span two steps. From 2 bits on, the message spans at least three, so the errors shrink.
+    return declare_unbiased(rounding, lambda size: size / 2 / (2**bits - 1) ** 2, lambda size: bits > 1)
 
 
 def top_classes(k: int) -> Compressor:
@@ -236,17 +276,19 @@ def qsgd(levels: int) -> Compressor:
 
 def unbiased_random_k(part: float) -> Compressor:
     """Rand-k: `random_k`, multiplied by `P / k`, which is unbiased with the variance `ω = P / k − 1`."""
-    return _undo_shrinking(random_k(part), lambda size: size / _count_kept(part, (size,)) - 1)
+    return _undo_shrinking(random_k(part), lambda size: size / _count_kept(part, (size,)) - 1, 1)
 
 
 def unbiased_qsgd(levels: int) -> Compressor:
     """QSGD as published: `qsgd` without the division by `τ`, which is unbiased with `ω = min(P / s², √P / s)`."""
-    return _undo_shrinking(qsgd(levels), lambda size: min(size / levels**2, math.sqrt(size) / levels))
+    # For Gaussian entries, the relative squared error is about √(2/π) ω − 1.
+    return _undo_shrinking(qsgd(levels), lambda size: min(size / levels**2, math.sqrt(size) / levels), 2.5)
 
 
-def _undo_shrinking(contraction: Compressor, variance: Callable[[int], float]) -> Compressor:
+def _undo_shrinking(contraction: Compressor, variance: Callable[[int], float], limit: float) -> Compressor:
+    """Scale a contraction to be unbiased; the result still contracts while its variance is below `limit`."""
     scaled = contraction._replace(compress=lambda key, x: (1 + variance(x.size)) * contraction.compress(key, x))
-    return declare_unbiased(scaled, variance)
+    return declare_unbiased(scaled, variance, lambda size: variance(size) < limit)
 
 
 def sign() -> Compressor:
@@ -268,6 +310,11 @@ def _pass_derivatives(build: Callable[[], Compressor]) -> Callable[[], Compresso
         return fine._replace(compress=lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x))
 
     return build_straight_through
+
+
+def _mark_contractive(build: Callable[..., Compressor]) -> Callable[..., Compressor]:
+    """Wrap a function for the registry; a change of its own code would change the digests in stored runs."""
+    return functools.wraps(build)(lambda *arguments: declare_contractive(build(*arguments)))
 
 
 def _count_kept(part: float, shape: tuple[int, ...]) -> int:
@@ -302,10 +349,10 @@ COMPRESSORS.add(Entry("identity", functools.wraps(identity)(lambda: declare_unbi
 COMPRESSORS.add(Entry("float16", _pass_derivatives(float16)))
 COMPRESSORS.add(Entry("uint8", _pass_derivatives(uint8)))
 COMPRESSORS.add(Entry("bits", round_to_bits, (Argument("BITS", integer_in_range(1, 16)),)))
-COMPRESSORS.add(Entry("sign", sign))
-COMPRESSORS.add(Entry("top_classes", top_classes, (Argument("K", integer_in_range(1)),)))
-COMPRESSORS.add(Entry("top_k", top_k, (Argument("K", _parse_count_or_fraction),)))
-COMPRESSORS.add(Entry("random_k", random_k, (Argument("K", _parse_count_or_fraction),)))
-COMPRESSORS.add(Entry("qsgd", qsgd, (Argument("LEVELS", integer_in_range(1)),)))
+COMPRESSORS.add(Entry("sign", _mark_contractive(sign)))
+COMPRESSORS.add(Entry("top_classes", _mark_contractive(top_classes), (Argument("K", integer_in_range(1)),)))
+COMPRESSORS.add(Entry("top_k", _mark_contractive(top_k), (Argument("K", _parse_count_or_fraction),)))
+COMPRESSORS.add(Entry("random_k", _mark_contractive(random_k), (Argument("K", _parse_count_or_fraction),)))
+COMPRESSORS.add(Entry("qsgd", _mark_contractive(qsgd), (Argument("LEVELS", integer_in_range(1)),)))
 COMPRESSORS.add(Entry("unbiased_random_k", unbiased_random_k, COMPRESSORS["random_k"].arguments))
 COMPRESSORS.add(Entry("unbiased_qsgd", unbiased_qsgd, COMPRESSORS["qsgd"].arguments))

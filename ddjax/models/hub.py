@@ -160,7 +160,7 @@ class Pretrained:
         limits = [self.tokenizer.model_max_length, getattr(self.network.config, "max_position_embeddings", None)]
         limits.append(files.read_json("sentence_bert_config.json", {}).get("max_seq_length"))
         self.longest = min(filter(None, limits))
-        prompts = files.read_json("config_sentence_transformers.json", {}) if modules and not origin.legacy else {}
+        prompts = files.read_json("config_sentence_transformers.json", {}) if modules and origin.prefix is None else {}
         prefix = prompts.get("prompts", {}).get(prompts.get("default_prompt_name"), "")
         prefix = prefix or _E5_PREFIX * bool(_E5.fullmatch(Path(self.name).name))
         self.prefix = prefix if origin.prefix is None else origin.prefix

@@ -20,15 +20,15 @@ class Origin(NamedTuple):
       digests: `(file name, hash)` pairs for the files of the model's configuration, tokenizer and preprocessing; empty
         if the hashes are not known.
       prefix: text that precedes each input text; `None` to use the model's default prefix.
-      legacy: whether the run was started by an older ddjax version, which did not record this information. If so,
-        fine-tuning normalizes colors as that version did, using only the image processor's mean and standard deviation.
+      stated_colors: whether fine-tuning normalizes colors only by the mean and the standard deviation that the image
+        processor states, instead of measuring what the processor does.
     """
 
     place: str
     revision: str = ""
     digests: tuple[tuple[str, str], ...] = ()
     prefix: str | None = None
-    legacy: bool = False
+    stated_colors: bool = False
 
 
 _pinned: contextvars.ContextVar[Mapping[str, Origin]] = contextvars.ContextVar("pinned")
@@ -81,7 +81,7 @@ class ModelFiles:
                 raise InputError(f"model {name!r} cannot be loaded: neither a folder nor the hub has its config.json")
             self._folder, self.revision = config.parent, config.parent.name
         elif not self._folder.is_dir():
-            if origin.digests or origin.legacy:
+            if origin.prefix is not None:
                 raise InputError(
                     f"model {name!r} of the run is not in {origin.place!r}; name its new place with --models=FOLDER"
                 )

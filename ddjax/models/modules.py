@@ -335,7 +335,7 @@ def _pretrained_entry(name: str, pretrained: Pretrained) -> ModelEntry:
     def build(num_classes: int) -> Any:
         from ddjax.models.pytorch.fine_tuned import FineTuned
 
-        return FineTuned(pretrained, num_classes, pretrained.origin.legacy)
+        return FineTuned(pretrained, num_classes, pretrained.origin.stated_colors)
 
     def causal(
         input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs, adapters: str = ""

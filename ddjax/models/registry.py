@@ -67,13 +67,10 @@ for _function in (nnx.elu, nnx.gelu, nnx.relu, nnx.sigmoid, nnx.silu, nnx.softpl
     ACTIVATIONS.add(Entry(_function.__name__, lambda function=_function: _by_feature(function)))
 
 
-def _make_lora(rank: int, legacy: bool = False) -> Callable:
+def _make_lora(rank: int) -> Callable:
     from ddjax.models.pytorch.adapters import with_lora
 
-    return functools.partial(with_lora, rank=rank, legacy=legacy)
+    return functools.partial(with_lora, rank=rank)
 
 
 ADAPTERS.add(Entry("lora", _make_lora, (Argument("RANK", integer_in_range(1)),)))
-# Only stored runs use this entry, so help texts do not list it.
-_LEGACY_LORA = Entry("legacy_lora", functools.partial(_make_lora, legacy=True), ADAPTERS["lora"].arguments)
-ADAPTERS.find = {_LEGACY_LORA.name: _LEGACY_LORA}.get

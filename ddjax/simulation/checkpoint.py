@@ -9,7 +9,7 @@ import logging
 import math
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -72,13 +72,17 @@ class Checkpoints:
         return self._manager.restore(step, args=args.Composite(state=args.StandardRestore(shapes))).state
 
     def restore(
-        self, simulation: Simulation, upgrade: Callable[[Any], Any] = lambda state: state
+        self,
+        simulation: Simulation,
+        upgrade: Callable[[Any], Any] = lambda state: state,
+        aliases: Callable[[str], Sequence[str]] = lambda path: (),
     ) -> tuple[Snapshot, Evaluation]:
         """Load the last snapshot and the last evaluation.
 
         Args:
           simulation: simulation whose state was saved.
           upgrade: function that converts a state saved in the old checkpoint format 1 to the current format.
+          aliases: function that lists other paths for an array that the checkpoint lacks.
 
         Raises:
           InputError: if there is no checkpoint, or if the last checkpoint is damaged or was written by an incompatible
@@ -90,10 +94,23 @@ class Checkpoints:
         try:
             with _read_quietly():
                 progress = self._progress(step)
-                # Up to commit ca758137, optimizers also had a state for a model's variables that are no parameters.
-                unused = {name: np.zeros(shape) for name, shape in progress["shapes"].items() if ".optimizer" in name}
+                stored = progress["shapes"]
+                paths = {
+                    path: next((alias for alias in (path, *aliases(path)) if alias in stored), path)
+                    for path in arrays_by_path(
+                        Snapshot(simulation.shapes.state, simulation.shapes.messages, simulation.shapes.totals, 0.0)
+                    )
+                }
+                # An optimizer may have had further arrays, for which Orbax needs a place too.
+                unused = {name: np.zeros(shape) for name, shape in stored.items() if "optimizer" in name}
+
+                def read(shapes: dict[str, Any]) -> dict[str, Any]:
+                    arrays = self._read(step, unused | {paths.get(path, path): leaf for path, leaf in shapes.items()})
+                    return {path: arrays[paths.get(path, path)] for path in shapes}
+
+                shapes = stored | {path: stored[alias] for path, alias in paths.items() if alias in stored}
                 snapshot, evaluation = rebuild_checkpoint(
-                    self._name(step), progress, simulation, lambda shapes: self._read(step, unused | shapes)
+                    self._name(step), progress | {"shapes": shapes}, simulation, read
                 )
             if progress["format"] == 1:
                 self._check(step, simulation.measure(snapshot.state), evaluation)

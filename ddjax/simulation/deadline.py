@@ -43,7 +43,7 @@ def with_deadline(
 
     def pace(problem: Problem) -> events.Pace:
         _, up, down = algorithm.message_bytes(as_faulty(problem))
-        timing, passes = problem.timing, 1 if population._legacy else algorithm.extras.get("passes", 1)
+        timing, passes = problem.timing, algorithm.extras.get("passes", 1)
         if timing and passes > 1:
             problem = problem._replace(timing=dataclasses.replace(timing, step=passes * timing.step))
         return events.Pace(population, problem, sum(down.values()), sum(up.values()))

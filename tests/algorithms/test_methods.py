@@ -224,7 +224,7 @@ def test_methods_keep_their_own_defaults_in_a_sweep():
         (lambda s, net: setattr(s, "x", 2 * s.x) or {}, {}, "has no effect"),
         (lambda s, net: {"x": s.x + np.random.default_rng().normal()}, {}, "second call"),
         (lambda s, net, eta, unset: {}, {}, "has no default"),
-        (lambda s, net, eta, delta=0.1: {}, {}, "rename your parameter"),
+        (lambda s, net, eta, window=0.1: {}, {}, "rename your parameter"),
         (lambda s, net: {}, {"compressor": "sign"}, "not used by"),
         (lambda s, net: {}, {"participation": 0.5}, "not used by"),
         (lambda s, net: {}, {"epsilon": 1.0}, "privacy accountant"),

@@ -113,8 +113,8 @@ def test_a_run_whose_constant_an_earlier_version_trained_opens_and_continues(tmp
     assert abs(before["shift"] - 1).max() > 1e-3
     np.testing.assert_allclose(predicted(stored, 0), np.load("predictions.npy"), atol=1e-5)
     settings = {"dataset": "data.npz", "include": "net.py", "models": "Net", "algorithm": "local", "optimizer": "adam"}
-    after = ddjax.train(**RUN | settings | {"rounds": 8}, output_dir="run", resume=True).variables(0)
-    assert "the remaining rounds are corrected" in Path("run/config.json").read_text()
+    with pytest.warns(UserWarning, match="written in Flax.* the remaining rounds are corrected"):
+        after = ddjax.train(**RUN | settings | {"rounds": 8}, output_dir="run", resume=True).variables(0)
     with pytest.warns(UserWarning, match="may have wrong results .* if its models are written in Flax"):
         ddjax.report("run")
     np.testing.assert_array_equal(after["shift"], before["shift"])

@@ -131,7 +131,8 @@ def test_a_users_setting_replaces_a_newer_setting_of_ddjax():
 
     add_setting("deadline", 3, "Rounds of patience.")
     ALGORITHMS.add(FEDERATED("mine", mine, settings={"deadline": "deadline"}))
-    assert (Settings().deadline, build(**SMALL, deadline=5).problem.timing, set(received)) == (3, None, {5})
+    assert (build(**SMALL, deadline=5).problem.timing, set(received)) == (None, {5})
+    assert (Settings(algorithm="mine").deadline_, Settings(algorithm="fedavg").deadline) == (3, 0)
 
 
 def test_debug_shows_real_arrays_and_gives_the_same_results(capsys):

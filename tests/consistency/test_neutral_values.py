@@ -21,7 +21,6 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS, Variant, Weights, build_fedavg
 from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.experiments import build
-from ddjax.experiments.construction import factory
 from ddjax.experiments.storage.records import metrics_row
 from ddjax.learning.optimizers import OPTIMIZERS, infer_learning_rate
 from ddjax.schedules import Schedule
@@ -106,12 +105,17 @@ def test_each_run_of_a_batch_has_the_numbers_of_that_run_alone(base_run):
 
 
 @pytest.mark.slow
-def test_the_check_finds_the_faults_of_revision_0(monkeypatch):
-    monkeypatch.setattr(factory, "find_revision", lambda settings: 0)
-    assert "joules_phones" in find_faults(*build_base("ditto"), {"deadline": NEUTRAL["deadline"]})["deadline"]
-    assert "loss" in find_faults(*build_base("qffl"), {"optimizer": NEUTRAL["optimizer"]})["optimizer"]
-    assert find_faults(*build_base("fedavg", **_CLIPPED), {"mixing": NEUTRAL["mixing"]})
-    assert depends_on_the_initial_rate("apfl")
+def test_the_check_finds_a_value_that_is_not_neutral():
+    assert "loss" in find_faults(*build_base("fedavg"), {"compressor": {"compressor": "sign"}})["compressor"]
+
+
+@pytest.mark.slow
+def test_the_check_finds_an_optimizer_that_keeps_the_initial_rate():
+    def mine(population, rate):
+        return build_fedavg(population, "mine", Variant(aggregate=lambda up: Weights(up.losses ** (100 * rate(0)))))
+
+    ALGORITHMS.add(FEDERATED("mine", mine, settings={"rate": "learning_rate"}))
+    assert depends_on_the_initial_rate("mine")
 
 
 _CLIPPED = {"liars": "backdoor:0.25:50", "update_clipping_norm": 0.1}

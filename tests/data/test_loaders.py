@@ -11,6 +11,7 @@ from ddjax.data.new_examples import read_new_examples
 from ddjax.data.readers.memory import open_inputs
 from ddjax.experiments import Settings
 from ddjax.experiments.construction import inputs
+from ddjax.experiments.migration.loaders import restore_loaders
 
 torch = pytest.importorskip("torch")
 from torch.nn.utils.rnn import pad_sequence  # noqa: E402
@@ -75,11 +76,13 @@ def test_clients_agree_on_a_batch_size():
 
 
 def test_a_released_run_reads_its_loaders_as_it_began(tmp_path):
-    (tmp_path / "config.json").write_text(json.dumps({"flags": {}}))
-    resumed = {"output_dir": tmp_path, "resume": True}
+    def resume(dataset):
+        return Settings(**restore_loaders({"dataset": dataset, "output_dir": tmp_path, "resume": True}))
+
+    (tmp_path / "config.json").write_text(json.dumps({"flags": {"batch_size": 16}}))
     loader = Parity(EXAMPLES, 2, sampler=ROWS, drop_last=True)
-    assert Settings(dataset=loader, **resumed).dataset == Settings(dataset=Subset(EXAMPLES, sorted(ROWS))).dataset
-    assert {Settings(dataset=clients(*s), **resumed).batch_size for s in ((10, 40), (4, 8))} == {Settings().batch_size}
+    assert resume(loader).dataset == Settings(dataset=Subset(EXAMPLES, sorted(ROWS))).dataset
+    assert {resume(clients(*sizes)).batch_size for sizes in ((10, 40), (4, 8))} == {16}
 
 
 def archive(**arrays):
@@ -149,7 +152,7 @@ def test_tables_of_integers_are_not_padded():
         inputs.load_device_dataset(settings)
 
 
-def test_signals_are_no_images(tmp_path):
+def test_signals_are_no_images():
     def net():
         return torch.nn.Sequential(torch.nn.Conv1d(9, 2, 3), torch.nn.MaxPool1d(2), torch.nn.Flatten())
 
@@ -160,5 +163,3 @@ def test_signals_are_no_images(tmp_path):
     signals = {"dataset": (np.zeros((60, 9, 32), "f"), Y), "models": net, "augment": "flip", "devices": 2}
     with pytest.raises(ddjax.InputError, match="augment=flip is for images"):
         inputs.prepare_inputs(Settings(**signals), ddjax.build_topology("ring", 2), 1)
-    (tmp_path / "config.json").write_text("{}")  # as for a released run
-    assert not inputs.find_signal_model(Settings(**signals, output_dir=tmp_path, resume=True))

@@ -17,7 +17,7 @@ def test_nothing_is_generated_for_a_run_that_cannot_fit(monkeypatch):
     loaded, load = [], inputs.load_device_dataset
     monkeypatch.setattr(host, "available_host_memory", lambda: 6_000_000_000)
     monkeypatch.setattr(
-        inputs, "load_device_dataset", lambda settings: loaded.append(settings.devices) or load(settings)
+        inputs, "load_device_dataset", lambda settings, *rest: loaded.append(settings.devices) or load(settings, *rest)
     )
     settings = Settings(devices=10_000, dataset="synthetic_classification:10:784", models="linear", algorithm="dsgd")
     # 1,333,334 examples, and copies of all but 2,000 of them, with 784 numbers of 4 bytes each

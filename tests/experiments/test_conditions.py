@@ -12,9 +12,9 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments import build
+from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.sweeps import course, frontier, plan
-from ddjax.experiments.sweeps.corrections import describe_corrections
 
 SMALL = {"models": "linear", "devices": 4, "rounds": 2, "eval_every": 2, "verbose": False}
 

@@ -10,7 +10,8 @@ from commands import FAST, call, rows
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.fields import Role, Sweep, setting_fields
+from ddjax.experiments.options.fields import Role, Sweep
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.resolution import resolve_settings
 
 SMALL = Settings(devices=4, models="linear", rounds=6, eval_every=3)

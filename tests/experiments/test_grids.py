@@ -1,5 +1,7 @@
 """Grids, which give parts of a sweep or study their own settings."""
 
+from functools import partial
+
 import networkx as nx
 import optax
 import pytest
@@ -9,8 +11,9 @@ from sklearn.model_selection import ParameterGrid
 import ddjax
 from ddjax.api.translation import read_keywords
 from ddjax.cli.flags import parse_command_line
-from ddjax.experiments.options.presets import read_with_presets
-from ddjax.experiments.sweeps import course, plan, selection, stored_presets
+from ddjax.experiments.migration import presets as stored_presets
+from ddjax.experiments.options.request import read_with_presets
+from ddjax.experiments.sweeps import course, plan, selection
 from ddjax.models import parse_models
 
 TWO = "--grid=algorithm=fedavg local_steps=4 rounds=50", "--grid=algorithm=dsgd learning_rate=0.01,0.1"
@@ -154,3 +157,37 @@ def test_a_study_takes_grids():
 def test_grids_with_their_own_learning_rates_get_rows_instead_of_empty_columns():
     grid = [{"learning_rate": [0.01, 0.1], "label": "slow"}, {"learning_rate": 0.5, "label": "fast"}]
     assert ddjax.report(ddjax.sweep(**TINY, algorithm="local", grid=grid)).table().shape == (3, 1)
+
+
+def test_a_setting_of_a_grid_replaces_a_shared_one_that_it_excludes():
+    runs = plan_keywords(algorithm="dsgd", local_epochs=2, grid=[{"local_steps": 4}, {"local_steps": 1}, {}])
+    assert listed(runs, "local_steps", "local_epochs") == [(4, 0), (1, 0), (1, 2)]
+    runs = plan_keywords(algorithm="fedavg", client_fraction=0.5, grid=[{"participation": 0.25}])
+    assert listed(runs, "participation", "client_fraction") == [(0.25, 1.0)]
+    runs = plan_keywords(algorithm="dsgd", learning_rate=0.3, grid=[{"optimizer": optax.adam(0.1)}, {}])
+    assert listed(runs, "learning_rate") == [(0.0,), (0.3,)]
+    later = plan_request(read_flags("--grid=algorithm=dsgd local_steps=4", "--local_epochs=2"))
+    assert listed(later, "local_steps", "local_epochs") == [(1, 2)]
+
+
+@pytest.mark.slow
+def test_a_run_of_two_grids_has_both_labels_and_is_executed_once(tmp_path):
+    grid, seen = [{"learning_rate": [0.01, 0.1], "label": 0}, {"learning_rate": [0.1, 0.2], "label": 1}], []
+    settings = {"algorithm": "dsgd", "models": "linear", "devices": 4, "rounds": 2, "verbose": False}
+    sweep = partial(ddjax.sweep, **settings, output_dir=tmp_path, callbacks=[seen.append])
+    last = sweep(grid=grid).query("round == 2")
+    assert [*zip(last["grid_label"], last["learning_rate"], strict=True)] == [
+        ("0", 0.01),
+        ("0", 0.1),
+        ("1", 0.1),
+        ("1", 0.2),
+    ]
+    assert last["loss"].nunique() == len({row["cell"] for row in seen}) == 3
+    assert ddjax.report(tmp_path, x="learning_rate").table().map(lambda text: "." in text).sum(axis=1).tolist() == [
+        2,
+        2,
+    ]
+    seen.clear()
+    assert len(sweep(grid=grid[::-1]).query("round == 2")) == 4
+    assert sweep(learning_rate=[0.01, 0.1, 0.2]).query("round == 2")["learning_rate"].tolist() == [0.01, 0.1, 0.2]
+    assert not seen

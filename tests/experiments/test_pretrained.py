@@ -15,6 +15,7 @@ from ddjax.errors import InputError
 from ddjax.experiments import Settings
 from ddjax.experiments.construction.inputs import load_device_dataset
 from ddjax.experiments.construction.pretrained import record_models, use_recorded
+from ddjax.experiments.migration.runs import upgrade_config
 from ddjax.models import hub
 
 torch = pytest.importorskip("torch")
@@ -136,7 +137,7 @@ def test_texts_get_the_prefix_of_their_model(name, capsys):
     np.testing.assert_allclose(np.load("features.npz")["x_test"], expected, atol=1e-6)
     settings = Settings(dataset="texts.npz", models=name)
     np.testing.assert_array_equal(load_device_dataset(settings).x_test - 1, tokens["input_ids"])
-    with use_recorded({"flags": settings.values()}, {}):  # a run of an earlier version
+    with use_recorded(upgrade_config({"flags": settings.values(), "data": {}}), {}):  # a run of an earlier version
         np.testing.assert_array_equal(load_device_dataset(settings).x_test - 1, tokenizer(TEXTS)["input_ids"])
 
 
@@ -156,7 +157,7 @@ def test_fine_tuning_gets_the_pixels_of_the_processor(kind):
     x = torch.from_numpy(image).permute(2, 0, 1)[None] / 255
     expected = processor([Image.fromarray(image)], return_tensors="pt")["pixel_values"]
     np.testing.assert_allclose(FineTuned(pretrained, 2)._normalized(x), expected, atol=1e-5)
-    np.testing.assert_allclose(FineTuned(pretrained, 2, legacy=True)._normalized(x), 2 * x - 1, atol=1e-5)
+    np.testing.assert_allclose(FineTuned(pretrained, 2, stated_colors=True)._normalized(x), 2 * x - 1, atol=1e-5)
 
 
 def test_whisper_hears_a_sound_beyond_its_window():

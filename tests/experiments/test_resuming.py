@@ -19,6 +19,7 @@ from ddjax.experiments.options.measurements import MEASUREMENTS, Measurement
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.resuming import check_data
 from ddjax.experiments.storage.run_folder import RunFolder
+from ddjax.version import REVISION
 
 FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # released commits
 
@@ -41,8 +42,6 @@ FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # rel
         (THIRD, "protected", "protected"),
         (THIRD, "ditto", "ditto"),
         *(("0fe83f4", name, name) for name in ("clients", "indices", "krum", "dual")),
-        ("9ea86058", "fedbuff", "fedbuff"),
-        ("ff833ea3", "adaptive", "adaptive"),
         ("ca758137", "distillation", "distillation"),
     ],
 )
@@ -68,6 +67,25 @@ def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch,
         correct = (run.predict(tests)["class"] == tests["species"]).mean()
         assert correct == pytest.approx(float(resumed[-1]["ensemble_accuracy"]))
         assert len(run.models) == (3 if name == "faults" else 4)  # one device lies
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("commit", "name", "fault"),
+    [("9ea86058", "fedbuff", "under the square root"), ("ff833ea3", "adaptive", "did not adapt its weights")],
+)
+def test_a_stored_run_continues_without_its_fault_and_says_so(tmp_path, monkeypatch, capsys, commit, name, fault):
+    run = copied(commit, f"train/{name}", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    config = json.loads((shutil.copytree(run, tmp_path / "latest") / "config.json").read_text())
+    (tmp_path / "latest/config.json").write_text(json.dumps(config | {"revision": REVISION}))
+    assert [call("--resume", f"--output_dir={path}", "--rounds=40") for path in (run, "latest")] == [0, 0]
+    assert fault in one_line(capsys)
+    assert rows(run) == rows(tmp_path / "latest")
+    resumed, twin = (pd.read_csv(path) for path in (run / "metrics.csv", unpacked(commit) / f"undisturbed/{name}.csv"))
+    assert resumed["loss"][1:3].tolist() == pytest.approx(twin["loss"][1:3].tolist())
+    assert resumed["loss"].iloc[-1] == pytest.approx(twin["loss"].iloc[-1], rel=0.1)
+    assert resumed["bytes_sent_total"].equals(twin["bytes_sent_total"])
 
 
 @pytest.mark.slow

@@ -4,9 +4,9 @@ import dataclasses
 
 import pytest
 
+from ddjax.experiments.migration.runs import upgrade_flags
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import upgrade_flags
 
 # All settings that decided the numbers of a run of commit 442a648, at their defaults there.
 FIRST_FORMAT = {

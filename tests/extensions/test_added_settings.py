@@ -1,4 +1,4 @@
-"""Settings that users add: each behaves like a built-in setting."""
+"""Settings that users add: each behaves like a built-in setting, even `pull`, which the student has too."""
 
 import dataclasses
 import json
@@ -18,7 +18,7 @@ from ddjax.errors import InputError
 from ddjax.experiments import Settings, add_setting, build
 from ddjax.experiments.options import extensions
 from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import ADDED_SETTINGS
+from ddjax.experiments.options.parameters import ADDED_SETTINGS
 from ddjax.experiments.studies.settings import study_fields
 from ddjax.experiments.sweeps.plan import hashed_run_name, sweep_fields
 from ddjax.mixing import MIXERS
@@ -75,9 +75,12 @@ def forget():
         ("--pull=-1 --algorithm=pulled --include pull.py", "pull must be at least 0, got -1.0"),
         ("--flagfile=pull.flags --pull=much", "must be a number"),
         ("--flagfile=pull.flags --pull=1,2", "for a list of values"),
-        ("--include=pull.py --pull=1 --algorithm=dsgd", "--pull is not used by dsgd; it belongs to pulled"),
+        (
+            "--include=pull.py --pull=1 --algorithm=dsgd",
+            "--pull is not used by dsgd; it belongs to student_distillation, pulled",
+        ),
         ("--hops=2 --include=pull.py --algorithm=dsgd", "by --mixing=average; it belongs to --mixing=hopping"),
-        ("--pull=1", "Unknown command line flag 'pull'"),
+        ("--hops=1", "Unknown command line flag 'hops'"),
     ],
 )
 def test_mistakes_get_one_line(capsys, flags, message):
@@ -90,7 +93,7 @@ def test_help_shows_the_setting(capsys, command):
     assert command("--help", "--flagfile=pull.flags") == 0
     assert "Strength of the pull. (default 0.5)" in capsys.readouterr().out
     assert command("--help=pull", "--include=pull.py") == 0
-    assert "Used by pulled." in capsys.readouterr().out
+    assert "Used by student_distillation, pulled." in " ".join(capsys.readouterr().out.split())
 
 
 def test_settings_take_the_keyword_and_can_be_unpickled_without_the_file():
@@ -113,9 +116,9 @@ def test_settings_take_the_keyword_and_can_be_unpickled_without_the_file():
     ("arguments", "options", "message"),
     [
         (("momentum", 0.5, ""), {}, "has a setting 'momentum' of its own; rename yours"),
-        (("byzantine", "", ""), {}, "of its own"),
+        (("byzantine", "", ""), {}, "rename"),
         (("values", 0.5, ""), {}, "rename"),
-        (("my-rate", 0.5, ""), {}, "lowercase letters"),
+        (("my-rate", 0.5, ""), {}, "valid in Python"),
         (("rate", None, ""), {}, "needs a default"),
         (("rate", 2.0, ""), {"minimum": 0, "maximum": 1}, r"must lie in \[0, 1\]"),
         (("rate", "fast", ""), {"minimum": 0}, "is not a number"),
@@ -135,13 +138,14 @@ def refuses(name):
     return False
 
 
-def test_no_released_flag_of_a_command_can_be_added():
+def test_a_released_flag_can_be_added_only_if_it_is_a_keyword_only_setting():
     """A user's file may have taken the name of a later flag, and then keeps it."""
     fields = sweep_fields() | study_fields() | advise.advice_fields()
     released = json.loads((Path(__file__).parents[1] / "released/0fe83f4/surface.json").read_text())["flags"]
     accepted = {name for name in fields if not refuses(name)}
     taken = {name for command in ("train", "sweep", "convergence", "advise") for name in released[command]}
-    assert accepted == fields.keys() - taken - {"head", "liars", "prior_adjustment"}
+    keyword_only = {field.name for field in dataclasses.fields(Settings) if field.kw_only}
+    assert accepted == fields.keys() - (taken - keyword_only) - {"prior_adjustment"}
 
 
 def test_a_setting_that_no_entry_takes_is_refused():
@@ -221,8 +225,7 @@ def test_a_sweep_has_the_column_and_its_report_needs_no_file(sketched):
     losses = table[table["round"] == 2].set_index("pull")["loss"]
     assert losses.loc[[0.1, 3]].tolist() == losses[losses.index.isna()].tolist()
     assert losses.nunique() == 2
-    newer = [name for name, field in sweep_fields().items() if field.yields]
-    assert not [name for name in table.columns.drop(["pull", "hops"]) if name not in newer and not refuses(name)]
+    assert all(map(refuses, {*table.columns} - sweep_fields().keys()))
     forget()
     assert report.main(["report", "sweep"]) == 0
     assert "pull=3" in next(Path("sweep").rglob("*.html")).read_text()

@@ -1,11 +1,13 @@
 """Compressors: unbiased or contracting as their papers say, and as many bytes as their payload has."""
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 from small import compressor
 
 from ddjax.errors import InputError
+from ddjax.experiments import build
 from ddjax.mixing import COMPRESSORS
 from ddjax.mixing.compression import top_k_mask, top_k_mask_by_bits
 
@@ -167,3 +169,32 @@ def test_rounding_to_two_bits_has_four_levels_and_no_bias():
     assert np.unique(sent).tolist() == [-1, 0, 1, 2]
     np.testing.assert_allclose(sent.mean(0), x, atol=4 * 0.5 / 4000**0.5)
     assert rounding.message_bytes(x.shape) == 3 + 2 * 4
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [*(f"unbiased_random_k:{k}" for k in (0.3, 0.7)), *(f"unbiased_qsgd:{s}" for s in (6, 12)), "bits:1", "bits:2"],
+)
+def test_a_compressor_declares_whether_error_feedback_stays_bounded(spec):
+    codec, error = compressor(spec), jnp.zeros(400)
+
+    def send(error, key):
+        total = jax.random.normal(jax.random.fold_in(key, 1), error.shape) + error
+        return total - codec.compress(key, total), None
+
+    error, _ = jax.lax.scan(send, error, jax.random.split(jax.random.key(0), 100))
+    assert codec.contracts(400) == bool(jnp.sqrt((error**2).mean()) < 20)
+
+
+@pytest.mark.parametrize(
+    "algorithm", ["fedavg", "scaffold", "fedbuff", "fedavg_per_architecture", "choco", "tree_dsgd", "ef21", "beer"]
+)
+def test_error_feedback_refuses_a_compressor_that_does_not_contract(algorithm):
+    with pytest.raises(InputError, match=r"not contractive for messages of .* numbers, so error feedback"):
+        build(algorithm=algorithm, models="linear", devices=4, compressor="unbiased_random_k:0.2")
+
+
+@pytest.mark.parametrize("algorithm", ["dsgd", "diana", "student_distillation"])
+def test_algorithms_without_error_feedback_take_it(algorithm):
+    sizes = build(algorithm=algorithm, models="linear", devices=4, compressor="unbiased_random_k:5").simulation
+    assert 5 * 4 in jax.tree.leaves(sizes.message_bytes)

@@ -13,11 +13,12 @@ from ddjax.backend.mistakes import explain_mistakes, locate_function
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.learning.gradients import compute_gradients
-from ddjax.mixing import Compressor
+from ddjax.mixing.compression import Compressor, require_contraction
 from ddjax.networks import Faulty, check_network
 from ddjax.stacked import fill_missing, flatten_stacked, subtract, unflatten_stacked
 from ddjax.types import Algorithm, Device, Info, Problem, PyTree, Traffic, working_dtype
 
+OPERATIONS = frozenset({"compress", "mix", "prox"})  # those that have settings
 _ADVICE = {
     "TracerBool": "Python cannot branch on an array in compiled code; write net.cond(condition, lambda: a, lambda: b), "
     "which counts the costs of only one branch",
@@ -36,7 +37,8 @@ class Method(NamedTuple):
       function: `(s, net, **parameters) → dict`.
       state: as in `ddjax.method`, and so are `fixed_graph` and `stochastic`.
       step_size: name of the parameter that gets the learning rate; empty if there is none.
-      operations: which of `compress`, `mix` and `prox` the code names, and thus which settings the method takes.
+      operations: which of the `OPERATIONS` the method may call in a run, and thus which settings it takes.
+      contracts: whether the method accumulates compression errors, so that its compressor must be contractive.
     """
 
     function: Callable[..., Mapping[str, Any]]
@@ -44,7 +46,8 @@ class Method(NamedTuple):
     fixed_graph: bool
     stochastic: str
     step_size: str
-    operations: tuple[str, ...]
+    operations: frozenset[str] = frozenset()
+    contracts: bool = False
 
     def start(self, x: jax.Array, net: Operations) -> dict[str, jax.Array]:
         """Return the variables besides `x` before the first round."""
@@ -101,12 +104,13 @@ def build_method(
     population: Population,
     /,
     *,
-    compressor: Compressor | None = None,
-    l1_penalty: Any = 0.0,
+    _compressor: Compressor | None = None,
+    _l1_penalty: Any = 0.0,
     **parameters: Any,
 ) -> Algorithm:
     """Make the algorithm of a method; `parameters` are the arguments of its function, with a schedule as step size."""
-    name, size = method.function.__name__, population.size
+    name, size, l1_penalty = method.function.__name__, population.size, _l1_penalty
+    compressor = require_contraction(_compressor) if method.contracts else _compressor
     trained = single_group(population, name).learner.trained
 
     def insert(x: jax.Array, params: PyTree) -> PyTree:
@@ -114,7 +118,7 @@ def build_method(
 
     def inspect() -> tuple[DryRun, dict[str, Any]]:
         shape = size, sum(leaf.size // size for leaf in jax.tree.leaves(trained(population.parameters)))
-        return _run_dry(method, shape, compressor, parameters)
+        return run_dry(method, shape, compressor, parameters)
 
     def init(key: jax.Array, problem: Problem) -> State:
         variables = {name: jnp.zeros(leaf.shape, leaf.dtype) for name, leaf in inspect()[1].items()}
@@ -148,7 +152,7 @@ def build_method(
         with explain_mistakes(*_ADVICE.items()):
             used = inspect()[0].used
         for operation in sorted(used.difference(method.operations)):
-            raise method.blame(f"write net.{operation} in the method itself, or in a plain function that it calls")
+            raise method.blame(f"whether a method calls net.{operation} must not depend on the size of the model")
         for setting, value, operation in ("compressor", compressor, "compress"), ("l1_penalty", l1_penalty, "prox"):
             if operation not in used and value:
                 raise InputError(f"--{setting} has no effect, because {name} does not call net.{operation}")
@@ -163,7 +167,7 @@ def build_method(
     return Algorithm(init, round, predict, lambda problem: _as_traffic(inspect()[0].sizes), check)
 
 
-def _run_dry(
+def run_dry(
     method: Method, shape: tuple[int, int], compressor: Compressor | None, parameters: dict[str, Any]
 ) -> tuple[DryRun, dict[str, Any]]:
     """Trace a method without a model; return its operations, and the shapes of its variables besides `x`."""

@@ -11,15 +11,23 @@ from ddjax.algorithms.methods.operations import Operations
 from ddjax.algorithms.registry import ALGORITHMS
 
 
-def _register(title: str, state: str | Callable, fixed_graph: bool = False, **defaults: Any) -> Callable:
+def _register(
+    title: str,
+    operations: str,
+    state: str | Callable,
+    fixed_graph: bool = False,
+    contracts: bool = False,
+    **defaults: Any,
+) -> Callable:
     def decorate(function: Callable) -> Callable:
-        ALGORITHMS.add(make_method_entry(function, state, fixed_graph, title=title, defaults=defaults))
+        options: Any = {"operations": operations.split(), "contracts": contracts, "title": title, "defaults": defaults}
+        ALGORITHMS.add(make_method_entry(function, state, fixed_graph, **options))
         return function
 
     return decorate
 
 
-@_register("EXTRA", "c", fixed_graph=True)
+@_register("EXTRA", "mix prox", "c", fixed_graph=True)
 def extra(s: Any, net: Operations, step_size: float) -> dict:
     """EXTRA (Shi, Ling, Wu, Yin, SIAM Journal on Optimization 2015), with `(I + W)/2` as its second matrix.
 
@@ -29,7 +37,7 @@ def extra(s: Any, net: Operations, step_size: float) -> dict:
     return {"x": net.prox(mixed - step_size * net.grad(s.x) + s.c, step_size), "c": s.c + (mixed - s.x) / 2}
 
 
-@_register("Scaffnew", "h", coin_probability=0.1)
+@_register("Scaffnew", "", "h", coin_probability=0.1)
 def scaffnew(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
     """Scaffnew, the federated ProxSkip (Mishchenko, Malinovsky, Stich, Richtárik, ICML 2022, algorithm 2).
 
@@ -40,7 +48,13 @@ def scaffnew(s: Any, net: Operations, step_size: float, coin_probability: float)
     return {"x": x, "h": s.h + coin_probability / step_size * (x - local)}
 
 
-@_register("EF21", lambda x, net: {"g": (g := net.grad(x)), "mean": net.upload(g)}, compressor="top_k:0.1")
+@_register(
+    "EF21",
+    "compress prox",
+    lambda x, net: {"g": (g := net.grad(x)), "mean": net.upload(g)},
+    contracts=True,
+    compressor="top_k:0.1",
+)
 def ef21(s: Any, net: Operations, step_size: float) -> dict:
     """EF21 (Richtárik, Sokolov, Fatkhullin, NeurIPS 2021, algorithm 2), whose first gradients are sent uncompressed.
 
@@ -51,7 +65,7 @@ def ef21(s: Any, net: Operations, step_size: float) -> dict:
     return {"x": x, "g": s.g + change, "mean": s.mean + net.upload(change)}
 
 
-@_register("DIANA", "h", compressor="unbiased_random_k:0.1")
+@_register("DIANA", "compress prox", "h", compressor="unbiased_random_k:0.1")
 def diana(s: Any, net: Operations, step_size: float, memory_step_size: float) -> dict:
     """DIANA (Mishchenko, Gorbunov, Takáč, Richtárik 2019, algorithm 1) without momentum, for unbiased compressors."""
     alpha = jnp.where(memory_step_size > 0, memory_step_size, 1 / (1 + net.omega))
@@ -60,7 +74,7 @@ def diana(s: Any, net: Operations, step_size: float, memory_step_size: float) ->
     return {"x": net.broadcast(net.prox(s.x[0] - step_size * estimate, step_size)), "h": s.h + alpha * change}
 
 
-@_register("MARINA", lambda x, net: {"g": net.upload(net.full_grad(x))}, compressor="unbiased_random_k:0.1")
+@_register("MARINA", "compress", lambda x, net: {"g": net.upload(net.full_grad(x))}, compressor="unbiased_random_k:0.1")
 def marina(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
     """MARINA (Gorbunov, Burlachenko, Li, Richtárik, ICML 2021), for unbiased compressors.
 
@@ -80,7 +94,9 @@ def _start_beer(x: jax.Array, net: Operations) -> dict:
     return dict.fromkeys(("v", "last"), net.full_grad(x)) | dict.fromkeys(("h", "g", "h_gap", "g_gap"), 0 * x)
 
 
-@_register("BEER", _start_beer, fixed_graph=True, compressor="top_k:0.1", choco_step_size=0.2)
+@_register(
+    "BEER", "compress mix", _start_beer, fixed_graph=True, contracts=True, compressor="top_k:0.1", choco_step_size=0.2
+)
 def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> dict:
     """BEER (Zhao, Li, Li, Richtárik, Chi, NeurIPS 2022, algorithm 1): gradient tracking with compressed differences.
 
@@ -95,7 +111,15 @@ def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> d
     return {"x": x, "v": v, "last": gradient, "h": s.h + dh, "g": s.g + dg, **gaps}
 
 
-@_register("LEAD", "d h h_gap", fixed_graph=True, compressor="bits:4", choco_step_size=1.0, memory_step_size=0.5)
+@_register(
+    "LEAD",
+    "compress mix",
+    "d h h_gap",
+    fixed_graph=True,
+    compressor="bits:4",
+    choco_step_size=1.0,
+    memory_step_size=0.5,
+)
 def lead(s: Any, net: Operations, step_size: float, choco_step_size: float, memory_step_size: float) -> dict:
     """LEAD (Liu, Li, Wang, Tang, Yan, ICLR 2021, algorithm 1), without the plain gradient step that precedes its loop.
 
@@ -109,7 +133,7 @@ def lead(s: Any, net: Operations, step_size: float, choco_step_size: float, memo
     return {"x": local - step_size * d, "d": d, **copies}
 
 
-@_register("L-SVRG", lambda x, net: {"w": x, "full": net.full_grad(x)}, coin_probability=0.1)
+@_register("L-SVRG", "prox", lambda x, net: {"w": x, "full": net.full_grad(x)}, coin_probability=0.1)
 def l_svrg(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
     """Loopless SVRG (Kovalev, Horváth, Richtárik, ALT 2020), with a server that averages the devices' estimates."""
     new, old = net.grad(s.x, s.w)

@@ -1,16 +1,20 @@
-"""The registry entry of a method, which follows from the code and the signature of its function."""
+"""The registry entry of a method, which follows from the signature of its function and from a trace of it."""
 
+import dataclasses
+import functools
 import inspect
-from collections.abc import Callable
-from functools import partial
-from types import CodeType
+import re
+from collections.abc import Callable, Collection
 from typing import Any
 
-from ddjax.algorithms.methods.algorithm import Method, build_method
+import jax
+
+from ddjax.algorithms.methods.algorithm import OPERATIONS, Method, build_method, run_dry
 from ddjax.algorithms.registry import AVERAGING, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.networks.checks import STOCHASTIC
+from ddjax.registry import bound_objects
 
 _RATES = ("learning_rate", "learning_rate_schedule", "learning_rate_warmup")
 _OF_GRADIENTS = tuple(name for name in TRAINING if name not in (*_RATES, "optimizer", "local_steps", "local_epochs"))
@@ -19,6 +23,7 @@ _REFUSED = {
     "epsilon": "the privacy accountant does not know how many gradients it takes",
     "audit": "the attacker does not know what its messages mean",
 }
+_TRIAL_SIZE, _MOST_TRIALS = 840, 6  # parameters of the model with which a method is traced first; it has many divisors
 
 
 def make_method_entry(
@@ -26,9 +31,14 @@ def make_method_entry(
     state: str | Callable = "",
     fixed_graph: bool = False,
     stochastic: str = "doubly",
+    operations: Collection[str] | None = None,
+    contracts: bool = False,
     **attributes: Any,
 ) -> AlgorithmEntry:
-    """Make the entry of a method, whose parameters get the settings of the same names; see `ddjax.method`."""
+    """Make the entry of a method, whose parameters get the settings of the same names.
+
+    `Method` describes the arguments. Without `operations`, each run learns them by tracing the method.
+    """
     parameters = [*inspect.signature(function).parameters.values()] if inspect.isfunction(function) else []
     if len(parameters) < 2 or any(item.kind in (item.VAR_KEYWORD, item.VAR_POSITIONAL) for item in parameters):
         raise InputError("a method must be a function (s, net, step_size, …) that names all its parameters")
@@ -39,16 +49,14 @@ def make_method_entry(
     settings = {item.name: item.name for item in parameters[2:]}
     candidates = [name for name in settings if name in ("step_size", "learning_rate")]
     step_size = next(iter(candidates + [item.name for item in parameters[2:3] if item.default is item.empty]), "")
-    operations = _collect_names([function, state]) & {"compress", "mix", "prox"}
-    method = Method(function, state, fixed_graph, stochastic, step_size, tuple(sorted(operations)))
-    settings |= {step_size: "learning_rate"} if step_size else {}
-    settings |= {"compressor": "compressor"} if "compress" in operations else {}
-    settings |= {"l1_penalty": "l1_penalty"} if "prox" in operations else {}
-    return AVERAGING(
+    method = Method(function, state, fixed_graph, stochastic, step_size, contracts=contracts)
+    # The softmax temperature only affects the measured disagreement, so a method may take that name.
+    uses = [name for name in _OF_GRADIENTS if name != "temperature" or name not in settings]
+    entry = AVERAGING(
         function.__name__,
-        partial(build_method, method),
-        settings=settings,
-        uses=(*_OF_GRADIENTS, *_RATES * bool(step_size), *ON_GRAPH * ("mix" in operations)),
+        _bind_method(method),
+        settings=settings | ({step_size: "learning_rate"} if step_size else {}),
+        uses=(*uses, *_RATES * bool(step_size)),
         mixes="",
         offers="parameters",
         weights=lambda mixer, settings: stochastic,
@@ -56,24 +64,72 @@ def make_method_entry(
         refuses=_REFUSED,
         warnings=(_warn_of_silence,),
         family="optimization methods",
+        specialize=functools.partial(_trace_entry, method) if operations is None else None,
         **attributes,
+    )
+    return entry if operations is None else _add_operations(entry, method, frozenset(operations))
+
+
+@functools.lru_cache(maxsize=256)
+def _bind_method(method: Method) -> Callable:
+    """Return the same function for the same method, so that its runs can share their programs."""
+    return functools.partial(build_method, method)
+
+
+def _add_operations(entry: AlgorithmEntry, method: Method, operations: frozenset[str]) -> AlgorithmEntry:
+    settings = {"_compressor": "compressor"} if "compress" in operations else {}
+    settings |= {"_l1_penalty": "l1_penalty"} if "prox" in operations else {}
+    return dataclasses.replace(
+        entry,
+        build=_bind_method(method._replace(operations=operations)),
+        settings={**entry.settings, **settings},
+        uses=(*entry.uses, *ON_GRAPH * ("mix" in operations)),
     )
 
 
+def _trace_entry(method: Method, entry: AlgorithmEntry, settings: Any) -> AlgorithmEntry:
+    """Return the entry with the settings of the operations that the method calls in a run."""
+    values = {argument: getattr(settings, name) for argument, name in entry.settings.items()}
+    # Runs that differ only in floats share a trace, unless the method branches on one. Formulas are floats, too.
+    floats = tuple(name for name, x in values.items() if type(x) not in (bool, int, str) or name == method.step_size)
+    static = tuple(item for item in values.items() if item[0] not in floats)
+    code = tuple(named[2:] for named in bound_objects(settings.algorithm))
+    trace = functools.partial(_trace_operations, method, code, settings.devices)
+    operations = trace(static, floats)
+    if operations is None:
+        operations = trace(tuple(values.items()), ())
+    return _add_operations(entry, method, OPERATIONS if operations is None else operations)
+
+
+@functools.lru_cache(maxsize=256)
+def _trace_operations(
+    method: Method, code: tuple, devices: int, static: tuple, floats: tuple[str, ...]
+) -> frozenset[str] | None:
+    """Return the operations that a method calls; `None` if it fails, which is reported when the run is built.
+
+    Runs are planned before their models exist. If a method needs a certain size, its error names that size. The
+    digests `code` are part of the cache's key, because a notebook may redefine a function that the method calls.
+    """
+    sizes, runs = [_TRIAL_SIZE], []
+
+    def run(size: int, traced: dict[str, Any]) -> None:
+        runs.append(run_dry(method, (devices, size), None, dict(static) | traced)[0].used)
+
+    for size in sizes:  # the list grows
+        try:
+            jax.eval_shape(functools.partial(run, size), dict.fromkeys(floats, 1.0))
+            return frozenset(runs[-1])
+        except (TypeError, ValueError, InputError) as error:
+            numbers = dict.fromkeys(map(int, re.findall(r"(?<=[(\[, ])[1-9]\d*(?=[)\],])", str(error))))
+            sizes += [number for number in numbers if number not in sizes][: _MOST_TRIALS - len(sizes)]
+        except Exception:  # of any type, from the user's code
+            break
+    return None
+
+
 def _warn_of_silence(run: Any) -> str:
-    text = f"{run.settings.algorithm} sends no message; an exchange such as x.mean(0) counts only as net.average(x)"
-    return "" if any(run.simulation.message_bytes) or run.settings.devices == 1 else text
-
-
-def _collect_names(functions: list[Any]) -> set[str]:
-    """Return the attributes and global names in the code of functions, and of the functions that these name."""
-    names: set[str] = set()
-    for function in filter(inspect.isfunction, functions):  # both lists grow
-        codes = [function.__code__]
-        for code in codes:
-            codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
-        mentioned = {name for code in codes for name in code.co_names}
-        values = [*map(function.__globals__.get, mentioned), *inspect.getclosurevars(function).nonlocals.values()]
-        functions += [value for value in values if inspect.isfunction(value) and value not in functions]
-        names |= mentioned
-    return names
+    name, messages = run.settings.algorithm, run.simulation.message_bytes
+    if not any(messages) and run.settings.devices > 1:
+        return f"{name} sends no message; an exchange such as x.mean(0) counts only as net.average(x)"
+    is_idle = "topology" in run.resolved.used and not messages.peer
+    return f"{name} does not call net.mix, so the graph has no effect" * is_idle

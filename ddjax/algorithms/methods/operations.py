@@ -108,7 +108,7 @@ class Operations:
         if not self._compressor:
             return 0.0
         if not (variance := getattr(self._compressor, "variance", None)):
-            raise InputError("this method needs an unbiased compressor: unbiased_random_k, unbiased_qsgd or bits")
+            raise InputError("this method needs an unbiased compressor, such as unbiased_random_k")
         return variance(self._shape[1])
 
     def key(self) -> jax.Array:

@@ -37,7 +37,7 @@ def tensor_to_numpy(tensor: Any) -> np.ndarray:
     return (tensor.float() if narrow else tensor).to_dense().numpy(force=True)
 
 
-def read_items(data: Any, predicting: bool = False, legacy: bool = False) -> list[np.ndarray] | dict[str, np.ndarray]:
+def read_items(data: Any, predicting: bool = False) -> list[np.ndarray] | dict[str, np.ndarray]:
     """Read all examples of a dataset, a list or a DataLoader, and stack them into one array per field.
 
     A DataLoader gives the examples that it yields, in its order. If it shuffles them, it gives all examples that it can
@@ -46,7 +46,6 @@ def read_items(data: Any, predicting: bool = False, legacy: bool = False) -> lis
     Args:
       data: the dataset, the list or the DataLoader.
       predicting: whether each example gets a prediction, so that the order of the examples must be known.
-      legacy: whether to ignore a DataLoader's order, `drop_last` and `__iter__`, as runs of the revision 0 did.
 
     Returns:
       A list of arrays if the examples are tuples or single arrays, and a dictionary if they are dictionaries.
@@ -60,9 +59,9 @@ def read_items(data: Any, predicting: bool = False, legacy: bool = False) -> lis
         if not hasattr(dataset, "__len__") or not len(dataset):
             raise InputError("a PyTorch dataset must have a length of at least 1, because ddjax holds it in memory")
         iterable = is_instance(dataset, "torch.utils.data", "IterableDataset")
-        batches = [[*range(len(dataset))]] if loader is None else _select_batches(loader, predicting, legacy)
-        rows = sorted(itertools.chain(*batches)) if legacy else [*itertools.chain(*batches)]
-        iterates = loader is not None and _has_own_iteration(loader) and not legacy
+        batches = [[*range(len(dataset))]] if loader is None else select_batches(loader, predicting)
+        rows = [*itertools.chain(*batches)]
+        iterates = loader is not None and _has_own_iteration(loader)
         collate = None if iterates else _custom_collation(loader)
 
         def read(count: int | None) -> Any:
@@ -105,7 +104,7 @@ def find_batch_size(loaders: Sequence[Any]) -> int | str:
         if loader.batch_size is None and _batch_sampler(loader) is None:
             continue
         with torch_state():
-            *complete, last = map(len, _select_batches(loader, predicting=False, legacy=True))
+            *complete, last = map(len, select_batches(loader, keeps_last=True))
         if len({*complete}) > 1 or last > min(complete, default=last):
             return f"the DataLoader's batch_sampler {type(_batch_sampler(loader)).__name__} varies the batch size"
         sizes.add(max([*complete, last]))
@@ -125,7 +124,7 @@ def _batch_sampler(loader: Any) -> Any:
     return loader.sampler if loader.batch_sampler is None and given_as_sampler else loader.batch_sampler
 
 
-def _select_batches(loader: Any, predicting: bool, legacy: bool) -> list[list[int]]:
+def select_batches(loader: Any, predicting: bool = False, keeps_last: bool = False) -> list[list[int]]:
     """Return the rows of its dataset that a DataLoader visits, batch by batch; shuffled rows are sorted."""
     batches, count = _batch_sampler(loader), len(loader.dataset)
     standard = batches is None or type(batches).__name__ == "BatchSampler"
@@ -150,7 +149,7 @@ def _select_batches(loader: Any, predicting: bool, legacy: bool) -> list[list[in
     sizes = [getattr(batches, "batch_size", 1)] * len(rows) if standard else [*map(len, passes[0])]
     # If the order changes between epochs, `drop_last` drops other examples each time.
     reorders = shuffles or (getattr(sampler, "shuffle", False) and not predicting)
-    if standard and getattr(batches, "drop_last", False) and not (reorders or legacy):
+    if standard and getattr(batches, "drop_last", False) and not (reorders or keeps_last):
         if len(rows) < sizes[0]:
             raise InputError(f"the DataLoader's drop_last drops all its {len(rows)} examples; set drop_last=False")
         rows = rows[: len(rows) - len(rows) % sizes[0]]

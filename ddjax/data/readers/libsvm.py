@@ -1,6 +1,7 @@
 """Files in the format of LIBSVM and SVMlight."""
 
 import io
+import re
 from functools import partial
 from pathlib import Path
 
@@ -52,7 +53,7 @@ def _open_libsvm(options: ReadOptions, path: str) -> Splits:
 
     test_file = None if options.new else _find_test_file(Path(path).expanduser())
     names = [path] if test_file is None else [path, str(test_file)]
-    contents = [as_utf8(read_content(name, "LIBSVM file")) for name in names]
+    contents = [re.sub(rb"\r\n?", b"\n", as_utf8(read_content(name, "LIBSVM file"))) for name in names]
     files = [io.BytesIO(content) for content in contents]
     try:
         parts = load_svmlight_files(files, dtype=working_dtype(), zero_based=True)

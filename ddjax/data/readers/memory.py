@@ -50,9 +50,7 @@ class WrappedDataset(NamedTuple):
     unclear_batch_size: str = ""
 
 
-def wrap_dataset(
-    data: Any, choose_name: Callable[[str], str], *, reference: bool = False, legacy: bool = False
-) -> WrappedDataset:
+def wrap_dataset(data: Any, choose_name: Callable[[str], str], *, reference: bool = False) -> WrappedDataset:
     """Wrap in-memory data in an entry for the dataset registry `DATASETS`.
 
     Args:
@@ -60,7 +58,6 @@ def wrap_dataset(
       choose_name: function that takes the type of the data, such as `arrays` or `dataframe`, and returns the name of
         the entry.
       reference: whether the data are a reference set, which needs no targets.
-      legacy: whether to read DataLoaders as runs of the revision 0 did (see `read_items`).
 
     Raises:
       InputError: the data have an unsupported type, or mix incompatible types, such as arrays and DataFrames.
@@ -68,7 +65,7 @@ def wrap_dataset(
     if isinstance(data, Dataset):
         entry = DatasetEntry(choose_name("dataset"), partial(_keep_dataset, data), read=partial(_open_dataset, data))
         return WrappedDataset(entry, digest_dataset(data)[:12], {})
-    objects = _pad_texts(_collect_reference(data, legacy) if reference else _collect(data, legacy=legacy))
+    objects = _pad_texts(_collect_reference(data) if reference else _collect(data))
     parts = [piece.data for piece in objects.pieces if piece.split in objects.split_names[:2]]  # a run reads only these
     if isinstance(parts[0], Examples):
         arrays = (array for part in parts for array in (part.x, part.y) if array is not None)
@@ -84,8 +81,7 @@ def wrap_dataset(
         return WrappedDataset(entry, digest[:12], {})
     implied: dict[str, Any] = {"devices": len(objects.clients), "partition": "natural"} if objects.clients else {}
     training = [piece.data for piece in flatten_container(data) if piece.split == "train"]
-    sizes = {part.batch_size if is_loader(part) else None for part in training}
-    size = "" if legacy and (len(sizes) > 1 or None in sizes) else find_batch_size([*filter(is_loader, training)])
+    size = find_batch_size([*filter(is_loader, training)])
     if isinstance(size, int):
         implied["batch_size"] = size
     if objects.target:
@@ -226,13 +222,13 @@ class _Objects(NamedTuple):
         return concatenate_tables(path, tables)
 
 
-def _collect_reference(data: Any, legacy: bool) -> _Objects:
+def _collect_reference(data: Any) -> _Objects:
     """Collect the examples of a reference set, which may have targets or not."""
     if isinstance(data, Mapping) and len(data) == 1 and data.keys() & {"train", "x", "x_train"}:
-        return _collect_reference(next(iter(data.values())), legacy)
+        return _collect_reference(next(iter(data.values())))
     is_single = isinstance(data, tuple | list) and (len(data) == 1 or (len(data) == 2 and data[1] is None))
     if is_single and (isinstance(data, tuple) or kind_of(data[0]) in ("ndarray", "Tensor")):
-        return _collect_reference(data[0], legacy)
+        return _collect_reference(data[0])
     try:
         kinds = {kind_of(piece.data) for piece in flatten_container(data)}
     except InputError:
@@ -241,7 +237,7 @@ def _collect_reference(data: Any, legacy: bool) -> _Objects:
         is_batch = not isinstance(data, list) or not all(is_instance(item, "torch", "Tensor") for item in data)
         x = to_numpy(data, batched=True) if is_batch else as_array([*map(to_numpy, data)])
         return _Objects("arrays", [Piece("train", None, Examples("the arrays", x))], [])
-    return _collect(data, unlabeled="pytorch" in kinds, legacy=legacy)
+    return _collect(data, unlabeled="pytorch" in kinds)
 
 
 def _pad_texts(objects: _Objects) -> _Objects:
@@ -279,7 +275,7 @@ def _pad_columns(tables: list[Any]) -> list[Any]:
     return tables
 
 
-def _collect(data: Any, unlabeled: bool = False, predicting: bool = False, legacy: bool = False) -> _Objects:
+def _collect(data: Any, unlabeled: bool = False, predicting: bool = False) -> _Objects:
     """Separate in-memory data into splits and clients, and convert each dataset to `Examples` or to an Arrow table.
 
     If `unlabeled` is true, the items of a PyTorch dataset need not contain targets. `read_items` explains the other
@@ -296,7 +292,7 @@ def _collect(data: Any, unlabeled: bool = False, predicting: bool = False, legac
     converted = []
     predicted = next((piece.split for piece in pieces if piece.split != "train"), "train") if predicting else None
     for piece in pieces:
-        read = partial(read_items, predicting=piece.split == predicted, legacy=legacy)
+        read = partial(read_items, predicting=piece.split == predicted)
         try:
             if piece.client is None or piece.split == "train" or _count_examples(piece.data):
                 converted.append(piece._replace(data=_convert(piece.data, unlabeled, columns, as_tables, read)))

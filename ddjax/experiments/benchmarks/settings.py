@@ -11,7 +11,8 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.benchmarks.targets import TARGETS, Target, parse_target
 from ddjax.experiments.benchmarks.workloads import PRIVATE_EXAMPLES, REFERENCE_SIZE, WORK, Case, is_included
 from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import Field, setting, setting_fields
+from ddjax.experiments.options.fields import Field, setting
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.models import MODELS, parse_models
 from ddjax.models.modules import is_converted

@@ -1,6 +1,5 @@
 """What an algorithm was built from, which decides whether another run can reuse its compiled programs."""
 
-from functools import partial
 from typing import Any
 
 from ddjax.experiments.construction import factory
@@ -66,7 +65,6 @@ class _Recorder:
 
     def __init__(self, resolved: ResolvedSettings):
         self._resolved, self._read, self._tested = resolved, set[str](), set[str]()
-        self.builtin = partial(Settings.builtin, self)  # type: ignore[arg-type]
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

@@ -101,7 +101,7 @@ def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, 
     if not find_dataset(settings.dataset).generated or jax.process_count() > 1:
         return
     minimal: Any = {"devices": 1, "examples_per_device": 1, "reference_size": 1, "validation_examples": 0}
-    sample = inputs.load_device_dataset(dataclasses.replace(settings, **minimal))
+    sample = inputs.load_device_dataset(dataclasses.replace(settings, **minimal), resolved)
     examples = inputs.training_examples(settings)
     if examples * sample.x_train[0].nbytes < _MANY_BYTES:
         return

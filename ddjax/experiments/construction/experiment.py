@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, cast
 import jax
 
 from ddjax import data
-from ddjax.algorithms import AlgorithmEntry
+from ddjax.algorithms import ALGORITHMS
 from ddjax.backend import host, sharding, strategies
 from ddjax.backend.memo import is_sharing
 from ddjax.errors import DivergedError, InputError
@@ -25,17 +25,17 @@ from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.options import resolution
-from ddjax.experiments.options.fields import ADDED_SETTINGS, builtin_fields
+from ddjax.experiments.options.fields import builtin_fields
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import bind_components
+from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import find_revision
 from ddjax.learning import Population, calibrate_dp_noise
 from ddjax.learning.views import choose_views
 from ddjax.models import MODELS
 from ddjax.networks import Topology
-from ddjax.registry import BoundSpec, Registry, bound_objects
+from ddjax.registry import Registry, bound_objects
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
 from ddjax.simulation.debugging import EagerSimulation
 from ddjax.simulation.simulation import open_core
@@ -156,7 +156,7 @@ def build(
       >>> [evaluation.round for evaluation in build(settings).run()]
       [0, 5, 10]
     """
-    settings = dataclasses.replace(settings, **keywords) if settings and keywords else settings or Settings(**keywords)
+    settings = replace_settings(settings, keywords) if settings and keywords else settings or Settings(**keywords)
     settings.check()
     settings = apply_recommended(settings)
     settings = resolution.drop_unused_settings(bind_components(settings), settings._inherited)
@@ -165,21 +165,12 @@ def build(
     execution.check_backend(settings)
     arguments = mesh, like, entering, tuning_options or TuningOptions()
     with execution.precision_scope(settings):
-        if find_revision(settings):
-            with contextlib.suppress(factory.NotAVariantError):
-                return _build_experiment(settings, resolution.check_settings(settings), *arguments)
-        settings = _without_supplied_settings(settings)
+        with contextlib.suppress(factory.NotAVariantError):
+            return _build_experiment(settings, resolution.check_settings(settings), *arguments)
+        # The user's algorithm is limited to the settings that its entry lists (see `AlgorithmEntry.supplied`).
+        traits = ALGORITHMS.parse(settings.algorithm).entry.traits - {"variant"}
+        settings = dataclasses.replace(settings, algorithm=ALGORITHMS.vary(settings.algorithm, traits=traits))
         return _build_experiment(settings, resolution.check_settings(settings), *arguments)
-
-
-def _without_supplied_settings(settings: Settings) -> Settings:
-    """Limit a user's algorithm to the settings that its entry lists (see `AlgorithmEntry.supplied`)."""
-    objects = [
-        named._replace(entry=dataclasses.replace(named.entry, traits=named.entry.traits - {"variant"}))
-        for named in bound_objects(settings.algorithm)
-        if isinstance(named.entry, AlgorithmEntry)
-    ]
-    return dataclasses.replace(settings, algorithm=BoundSpec(settings.algorithm, objects)) if objects else settings
 
 
 def _build_experiment(
@@ -191,7 +182,7 @@ def _build_experiment(
     tuning_options: TuningOptions,
 ) -> Experiment:
     (entry, effective, _), requested = resolved, settings
-    if entry.defaults and find_revision(settings) > 1:
+    if entry.defaults:
         settings = dataclasses.replace(settings, **{name: getattr(effective, name) for name in entry.defaults})
     hyperparameters = factory.collect_hyperparameters(resolved)
     if settings.weights:
@@ -200,13 +191,13 @@ def _build_experiment(
     topology = factory.build_run_topology(resolved, mixer)
     groups, profiles = device_groups(settings), load_profiles(effective.clock, settings.devices, settings.seed)
     mesh = mesh or sharding.make_device_mesh()
-    if settings.builtin("debug"):
+    if settings.debug:
         mesh = sharding.make_device_mesh(jax.local_devices()[:1])
     elif sharding.mesh_platform(mesh) == "cpu" and not mesh.is_multi_process:  # the kernels use the remaining cores
         mesh = sharding.make_device_mesh(list(mesh.devices.flat)[: 1 if "pooled" in entry.traits else settings.devices])
     capacity.check_memory_before_loading(resolved, topology, groups)
     entering("data")
-    problem, facts = inputs.prepare_inputs(settings, topology, mesh.size)
+    problem, facts = inputs.prepare_inputs(settings, topology, mesh.size, resolved)
     groups = attach_sparse_models(groups, facts)
     host.release_freed_memory()
     facts.update(cast(data.Metadata, pretrained.record_models(settings)))
@@ -214,7 +205,7 @@ def _build_experiment(
         if model["prefix"]:
             facts["notes"] = [*facts["notes"], f"each text gets the prefix {model['prefix']!r}, which {name} asks for"]
     entering("compiling")
-    if "views" in entry.taken and not effective.views and "views" not in ADDED_SETTINGS:
+    if "views" in entry.taken and not effective.views:
         convolutional = all(MODELS[group.model].convolutional for group in groups)
         signals = "sample_rate" in facts["inputs"] or inputs.find_signal_model(settings)
         views = choose_views(problem, convolutional and not signals)
@@ -222,7 +213,7 @@ def _build_experiment(
         resolved = resolved._replace(settings=effective)
     outputs, black = facts["outputs"], factory.black_pixel(facts) if settings.augment else 0.0
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)
-    if settings.weights and not pretrained.is_legacy():
+    if settings.weights:
         for name, path in inputs.weight_files(settings.values()).items():
             is_array = any(named.entry.name == path for named in bound_objects(settings.weights))
             stored, schema = None if is_array else weights.read_schema(path), weights.describe_schema(facts)
@@ -274,8 +265,8 @@ def _build_experiment(
             speeds = build_timing(resolved, problem, population(hyperparameters, plain), profiles)
         if resolution.is_timed(entry, settings):
             problem, speeds = problem._replace(timing=speeds), None
-        debug, precision = settings.builtin("debug"), settings.precision
-        context = mesh, tree_shapes(speeds), resolved.settings.cuda_graph, debug, precision, pretrained.is_legacy()
+        debug, precision = settings.debug, settings.precision
+        context = mesh, tree_shapes(speeds), resolved.settings.cuda_graph, debug, precision
         make = Blueprint(resolved, data_shapes, outputs, groups, black, context)
         source = like and open_core(like).source
         reused = source if isinstance(source, Blueprint) and source.serves(make) and not settings.autotune else None
@@ -347,7 +338,7 @@ def current_input_digest(settings: Settings) -> str:
         entry, effective, _ = resolved
         mixer = factory.build_mixer(entry.mixes, effective, factory.collect_hyperparameters(resolved))
         topology = factory.build_run_topology(resolved, mixer)
-        dataset = inputs.load_device_dataset(settings)
+        dataset = inputs.load_device_dataset(settings, resolved)
         return inputs.digest_inputs(dataset, inputs.load_reference(settings, dataset), topology)
 
 

@@ -22,11 +22,10 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import servers
 from ddjax.experiments.construction.byzantine import ALL_HONEST, ThreatModel, draw_byzantine_devices
 from ddjax.experiments.construction.inputs import DeviceGroup
-from ddjax.experiments.construction.pretrained import adapter_spec, is_legacy
-from ddjax.experiments.options.fields import ADDED_SETTINGS, Role, setting_fields
-from ddjax.experiments.options.resolution import ResolvedSettings, entry_parameters, is_timed
+from ddjax.experiments.options.fields import Role
+from ddjax.experiments.options.parameters import list_arguments, setting_fields
+from ddjax.experiments.options.resolution import ResolvedSettings, entry_parameters, is_timed, select_entry
 from ddjax.experiments.options.settings import ObjectiveSettings, Settings
-from ddjax.experiments.options.stored import find_revision, has_legacy_inputs
 from ddjax.learning import (
     CLASSIFICATION,
     Group,
@@ -56,6 +55,7 @@ from ddjax.learning.penalties import with_penalty
 from ddjax.learning.weights import find_unmatched_weights
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.checks import largest_step_size
+from ddjax.mixing.compression import require_contraction
 from ddjax.mixing.delayed import delayed
 from ddjax.mixing.encoded import encoded
 from ddjax.mixing.registry import FAULTS
@@ -86,14 +86,14 @@ def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
     for model parameters, that mixer's values are in a nested dictionary under the key `AlgorithmEntry.parameter_mixer`.
     """
     entry, settings, _ = resolved
-    names = [name for name, field in setting_fields(Settings).items() if field.role is Role.HYPERPARAMETER]
+    names = [name for name, field in setting_fields(settings).items() if field.role is Role.HYPERPARAMETER]
 
     def filled(names: Iterable[str], defaults: Mapping[str, Any]) -> dict[str, float]:
         return {name: getattr(settings, name) or defaults.get(name, getattr(settings, name)) for name in names}
 
     names = [name for name in names if name not in OPTIONAL or getattr(settings, name)]
     values: dict[str, Any] = filled(names, _mixer_defaults(entry.mixes, settings))
-    penalizes = isinstance(settings, ObjectiveSettings) or ("penalizes" in entry.traits and find_revision(settings) > 1)
+    penalizes = isinstance(settings, ObjectiveSettings) or "penalizes" in entry.traits
     if (
         settings.weight_decay
         and penalizes
@@ -140,17 +140,17 @@ def build_mixer(mixes: str, settings: Settings, values: Hyperparameters) -> Mixe
 def _build_mixer(mixes: str, mixing: str, compressor: str, settings: Settings, values: Hyperparameters) -> Mixer:
     choice = MIXERS.parse(mixing)
     compressor = compressor or choice.entry.usual.get(mixes, {}).get("compressor", "")
+    codec = _build_compressor(compressor)
+    # Each built-in mixer that takes a compressor has error feedback.
+    is_renewed = mixes != "parameters" and "new_inputs" in ALGORITHMS.parse(settings.algorithm).entry.traits
+    checked = codec if is_renewed or not MIXERS.is_builtin(choice.entry.name) else require_contraction(codec)
     arguments = {
-        parameter: _build_compressor(compressor) if name == "compressor" else _look_up(name, settings, values)
-        for parameter, name in choice.entry.settings.items()
+        parameter: checked if name == "compressor" else _look_up(name, settings, values)
+        for parameter, name in list_arguments(select_entry(mixing, MIXERS)).items()
     }
     inner = choice.build(**arguments)
-    if inner.fewest > 1 and has_legacy_inputs(settings):
-        inner = inner._replace(fewest=1)
-    if "compares" in inner.traits and find_revision(settings) < 2:
-        inner = inner._replace(traits={*inner.traits} - {"compares"})
-    if compressor and "compressor" not in choice.entry.settings.values():
-        inner = encoded(inner, COMPRESSORS.parse(compressor).build())
+    if codec and "compressor" not in choice.entry.settings.values():
+        inner = encoded(inner, codec)
     return delayed(inner, settings.message_delay) if settings.message_delay else inner
 
 
@@ -173,7 +173,7 @@ def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topol
     else:
         build = functools.partial(build_idle_ring, settings.devices, stochastic, product)
     built = compute_once((build.func, build.args), build)
-    if not any(getattr(settings, name) != setting_fields(Settings)[name].default for name in (*FAULTS, "link_rates")):
+    if not any(getattr(settings, name) != getattr(Settings, name) for name in (*FAULTS, "link_rates")):
         return built
 
     def rates(name: str) -> Any:
@@ -226,7 +226,7 @@ def learning_rate(
     if infer_task(problem.y) is CLASSIFICATION:
         return _STEP
     settings = resolved.settings
-    if settings.epsilon or settings.builtin("client_epsilon"):
+    if settings.epsilon or settings.client_epsilon:
         raise InputError(
             "the privacy guarantee epsilon does not cover the default learning rate of regression, which depends on "
             "the private inputs; give --learning_rate"
@@ -250,7 +250,7 @@ def black_pixel(facts: Mapping[str, Any]) -> float:
 def _build_model(settings: Settings, problem: Problem, outputs: int, name: str, view: tuple[int, int]) -> Any:
     tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
     arguments = name, problem.x.shape[1:], outputs, settings.activation, settings.convolution, tokens, view
-    options = adapter_spec(settings.adapters), settings.task == NEXT_TOKEN
+    options = settings.adapters, settings.task == NEXT_TOKEN
     return compute_once((build_model, arguments, options), lambda: build_model(*arguments, *options))
 
 
@@ -258,13 +258,7 @@ def describe_models(settings: Settings, problem: Problem, outputs: int, groups: 
     """Return notes on how the user's JAX models are called, such as which flag selects their mode."""
     models = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
     behaviors = [(name, _build_model(settings, problem, outputs, name, view).behavior) for name, view in models]
-    notes = [f"{name} {note}" for name, behavior in behaviors if behavior for note in behavior.notes]
-    if find_revision(settings) < 3 and any(b.notes or b.has_statistics for _, b in behaviors if b):
-        notes.append(
-            "this run began with a version of ddjax that ignored a Flax model's train flag and trained all its "
-            "variables; the remaining rounds are corrected"
-        )
-    return [*dict.fromkeys(notes)]
+    return [*dict.fromkeys(f"{name} {note}" for name, behavior in behaviors if behavior for note in behavior.notes)]
 
 
 def build_population(
@@ -321,16 +315,12 @@ def build_population(
             micro_batch=settings.micro_batch or micro_batch_for(name, settings.convolution),
             protected="epsilon" in resolved.used,
         )
-        if is_legacy():
-            built = built._replace(normalization=None)
-        nonconvex = None if "nonconvex_penalty" in ADDED_SETTINGS else values.get("nonconvex_penalty")
-        if L2_PENALTY in values or nonconvex is not None:
-            built = with_penalty(built, values.get(L2_PENALTY), nonconvex)
+        if L2_PENALTY in values or "nonconvex_penalty" in values:
+            built = with_penalty(built, values.get(L2_PENALTY), values.get("nonconvex_penalty"))
         if "sam_radius" in values:
             built = with_sharpness_awareness(built, values["sam_radius"])
-        if "gradient_noise" in values.keys() - ADDED_SETTINGS.keys():
-            legacy = find_revision(settings) < 2
-            built = with_gradient_noise(built, values["gradient_noise"] / (1 if legacy else pooled), legacy)
+        if "gradient_noise" in values:
+            built = with_gradient_noise(built, values["gradient_noise"] / pooled)
         if settings.augment:
             built = with_augmentation(built, settings.augment, black)
         if name not in values.get("weights", ()):
@@ -351,13 +341,13 @@ def build_population(
     rule = mixing.entry.rule(*mixing.arguments) if mixing.entry.rule and "mixing" in resolved.used else None
     num_clients = count_from_fraction(min(settings.client_fraction, settings.participation), settings.devices)
     fewest = mixing.entry.fewest(*mixing.arguments)
-    if rule and entry.sends and num_clients < fewest and not has_legacy_inputs(settings):
+    if rule and entry.sends and num_clients < fewest:
         raise InputError(
             f"--mixing={settings.mixing} needs at least {fewest} devices in a round, but got {num_clients}"
         )
     heard = senders.heard(entry.sends == "soft_decisions", rule)
     members = tuple(group(*spec) for spec in groups)
-    population = Population(members, *phase, heard, server_options=server, _legacy=not find_revision(settings))
+    population = Population(members, *phase, heard, server_options=server)
     object.__setattr__(population, "_traced", compute_once(architectures, dict))
     return population
 
@@ -418,7 +408,7 @@ def build_algorithm(
     if first and "compressed" in first.traits and devices.groups[0].learner.starts:
         raise InputError("with device_starts, messages can be compressed only by --mixing=choco or by a method")
     mixers = [senders.through(first, decisions)] if first else []
-    choice = ALGORITHMS.parse(settings.algorithm)
+    choice = ALGORITHMS.parse(settings.algorithm)._replace(entry=entry)
     _check_arguments(choice.entry.build, devices, *mixers, *choice.arguments, **arguments)
     built = choice.build(devices, *mixers, **arguments)
     for supplied, applied, default in zip(options, find_server_options(built), ServerOptions(), strict=True):
@@ -467,7 +457,7 @@ def _factory_arguments(
             value = servers.drawn_fraction(settings)
         elif name == "update_clipping_norm" and parameter == "aggregate":
             value = servers.build_clipping(settings)
-        elif name == "staleness_weight" and name not in ADDED_SETTINGS:
+        elif name == "staleness_weight":
             value = STALENESS_WEIGHTS.parse(value).build()
         elif name == "server_optimizer":
             value = build_configured_server_optimizer(settings, values)
@@ -478,7 +468,7 @@ def _factory_arguments(
 
 def _schedule_rates_by_round(settings: Settings, initial: Any, steps: int) -> optax.Schedule:
     """Return the learning rate with which the devices' optimizer begins each round; a round has `steps` steps."""
-    if has_own_learning_rate(settings.optimizer) and find_revision(settings):
+    if has_own_learning_rate(settings.optimizer):
         by_step = infer_learning_rate(OPTIMIZERS.parse(settings.optimizer).build(initial))
     elif schedules.is_complete_schedule(settings.learning_rate_schedule):
         by_step = _build_step_sizes(settings, "learning_rate", initial, steps)
@@ -494,7 +484,7 @@ def build_configured_server_optimizer(
     if not settings.server_optimizer:
         return None
     numbers = values["server_learning_rate"], values["momentum"], values["server_epsilon"]
-    return build_server_optimizer(settings.server_optimizer, *numbers, legacy=not find_revision(settings))
+    return build_server_optimizer(settings.server_optimizer, *numbers)
 
 
 def _supply_server_options(resolved: ResolvedSettings, values: Hyperparameters) -> ServerOptions:

@@ -20,15 +20,14 @@ from ddjax.data.preprocessing.pretrained import raw_examples
 from ddjax.data.preprocessing.tokens import apply_tokenizers
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
-from ddjax.data.sharing import digest_shared_path, load_shared_dataset
+from ddjax.data.sharing import digest_shared_path
 from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError
 from ddjax.experiments.construction.profiles import profile_files
-from ddjax.experiments.construction.sparse import choose_sparse_threshold, needs_dense_inputs
-from ddjax.experiments.options.fields import setting_fields
-from ddjax.experiments.options.resolution import needs_reference, required_datasets, resolve_settings
+from ddjax.experiments.construction.sparse import load_sparse_or_dense
+from ddjax.experiments.options.fields import builtin_fields
+from ddjax.experiments.options.resolution import ResolvedSettings, needs_reference, required_datasets, resolve_settings
 from ddjax.experiments.options.settings import ObjectiveSettings, Settings
-from ddjax.experiments.options.stored import began_with_whole_owners, find_revision, has_legacy_inputs
 from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import MODELS, parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
@@ -141,7 +140,7 @@ def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str)
 def _adapt_to_embeddings(settings: Settings, dataset: data.Dataset) -> data.Dataset:
     """Treat integers `[M, L]` as token ids if every model has an embedding."""
     x = dataset.x_train
-    if dataset.tokens or x.ndim != 2 or x.dtype.kind not in "iu" or settings.standardize or has_legacy_inputs(settings):
+    if dataset.tokens or x.ndim != 2 or x.dtype.kind not in "iu" or settings.standardize:
         return dataset
     if not (rows := min(_count_token_ids(name, dataset) for name in _model_names(settings))):
         return dataset
@@ -160,7 +159,7 @@ def _count_token_ids(model: str, dataset: data.Dataset) -> int:
 
 def _scale_for_trained_weights(settings: Settings, dataset: data.Dataset) -> tuple[str, list[str]]:
     """Return the value of `standardize` for a run, and a note if a model with trained weights has determined it."""
-    if settings.standardize or dataset.tokens or has_legacy_inputs(settings):
+    if settings.standardize or dataset.tokens:
         return settings.standardize, []
     pixels = dataset.x_train.dtype.kind in "iu" and dataset.x_train.ndim > 2
     if not any(MODELS[name].scales for name in _model_names(settings)):
@@ -173,12 +172,8 @@ def _scale_for_trained_weights(settings: Settings, dataset: data.Dataset) -> tup
 
 
 def find_signal_model(settings: Settings) -> str:
-    """Return the name of a model that takes its inputs for signals `[channels, length]`; empty if there is none.
-
-    A run of the revision 0 took all such inputs for images, and keeps doing so.
-    """
-    names = _model_names(settings) if find_revision(settings) else ()
-    return next((name for name in names if inspect_model(name).reads_signals), "")
+    """Return the name of a model that takes its inputs for signals `[channels, length]`; empty if there is none."""
+    return next((name for name in _model_names(settings) if inspect_model(name).reads_signals), "")
 
 
 def _check_image_settings(settings: Settings, dataset: data.Dataset) -> None:
@@ -187,7 +182,7 @@ def _check_image_settings(settings: Settings, dataset: data.Dataset) -> None:
     if len(shape) != 2 or shape[0] == shape[1]:
         return
     for name, kinds in {"augment": {"crop", "flip"}, "views": {"images"}, "feature_shift": {"rotation"}}.items():
-        value = settings.builtin(name)
+        value = getattr(settings, name)
         if kinds.intersection(re.split("[:+]", value)) and (model := find_signal_model(settings)):
             raise InputError(
                 f"--{name}={value} is for images, but {model} convolves along one axis, so the inputs {[*shape]} are "
@@ -202,22 +197,20 @@ def read_options(flags: Mapping[str, Any]) -> data.ReadOptions:
     return data.ReadOptions(**attributes, owner_key=owner)
 
 
-def load_device_dataset(settings: Settings) -> data.Dataset:
+def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = None) -> data.Dataset:
     """Load the dataset of the devices; raise `InputError` if it cannot be read."""
     attributes = {
-        name: getattr(settings, name) for name in data.ReadOptions._fields if name in setting_fields(Settings)
+        name: getattr(settings, name) for name in data.ReadOptions._fields if name in builtin_fields(Settings)
     }
     attributes |= {"devices": count_all_devices(settings), "train": training_examples(settings)}
     attributes |= {"owner_key": data.owner_key(settings.partition), "streamed": True}
     attributes["needs_test_set"] = settings.evaluate_on != "training"
-    if has_legacy_inputs(settings) or not settings.partition:
+    if not (settings.partition and dict(settings.split_options).get("keep_clients", True)):
         attributes["partition"] = "iid"  # which asks nothing of a drawn test set
     if isinstance(settings, ObjectiveSettings) and "task" in data.find_dataset(settings.dataset).names:
         attributes["task"] = settings.task or _find_named_task(settings)
     options = data.ReadOptions(**attributes)
-    dataset = load_shared_dataset(settings.dataset, options._replace(sparse_above=choose_sparse_threshold(settings)))
-    if needs_dense_inputs(settings, dataset):
-        dataset = load_shared_dataset(settings.dataset, options)
+    dataset = load_sparse_or_dense(settings, resolved or resolve_settings(settings), options)
     key = _adapt_dataset, Identity(dataset), _identify_models(settings)
     return compute_once(key, lambda: _adapt_dataset(settings, dataset))
 
@@ -264,7 +257,7 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     if settings.reference_dataset not in required_datasets(settings)[1:]:
         return None
     names = data.find_dataset(settings.reference_dataset).names
-    attributes = {name: getattr(settings, name) for name in names if name in setting_fields(Settings)}
+    attributes = {name: getattr(settings, name) for name in names if name in builtin_fields(Settings)}
     attributes |= {"devices": settings.devices, "seed": settings.seed, "train": settings.reference_size or 2000}
     attributes |= {"owner_key": data.owner_key(settings.partition)}
     dataset = dataset or load_device_dataset(settings)
@@ -275,24 +268,27 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
 def _read_reference(settings: Settings, dataset: data.Dataset, attributes: dict[str, Any]) -> data.Dataset:
     reference = _adapt_to_embeddings(settings, read_reference(settings.reference_dataset, dataset, **attributes))
     # Otherwise, `draw_external_reference` appends the id 0.
-    if reference.tokens and (padding := describe_inputs(dataset).get("padding")) and find_revision(settings):
+    if reference.tokens and (padding := describe_inputs(dataset).get("padding")):
         x = fit_length(np.asarray(reference.x_train), dataset.x_train.shape[1], Padding(*padding))
         reference = reference._replace(x_train=x)
     return _adapt_to_pretrained(settings, reference, settings.reference_dataset)._replace(raw=None)
 
 
-def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.Prepared:
+def prepare_inputs(
+    settings: Settings, topology: Topology, shards: int, resolved: ResolvedSettings | None = None
+) -> data.Prepared:
     """Load the data of an experiment, and divide them among its devices; add the digests of the data to the metadata.
 
     Raises:
       InputError: the data cannot be read or divided, or a setting does not suit the task.
     """
-    dataset = load_device_dataset(settings)
+    resolved = resolved or resolve_settings(settings)
+    dataset = load_device_dataset(settings, resolved)
     reference = load_reference(settings, dataset)
     for name in _model_names(settings):  # Linen has layers only for given inputs
         inspect_model(name, dataset.x_train.shape[1:], dataset.outputs, dataset.tokens, dataset.next_token)
     _check_image_settings(settings, dataset)
-    names = setting_fields(Settings)
+    names = builtin_fields(Settings)
     choices = {name: getattr(settings, name) for name in data.SplitOptions._fields if name in names}
     if dataset.tokens and settings.feature_views > 1:
         raise InputError("token ids have no columns for feature views to select; leave out --feature_views")
@@ -305,26 +301,23 @@ def prepare_inputs(settings: Settings, topology: Topology, shards: int) -> data.
     if MATRIX in dataset.source:  # the inputs are row numbers
         choices["standardize"] = "none"
     choices |= {
-        "reference_source": settings.reference_dataset
-        if "reference_dataset" in resolve_settings(settings).used
-        else "",
+        "reference_source": settings.reference_dataset if "reference_dataset" in resolved.used else "",
         "reference_dataset": reference,
         "reference_classes": tuple(filter(None, settings.reference_classes.split("+"))),
         "reference_labels": settings.pretraining_steps > 0,
         "shards": max(2, shards),  # private inputs are prepared only when they are placed, so memory holds them once
-        "whole_owners": began_with_whole_owners(settings),
-        "keep_clients": not has_legacy_inputs(settings),
+        **dict(settings.split_options),
         "extra_test": settings.extra_test or None,
         "reading": read_options(settings.values()),
     }
     try:
         problem, metadata = _divide_dataset(dataset, topology, choices)
     except NoReferenceError:
-        if needs_reference(resolve_settings(settings).entry, settings):
+        if needs_reference(resolved.entry, settings):
             raise
         problem, metadata = _divide_dataset(dataset, topology, choices | {"reference_source": "none"})
     notes += _compare_with_named_task(settings, metadata["task"])
-    metadata["notes"], metadata["legacy_inputs"] = metadata["notes"] + notes, not choices["keep_clients"]
+    metadata["notes"] = metadata["notes"] + notes
     metadata["digest"], metadata["files"] = digest_inputs(dataset, reference, topology), file_digests(settings)
     if reference is not None and reference.columns and not reference.tokens:
         metadata["notes"] += [f"{settings.reference_dataset}: {note}" for note in reference.notes]
@@ -438,7 +431,7 @@ def check_task(settings: Settings, problem: Problem) -> None:
         return
     for name in FOR_CLASSES:
         value = getattr(settings, name)
-        if value != setting_fields(Settings)[name].default:
+        if value != getattr(Settings, name):
             raise InputError(
                 f"--{name}={value} is only for classification, but {settings.dataset} is a regression task; leave this "
                 "flag out"

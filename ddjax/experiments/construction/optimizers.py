@@ -12,7 +12,6 @@ import optax
 from ddjax.errors import InputError
 from ddjax.experiments.construction import factory
 from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.stored import find_revision
 from ddjax.learning import OPTIMIZERS, Population
 from ddjax.learning.optimizers import (
     SKIPPING,
@@ -61,11 +60,6 @@ def check_state(
     if not _is_users(resolved, "optimizer"):
         return []
     settings, state, notes = resolved.settings, population.shapes[0].optimizer, []
-    if find_revision(settings) < 3 and _has_schedule(state):
-        notes.append(
-            "this run began with a version of ddjax in which a schedule inside a wrapper such as MultiSteps, or for "
-            "the weight decay, counted the wrong steps; the remaining rounds are corrected"
-        )
     if find_states(state, optax.AddNoiseState):
         notes.append("the optimizer adds the same noise on all devices; --gradient_noise adds independent noise")
     if find_states(state, optax.contrib.ScheduleFreeState):

@@ -1,7 +1,6 @@
 """Records of a run's pretrained models, which ensure that the same models are used to predict and to resume the run."""
 
 import contextlib
-import contextvars
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -11,21 +10,12 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.hub_files import Origin, pin_origins, resolve_place
 
-_legacy = contextvars.ContextVar("legacy", default=False)
-
 
 def record_models(settings: Settings) -> dict[str, Any]:
-    """Return the metadata that a run stores about its pretrained models.
-
-    The key `legacy_models` holds the result of `is_legacy`. If the run has pretrained models, the key `pretrained`
-    holds the location, revision and file digests of each.
-    """
-    origins = {name: load_pretrained(name).origin for name in _names(settings.values()) if is_pretrained(name)}
-    records = {
-        name: {"place": place, "revision": revision, "digests": dict(digests), "prefix": prefix}
-        for name, (place, revision, digests, prefix, _) in origins.items()
-    }
-    return {"legacy_models": is_legacy()} | ({"pretrained": records} if records else {})
+    """Return the metadata `pretrained` of a run, with the `Origin` of each pretrained model; empty without any."""
+    origins = {name: load_pretrained(name).origin for name in list_models(settings.values()) if is_pretrained(name)}
+    records = {name: origin._asdict() | {"digests": dict(origin.digests)} for name, origin in origins.items()}
+    return {"pretrained": records} if records else {}
 
 
 @contextlib.contextmanager
@@ -36,38 +26,16 @@ def use_recorded(config: Mapping[str, Any], places: Mapping[str, str]) -> Iterat
       config: content of the run's `config.json`.
       places: for each model that has moved, its name in the stored run → its new folder or Hugging Face Hub name.
     """
-    facts, origins = config.get("data", {}), {}
-    legacy = facts.get("legacy_models", True)
-    for name in filter(is_pretrained, _names(config["flags"])):
-        origin = Origin(resolve_place(name), prefix="", legacy=True)
-        if model := facts.get("pretrained", {}).get(name):
-            digests = tuple(model["digests"].items())
-            origin = Origin(model["place"], model["revision"], digests, model["prefix"], legacy)
+    origins = {}
+    for name, record in config.get("data", {}).get("pretrained", {}).items():
+        origin = Origin(**record | {"digests": tuple(record["digests"].items())})
         if name in places:
             origin = origin._replace(place=resolve_place(places[name]), revision="")
         elif not origin.revision and not Path(origin.place).is_dir() and Path(resolve_place(name)).is_dir():
             origin = origin._replace(place=resolve_place(name))  # the folder has moved along with the run
         origins[name] = origin
-    token = _legacy.set(legacy)
-    try:
-        with pin_origins(origins):
-            yield
-    finally:
-        _legacy.reset(token)
-
-
-def is_legacy() -> bool:
-    """Return whether the run in the enclosing `use_recorded` block predates ddjax's records of pretrained models.
-
-    Such a run keeps the older version's preprocessing, adapters, choice of local layers in FedBN, and handling of
-    `--weights`, because its checkpoints and trained models depend on them.
-    """
-    return _legacy.get()
-
-
-def adapter_spec(adapters: str) -> str:
-    """Return the adapter specification to build: `adapters`, or its legacy LoRA variant if `is_legacy` is true."""
-    return f"legacy_{adapters}" if is_legacy() and adapters.startswith("lora:") else adapters
+    with pin_origins(origins):
+        yield
 
 
 def find_new_places(stored: str, models: str) -> dict[str, str]:
@@ -93,5 +61,6 @@ def find_new_places(stored: str, models: str) -> dict[str, str]:
     return places
 
 
-def _names(flags: Mapping[str, Any]) -> list[str]:
+def list_models(flags: Mapping[str, Any]) -> list[str]:
+    """List the names of the models of a run, followed by that of its proxy model, which may be empty."""
     return [*(group.partition(":")[0] for group in flags["models"].split("+")), flags["proxy"]]

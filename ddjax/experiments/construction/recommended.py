@@ -7,6 +7,7 @@ from typing import Any
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.memo import compute_once
 from ddjax.experiments.construction.inputs import load_device_dataset
+from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.presets import resolve_preset
 from ddjax.experiments.options.settings import Settings
 from ddjax.mixing.registry import FAULTS
@@ -25,7 +26,7 @@ _DISPLACED = {
 
 def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, Any]:
     """Return the values that `--recommended` sets; settings that the user gave (`present`) are not overridden."""
-    if not settings.builtin("recommended"):
+    if not settings.recommended:
         return {}
     values = _resolve_recommended(settings)
     if values.get("divergence") == "kl" and _is_regression(settings):  # these values are only for classification
@@ -59,9 +60,9 @@ def apply_recommended(settings: Settings, present: Collection[str] | None = None
 
     By default, `present` names the settings that differ from their defaults.
     """
-    if not settings.builtin("recommended"):
+    if not settings.recommended:
         return settings
     if present is None:
         defaults = Settings().values()
         present = [name for name, value in settings.values().items() if value != defaults.get(name)]
-    return dataclasses.replace(settings, recommended=False, **list_recommended(settings, present))
+    return replace_settings(dataclasses.replace(settings, recommended=False), list_recommended(settings, present))

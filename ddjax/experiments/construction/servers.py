@@ -14,21 +14,17 @@ from ddjax.types import Algorithm
 def count_clients(settings: Settings) -> tuple[int, int]:
     """Return how many client updates a server waits for in a round, and how many devices it samples to get them."""
     awaited = count_from_fraction(settings.client_fraction, settings.devices)
-    return awaited, min(math.ceil(awaited * (1 + settings.builtin("over_selection")) - 1e-9), settings.devices)
+    return awaited, min(math.ceil(awaited * (1 + settings.over_selection) - 1e-9), settings.devices)
 
 
 def drawn_fraction(settings: Settings) -> float:
     """Return the fraction of the devices that a server samples, including the extra devices for over-selection."""
-    return (
-        count_clients(settings)[1] / settings.devices
-        if settings.builtin("over_selection")
-        else settings.client_fraction
-    )
+    return count_clients(settings)[1] / settings.devices if settings.over_selection else settings.client_fraction
 
 
 def client_noise_multiplier(settings: Settings) -> float | None:
     """Return the noise multiplier (noise relative to the clipping norm) for `--client_epsilon`; `None` if unset."""
-    if not (epsilon := settings.builtin("client_epsilon")):
+    if not (epsilon := settings.client_epsilon):
         return None
     return calibrate_client_noise(
         settings.devices, count_clients(settings)[1], settings.rounds, epsilon, settings.delta
@@ -37,13 +33,13 @@ def client_noise_multiplier(settings: Settings) -> float | None:
 
 def build_clipping(settings: Settings) -> ClippedAverage | None:
     """Build the hook `aggregate` for `--update_clipping_norm` and `--client_epsilon`; `None` without them."""
-    norm = settings.builtin("update_clipping_norm")
+    norm = settings.update_clipping_norm
     return clipped_average(norm, client_noise_multiplier(settings)) if norm else None
 
 
 def add_deadline(algorithm: Algorithm, population: Population, settings: Settings) -> Algorithm:
     """Wrap an algorithm so that its server ignores stragglers, according to `--deadline` and `--over_selection`."""
     awaited, drawn = count_clients(settings)
-    if not population._legacy:  # a server that cannot draw devices does not wait for those that sit out
-        awaited = min(awaited, count_from_fraction(settings.participation, settings.devices))
-    return with_deadline(algorithm, population, drawn, awaited, settings.builtin("deadline") or math.inf)
+    # A server that cannot draw devices does not wait for those that sit out.
+    awaited = min(awaited, count_from_fraction(settings.participation, settings.devices))
+    return with_deadline(algorithm, population, drawn, awaited, settings.deadline or math.inf)

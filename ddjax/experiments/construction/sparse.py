@@ -1,55 +1,99 @@
 """The choice to keep sparse inputs sparse, and the models for them."""
 
+from collections.abc import Iterator
 from typing import Any
 
 import jax
 
 from ddjax.backend.memo import Identity, compute_once
-from ddjax.data import Dataset, digest_arrays
+from ddjax.data import Dataset, ReadOptions, digest_arrays
 from ddjax.data.preprocessing.scaling import is_sparse_badly_scaled, target_scaling
-from ddjax.data.sparse import MATRIX
-from ddjax.experiments.options.resolution import needs_reference, resolve_settings
+from ddjax.data.sharing import load_shared_dataset
+from ddjax.data.sparse import MATRIX, DenseSizeError
+from ddjax.errors import InputError
+from ddjax.experiments.options.fields import Role, builtin_fields
+from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.resolution import ResolvedSettings, learns_from_reference
 from ddjax.experiments.options.settings import ObjectiveSettings, Settings
-from ddjax.experiments.options.stored import find_revision
+from ddjax.mixing.registry import FAULTS, MIXERS
 from ddjax.models import MODELS
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.models.sparse import SparseMatrix, on_sparse_rows
-from ddjax.registry import BoundSpec, NamedObject
+from ddjax.registry import BoundSpec, Entry, NamedObject
 from ddjax.theory import least_squares
 from ddjax.types import Problem
 
-# Settings that read or change inputs, or that count or examine a model's operations.
-_NEED_DENSE = ("feature_shift", "augment", "epsilon", "extra_test", "liars", "clock", "proxy", "weights", "new_devices")
+# A setting needs dense inputs unless it is known to work with row numbers. These roles and settings do, and so do the
+# settings that an algorithm or its mixer takes. `tests/consistency/test_sparse.py` checks each of them.
+_SPARSE_ROLES = Role.SEED, Role.EXECUTION, Role.OUTPUT
+_SPARSE_SETTINGS = {
+    *("algorithm", "rounds", "devices", "models", "activation", "precision", "convolution", "micro_batch"),
+    *("dataset", "task", "partition", "dirichlet_alpha", "examples_per_device", "private_test", "validation_examples"),
+    *("evaluate_on", "eval_examples", "eval_every", "personal_steps", "reference_known", "reference_batch_size"),
+    *("optimizer", "learning_rate_schedule", "learning_rate_warmup", "batch_size", "local_steps", "local_epochs"),
+    *("prior_adjustment", "client_selection", "client_epsilon", "delta", "mixing_product", "message_delay"),
+    *("learning_rate", "weight_decay", "sam_radius", "gradient_noise", "nonconvex_penalty", "temperature"),
+    *("server_learning_rate", "server_epsilon", "momentum"),
+    *("mixing", "compressor", "topology", "mixing_weights", "link_rates", *FAULTS),
+}
 _LARGE = 2**30  # bytes, below which `Experiment.problem` keeps the dense inputs that users' code may read
 
 
-def choose_sparse_threshold(settings: Settings) -> int:
-    """Return the value of `ReadOptions.sparse_above` for a run."""
-    if settings.models not in LINEAR_MODELS or not MODELS.is_builtin(settings.models) or find_revision(settings) < 2:
-        return 0
-    entry, effective, _ = resolve_settings(settings)
-    module = getattr(getattr(entry.build, "func", entry.build), "__module__", "")  # that of ddjax for all methods
-    takes_only_gradients = (
-        (module.startswith("ddjax."))
-        and entry.offers in ("parameters", "nothing")
-        and not (needs_reference(entry, settings) or "head" in entry.traits or "extra_loss_weight" in entry.names)
-    )
-    plain = {settings.standardize, settings.reference_dataset} <= {"", "none"} and settings.feature_views == 1
-    if not (takes_only_gradients and plain) or any(map(effective.builtin, _NEED_DENSE)):
-        return 0
-    return 1 if isinstance(settings, ObjectiveSettings) and jax.default_backend() == "cpu" else _LARGE
+def load_sparse_or_dense(settings: Settings, resolved: ResolvedSettings, options: ReadOptions) -> Dataset:
+    """Load the dataset of a run, with row numbers in the place of large sparse inputs if the run can take them.
+
+    Raises:
+      InputError: the dataset cannot be read, or it is too large for a setting that needs dense inputs.
+    """
+    if not (obstacle := next(list_dense_settings(resolved), "")):
+        threshold = 1 if isinstance(settings, ObjectiveSettings) and jax.default_backend() == "cpu" else _LARGE
+        dataset = load_shared_dataset(settings.dataset, options._replace(sparse_above=threshold))
+        if not (obstacle := _explain_dense_linear_model(settings, dataset)):
+            return dataset
+    try:
+        return load_shared_dataset(settings.dataset, options)
+    except DenseSizeError as error:
+        raise InputError(f"{error}, but {obstacle}") from None
 
 
-def needs_dense_inputs(settings: Settings, dataset: Dataset) -> bool:
-    """Return whether `linear` would standardize sparse data, or be compared with a closed form on them."""
-    if MATRIX not in dataset.source or settings.models != "linear":
-        return False
+def list_dense_settings(resolved: ResolvedSettings) -> Iterator[str]:
+    """Yield a text for each setting of a run that needs dense inputs."""
+    entry, settings, used = resolved
+    model = settings.models.partition(":")[0]
+    if "+" in settings.models or model not in LINEAR_MODELS or not MODELS.is_builtin(model):
+        yield f"--models={settings.models} needs dense inputs; give all devices one of {', '.join(LINEAR_MODELS)}"
+    if entry.offers not in ("parameters", "nothing") or learns_from_reference(entry) or not _is_builtin(entry):
+        yield f"--algorithm={settings.algorithm} needs dense inputs; use a built-in algorithm that sends parameters"
+    elif "head" in entry.traits or "extra_loss_weight" in entry.names:
+        yield f"--algorithm={settings.algorithm} needs dense inputs for the features of a model"
+    harmless = {*_SPARSE_SETTINGS, *entry.taken, *entry.supplied, *MIXERS.parse(settings.mixing).entry.taken}
+    harmless |= {name for name in ("standardize", "reference_dataset") if getattr(settings, name) == "none"}
+    if all(_is_builtin(choice.entry) for choice in enabled_measurements(settings)):
+        harmless.add("metrics")
+    for name, field in builtin_fields(settings).items():
+        is_harmless = name in harmless or field.role in _SPARSE_ROLES
+        if not is_harmless and (value := getattr(settings, name)) != field.default and name in {*used, *entry.fixed}:
+            yield f"--{field.flag}={value} needs dense inputs"
+
+
+def _is_builtin(entry: Entry) -> bool:
+    """Return whether the function of an entry is part of ddjax, as it is for every method."""
+    return getattr(getattr(entry.build, "func", entry.build), "__module__", "").startswith("ddjax.")
+
+
+def _explain_dense_linear_model(settings: Settings, dataset: Dataset) -> str:
+    """Return why `linear` cannot keep these data sparse; empty if it can."""
+    if MATRIX not in dataset.source or settings.models.partition(":")[0] != "linear":
+        return ""
     matrix, is_regression = dataset.source[MATRIX], dataset.y_train.dtype.kind == "f"
-    if is_regression and (
-        matrix.shape[1] < least_squares.LARGEST or target_scaling(dataset, settings.standardize).kinds
-    ):
-        return True
-    return not settings.standardize and is_sparse_badly_scaled(matrix[dataset.x_train[:, 0].astype(int)])
+    remedy = f"give --standardize=none, or --models={'least_squares' if is_regression else 'logistic'}"
+    if is_regression and matrix.shape[1] < least_squares.LARGEST:
+        return "--models=linear needs dense inputs for its closed-form solution; give --models=least_squares"
+    if is_regression and target_scaling(dataset, settings.standardize).kinds:
+        return f"--models=linear needs dense inputs to standardize the targets; {remedy}"
+    if not settings.standardize and is_sparse_badly_scaled(matrix[dataset.x_train[:, 0].astype(int)]):
+        return f"--models=linear needs dense inputs to standardize integers or large values; {remedy}"
+    return ""
 
 
 def attach_sparse_models(groups: list[Any], facts: Any) -> list[Any]:

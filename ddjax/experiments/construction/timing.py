@@ -12,7 +12,6 @@ from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.construction.profiles import Profile
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.learning import Population
-from ddjax.learning.gauss_newton import STEP_LENGTHS
 from ddjax.models import MODELS
 from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERVER_FIRST, Timing
 from ddjax.types import Problem, working_dtype
@@ -89,10 +88,10 @@ def count_device_flops(
             step_flops = (step_flops + settings.head_steps * (sum(layers) + layers[-1])) / (1 + settings.head_steps)
         passes += count * [(sum(layers), step_flops * (2 if settings.sam_radius else 1))]
     forward, step_flops = np.array(passes).T
-    if "fits" in entry.traits:  # a product with the Jacobian or with its transpose costs as much as a backward pass
+    if entry.reference_flops:
         backward = step_flops / (2 if settings.sam_radius else 1) - forward
-        fitting = (2 * settings.builtin("fit_iterations") + 1) * backward + len(STEP_LENGTHS) * forward
-        return examples * step_flops, batch * (forward + backward), batch * fitting
+        before, after = entry.reference_flops(settings, forward, backward)
+        return examples * step_flops, batch * before, batch * after
     if "labels" in entry.traits:
         return 2 * examples * step_flops, size * forward, 0 * forward
     if (

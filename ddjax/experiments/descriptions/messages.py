@@ -11,9 +11,10 @@ from ddjax.algorithms.variants import UNCOMPRESSED_KINDS
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import for_parameters
 from ddjax.experiments.formatting.units import format_bytes
-from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing import COMPRESSORS, MIXERS
+from ddjax.mixing.compression import shrinks_messages
 from ddjax.mixing.registry import FAULTS
 from ddjax.phrases import format_count
 from ddjax.simulation import Simulation
@@ -68,9 +69,10 @@ def message_lines(experiment: Experiment, batch: int) -> Iterator[str]:
     if _lacks_error_feedback(experiment):
         compressor, mixing = experiment.resolved.settings.compressor, experiment.resolved.settings.mixing
         mixers = ", ".join(entry.name for entry in MIXERS.entries() if "compressor" in entry.settings.values())
+        condition = "" if shrinks_messages(COMPRESSORS.parse(compressor).build()) else ", if it is contractive"
         yield (
             f"note       {mixing} has no error feedback, so the compression error of {compressor} costs accuracy; "
-            f"these mixers compensate for it: {mixers}"
+            f"these mixers compensate for it{condition}: {mixers}"
         )
 
 

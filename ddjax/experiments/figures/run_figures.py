@@ -33,9 +33,10 @@ from ddjax.experiments.figures.figure_style import (
 from ddjax.experiments.figures.network_figure import has_server, read_run, render_graph_figure
 from ddjax.experiments.figures.partition_figure import render_partition
 from ddjax.experiments.figures.timeline_figure import render_timeline
-from ddjax.experiments.options.fields import Role, setting_fields
+from ddjax.experiments.migration.runs import upgrade_flags
+from ddjax.experiments.options.fields import Role
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import upgrade_flags
 from ddjax.experiments.storage.costs import describe_simulated_costs, recompute_simulated_costs
 from ddjax.experiments.storage.files import write_atomically
 from ddjax.learning import TASKS

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import ADDED_SETTINGS
+from ddjax.experiments.options.parameters import ADDED_SETTINGS
 from ddjax.models.modules import NetworkEntry, add_networks
 from ddjax.phrases import install_hint
 from ddjax.registry import Entry, NamedObject, record_registrations

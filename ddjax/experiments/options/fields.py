@@ -1,13 +1,13 @@
 """Descriptions of settings, from which command-line flags, validation and sweep options are derived."""
 
+import contextlib
 import dataclasses
 import enum
 import functools
 import math
 import numbers
 import sys
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from ddjax.errors import InputError, check_number
 from ddjax.registry import Registry, as_spec
@@ -50,13 +50,18 @@ def stored_name(name: str) -> str:
     return next((stored for stored, established in ESTABLISHED_NAMES.items() if established == name), name)
 
 
+class Deferred(str):
+    """Text in the place of a float that is computed before a run is built, such as a formula."""
+
+
 @dataclasses.dataclass(frozen=True)
 class Field:
     """Description of one setting.
 
     Attributes:
       name: name of the setting in `Settings`, in stored runs and in tables.
-      kind: `str`, `int`, `float`, `bool`, or `tuple` for a flag that may be repeated.
+      kind: `str`, `int`, `float`, `bool`, `tuple` for a flag that may be repeated, or `object` if the type depends on
+        the algorithm.
       default: value if the setting is not given.
       help: text that `--helpfull` shows; its first sentence must suffice for `--help`.
       section: title under which `--helpfull` shows the setting.
@@ -71,9 +76,7 @@ class Field:
       sweep: whether a sweep accepts a list of values for the setting, a single value, or no value.
       alters: what the setting changes, as a key of `ALTERED`, such as `messages` for Byzantine attacks. Such a change
         can invalidate post-training measurements. Empty for most settings.
-      yields: whether a user's setting of the same name replaces this one. This holds for every built-in setting that
-        was introduced after the function `add_setting`, so that existing programs keep working. ddjax reads these
-        built-in settings with `Settings.builtin`.
+      excludes: name of an alternative setting. A grid that gives this setting drops the shared value of the other.
     """
 
     name: str
@@ -90,7 +93,7 @@ class Field:
     shared: bool = False
     sweep: Sweep = Sweep.LIST
     alters: str = ""
-    yields: bool = False
+    excludes: str = ""
 
     @property
     def flag(self) -> str:
@@ -104,6 +107,11 @@ class Field:
 
     def parse(self, text: str) -> Any:
         """Parse a value; raise `InputError` if the text is not a value of the field's type."""
+        if self.kind is object:
+            for kind in (int, float):
+                with contextlib.suppress(ValueError):
+                    return kind(text)
+            return {"true": True, "false": False}.get(text.lower(), text)
         try:
             if self.kind is bool:
                 return {"true": True, "1": True, "false": False, "0": False}[text.lower()]
@@ -114,11 +122,13 @@ class Field:
 
     def cast(self, value: Any) -> Any:
         """Convert a value to the field's type; a `BoundSpec` string keeps the components that are attached to it."""
+        if value is None or self.kind is object or (self.kind is float and isinstance(value, Deferred)):
+            return value
         return as_spec(value) if self.kind is str else self.kind(value)
 
     def check(self, value: Any) -> None:
         """Raise `InputError` if the value has the wrong type or is out of bounds."""
-        if value is None is self.default:  # each method has its own default
+        if value is None is self.default or (self.kind is float and isinstance(value, Deferred)):
             return
         kinds = {int: numbers.Integral, float: numbers.Real, tuple: (tuple, list)}
         accepted: Any = kinds.get(self.kind, self.kind)
@@ -126,8 +136,8 @@ class Field:
             expectation = (
                 "several texts, as in ('a.py',)" if self.kind is tuple else f"a value of type {self.kind.__name__}"
             )
-            hint = "; a method's parameter has the type of its default, so write 1.0 for 1" * (self.default is None)
-            raise InputError(f"{self.name} takes {expectation}, got {value!r}{hint}")
+            hint = "; a parameter has the type of its default, so write 1.0 for 1" * (self.section == ADDED_SECTION)
+            raise InputError(f"{self.name} takes {expectation}, got {value!r}{hint * (self.kind is int)}")
         if self.minimum is not None:
             self._check_bounds(self.kind(value), self.minimum)
 
@@ -139,37 +149,7 @@ class Field:
         check_number(self.name, value, minimum, bound, positive=self.positive)
 
 
-# The settings of `add_setting`, by name. Views such as `plan.LISTED` follow it, so it is changed only in place.
-ADDED_SETTINGS: dict[str, Field] = {}
 ADDED_SECTION = "Added settings"
-
-
-class GivenSettings(NamedTuple):
-    """Settings as a user gave them, by flags or by keywords.
-
-    Attributes:
-      values: value of every setting, by name.
-      present: names of the settings that were given.
-      arguments: arguments of a command that are not flags.
-      inherited: names of the settings that came only from a flag file, and are therefore allowed to have no effect.
-      presets: the record for `pin_presets`, which has the presets that have been read for these settings.
-      reread: function that reads the same flags or keywords again, with other presets.
-      grids: the `grids.Grid`s of a sweep.
-    """
-
-    values: dict[str, Any]
-    present: frozenset[str]
-    arguments: list[str]
-    inherited: frozenset[str] = frozenset()
-    presets: dict[str, Any] | None = None
-    reread: Callable[[dict[str, Any]], "GivenSettings"] | None = None
-    grids: tuple[Any, ...] = ()
-
-    def take(self, cls: Any, **overrides: Any) -> Any:
-        """Make an instance of the settings class `cls` from the matching `values`; `overrides` take precedence."""
-        names = setting_fields(cls).keys() & self.values.keys()
-        names -= set() if hasattr(cls, "added") else ADDED_SETTINGS.keys()  # a user may have had a name before ddjax
-        return cls(**{name: self.values[name] for name in names} | overrides)
 
 
 def setting(default: Any, help: str, kw_only: bool = False, **about: Any) -> Any:
@@ -185,14 +165,8 @@ def setting(default: Any, help: str, kw_only: bool = False, **about: Any) -> Any
     return dataclasses.field(default=default, kw_only=kw_only, metadata={"help": help, **about})
 
 
-def setting_fields(settings: Any) -> dict[str, Field]:
-    """Return name → `Field` for a settings class or instance, including the settings that users have added."""
-    added = ADDED_SETTINGS if hasattr(settings, "added") else {}
-    return builtin_fields(settings) | added
-
-
 def builtin_fields(settings: Any) -> dict[str, Field]:
-    """Return `setting_fields` without the settings that users have added."""
+    """Return name → `Field` for a settings class or instance, without the parameters of algorithms."""
     return dict(_collect_fields(settings if isinstance(settings, type) else type(settings)))
 
 

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import ADDED_SETTINGS, stored_name
+from ddjax.experiments.options.fields import Field, stored_name
 
 LABEL = "grid_label"  # the column that holds the label of a run's grid
 _WORD = re.compile(r"""(?:(?<==)"[^"]*"|(?<==)'[^']*'|,\s+(?![\w-]+=)|\S)+""")
@@ -33,6 +33,15 @@ class Grid(NamedTuple):
 def split_list(values: str | Sequence[Any]) -> list[Any]:
     """Return the values of a setting in a sweep, which flags give as one text and keywords as a list."""
     return values.split(",") if isinstance(values, str) else [*values]
+
+
+def split_formulas(values: str | Sequence[Any]) -> list[Any]:
+    """Split a list as `split_list` does, but not within parentheses."""
+    texts: list[Any] = []
+    for text in split_list(values):
+        is_open = texts and type(texts[-1]) is str and texts[-1].count("(") > texts[-1].count(")")
+        texts.append(f"{texts.pop()},{text}" if is_open else text)
+    return texts
 
 
 def name_grid(number: int, settings: Mapping[str, Any]) -> str:
@@ -70,7 +79,7 @@ def split_grid(text: str) -> list[tuple[str, str | None]]:
 
 def take_label(settings: dict[str, Any], accepted: Collection[str], listed: Collection[str]) -> str:
     """Remove the label from the settings of a grid, and check that all others are among those that can be `listed`."""
-    label = "" if "label" in ADDED_SETTINGS else settings.pop("label", None) or ""
+    label = None if "label" in listed else settings.pop("label", None)
     for name in settings:
         if name not in accepted:
             similar = difflib.get_close_matches(str(name), ["label", *accepted], n=1)
@@ -79,7 +88,7 @@ def take_label(settings: dict[str, Any], accepted: Collection[str], listed: Coll
             raise InputError(f"{name} is the same for the whole sweep; give it outside of the grids")
     if isinstance(label, list | tuple) or str(label)[:1] in ("'", '"'):
         raise InputError(f"a label must be one text, whose quotes are closed; got {label!r}")
-    return " ".join(str(label).split())
+    return "" if label is None else " ".join(str(label).split())
 
 
 def parse_grid(text: str, number: int, accepted: Collection[str], listed: Collection[str]) -> Grid:
@@ -109,15 +118,24 @@ def list_assignments(arguments: Sequence[str]) -> list[tuple[str, str]]:
     return [(stored_name(name), value if equals else following) for (name, equals, value), following in parts]
 
 
+def is_excluded(name: str, lists: Mapping[str, Any], fields: Mapping[str, Field]) -> bool:
+    """Return whether `lists` has only other values than the default for the alternative to a setting."""
+    if (alternative := fields[name].excludes) not in lists:
+        return False
+    with contextlib.suppress(ValueError):  # reported when the values are parsed
+        return float(fields[alternative].default) not in map(float, split_list(lists[alternative]))
+    return False
+
+
 def collect_grids(
-    assignments: Iterable[tuple[str, Any]], accepted: Collection[str], listed: Collection[str]
+    assignments: Iterable[tuple[str, Any]], accepted: Mapping[str, Field], listed: Collection[str]
 ) -> tuple[Grid, ...]:
     """Return the grids among the flags or keywords `assignments`, after applying the settings that follow each.
 
     A later `algorithm` selects grids, and an algorithm without a grid gets the shared settings. Any other later setting
     replaces the values of the grids. An empty text as a grid discards the grids before it.
     """
-    if "grid" not in accepted or "grid" in ADDED_SETTINGS:
+    if "grid" not in accepted or "grid" in listed:
         return ()
     written: list[tuple[Grid, dict[str, Any]]] = []
     for name, value in assignments:
@@ -132,8 +150,8 @@ def collect_grids(
             written.clear()
     grids = []
     for grid, later in written:
-        lists = {name: values for name, values in grid.lists.items() if name not in later}
-        overridden = tuple(name for name in grid.lists if name in later)
+        overridden = tuple(name for name in grid.lists if name in later or is_excluded(name, later, accepted))
+        lists = {name: values for name, values in grid.lists.items() if name not in overridden}
         if "algorithm" in overridden:
             lists["algorithm"] = [name for name in split_list(later["algorithm"]) if name in grid.lists["algorithm"]]
         if all(lists.values()):

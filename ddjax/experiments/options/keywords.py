@@ -1,9 +1,7 @@
 """Conversion of Python keywords, whose values may be objects, paths or lists, into the values of settings."""
 
-import json
 import os
 from collections.abc import Collection, Mapping
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -12,12 +10,13 @@ import numpy as np
 from ddjax.data.readers.containers import is_per_device
 from ddjax.errors import InputError
 from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, stored_name
+from ddjax.experiments.options.fields import Field, stored_name
 from ddjax.experiments.options.flag_files import expand_flag_files, included_files
 from ddjax.experiments.options.grids import Grid, blaming, collect_grids, list_assignments, name_grid, take_label
 from ddjax.experiments.options.objects import ObjectNames
 from ddjax.learning.optimizers import has_own_learning_rate
 from ddjax.models.modules import is_pair
+from ddjax.registry import as_spec
 from ddjax.schedules import is_complete_schedule
 
 # Setting → the character that joins its parts, for settings that a list may give.
@@ -58,9 +57,9 @@ def convert_keywords(
     path = keywords.pop("flagfile", None)
     flags = [] if path is None else expand_flag_files([f"--flagfile={os.fspath(path)}"])
     from_file = _parse_flags(flags, path, fields, listed)
-    has_grids = "grid" in fields and "grid" not in ADDED_SETTINGS
+    has_grids = "grid" in fields and fields["grid"].kind is tuple
     items = keywords.pop("grid", ()) if has_grids else ()
-    names = ObjectNames(_resumes_revision_0(from_file | keywords))
+    names = ObjectNames()
 
     def convert(keywords: Mapping[str, Any]) -> dict[str, list[Any]]:
         return _convert_axes(keywords, from_file, fields, listed, names)
@@ -74,10 +73,12 @@ def convert_keywords(
             # Objects imply further settings, which may differ from those that the shared objects imply.
             lists = {name: [fields[name].default] for name in axes}
             lists |= convert({stored_name(name): value for name, value in keywords.items()} | settings)
+            _check_complete_objects(lists, fields, settings)  # the objects of a grid replace shared step sizes
         lists = {name: axis for name, axis in lists.items() if name in settings or axis != axes.get(name)}
         return Grid(lists, label, title)
 
     axes = convert(keywords)
+    _check_complete_objects(axes, fields, axes)
     values = {name: axis if name in listed else axis[0] for name, axis in axes.items()}
     items = items if isinstance(items, list | tuple) else [items]
     grids = [("grid", item if isinstance(item, str) else convert_grid(n, item)) for n, item in enumerate(items, 1)]
@@ -109,7 +110,7 @@ def _convert_axes(
                 raise InputError(f"a schedule as {name} cannot be combined with numbers, or with {name}_schedule")
             axes[f"{name}_schedule"] = axes.pop(name)
     names.implied, models = {}, axes.pop("models", None)
-    weights = None if "weights" in ADDED_SETTINGS else axes.pop("weights", None)
+    weights = axes.pop("weights", None)
     axes = {name: [_convert(fields[name], item, names) for item in axis] for name, axis in axes.items()}
     if names.unclear_batch_size and "batch_size" not in {*axes, *from_file}:
         raise InputError(f"{names.unclear_batch_size}, but all devices use one batch size; set batch_size")
@@ -126,28 +127,19 @@ def _convert_axes(
         specs = "+".join([*axes.get("models", ()), *axes.get("proxy", ())]).split("+")
         stems = {spec.partition(":")[0] for spec in specs}
         axes["weights"] = ["" if item is None else names.name_weights(item, stems) for item in weights]
-    _check_complete_objects(axes, fields)
     return axes
 
 
-def _resumes_revision_0(keywords: Mapping[str, Any]) -> bool:
-    """Return whether the keywords resume a run of the revision 0; `stored.find_revision` needs finished settings."""
-    try:
-        path = Path(keywords["output_dir"]).expanduser() / "config.json"
-        return bool(keywords["resume"]) and not json.loads(path.read_text("utf-8")).get("revision")
-    except (KeyError, TypeError, OSError, ValueError, RuntimeError, AttributeError):  # reported when the run begins
-        return False
-
-
-def _check_complete_objects(axes: Mapping[str, list[Any]], fields: Mapping[str, Field]) -> None:
-    """Refuse a step size beside an optimizer or a schedule that has its own."""
+def _check_complete_objects(axes: Mapping[str, list[Any]], fields: Mapping[str, Field], names: Collection[str]) -> None:
+    """Refuse a step size among `names` beside an optimizer or a schedule that has its own."""
 
     def is_set(name: str) -> bool:
-        return any(value != fields[name].default for value in axes.get(name, ()))
+        return name in names and any(value != fields[name].default for value in axes.get(name, ()))
 
     for prefix in ("", "server_"):
         rates = f"{prefix}learning_rate", "server_epsilon" if prefix else "learning_rate_schedule"
-        if all(map(has_own_learning_rate, axes.get(f"{prefix}optimizer", [""]))) and any(map(is_set, rates)):
+        optimizers = map(as_spec, axes.get(f"{prefix}optimizer", [""]))
+        if any(map(is_set, rates)) and all(map(has_own_learning_rate, optimizers)):
             optimizer = f"{prefix}optimizer" if prefix else "the optimizer"
             raise InputError(f"{optimizer} has its own learning rate; pass a function such as optax.adam instead")
     for name in _SCHEDULED:
@@ -165,6 +157,8 @@ def _parse_flags(flags: list[str], path: Any, fields: Mapping[str, Field], liste
             raise InputError(f"flag file {os.fspath(path)!r} has the flag {flag}, which this function does not take")
         if field.kind is tuple:
             values[name] = (*values.get(name, ()), text)
+        elif name in listed and field.kind in (float, object):  # the planner parses them, and they may be formulas
+            values[name] = text.split(",")
         else:
             values[name] = [*map(field.parse, text.split(","))] if name in listed else field.parse(text)
     return values
@@ -201,6 +195,8 @@ def _convert(field: Field, value: Any, names: ObjectNames) -> Any:
         value = [*map(_read_number, np.ravel(value))]
     elif isinstance(value, jax.Array | np.ndarray) and not value.ndim:
         value = _read_number(value)
+    if isinstance(value, int | float) and field.kind not in (str, tuple):  # whatever the name of a parameter is
+        return value.item() if isinstance(value, np.generic) else value
     if field.kind is tuple:
         return tuple(map(_join_group, value if isinstance(value, list | tuple) else [value]))
     if field.name in _JOINED and not isinstance(value, str | os.PathLike):

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
-from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.registry import Choice, Entry, Registry
 
 

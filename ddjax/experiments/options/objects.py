@@ -25,7 +25,7 @@ from ddjax.experiments.options.code_digests import (
     fingerprint_contents,
 )
 from ddjax.experiments.options.extensions import INCLUDING, is_included, pin_files
-from ddjax.experiments.options.fields import ADDED_SETTINGS, setting_fields
+from ddjax.experiments.options.fields import builtin_fields
 from ddjax.learning import OPTIMIZERS
 from ddjax.learning.optimizers import CompleteOptimizer
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor, MixerEntry
@@ -53,18 +53,11 @@ def bind_components(settings: Any) -> Any:
     """
     with INCLUDING:
         changes: dict[str, Any] = {"include": pin_files(settings.include)}
-        for name, field in setting_fields(settings).items():
+        for name, field in builtin_fields(settings).items():
             registry = DATASETS if name in ("reference_dataset", "extra_test") else field.registry
             if registry and isinstance(spec := getattr(settings, name), str):
                 changes[name] = bind_registered(spec, registry)
-    return dataclasses.replace(settings, **changes, **_fill_method_parameters(settings))
-
-
-def _fill_method_parameters(settings: Any) -> dict[str, Any]:
-    """Return the defaults of those parameters of a user's method that are not set."""
-    name = settings.algorithm.partition(":")[0]
-    defaults = ALGORITHMS[name].defaults if ADDED_SETTINGS and name in ALGORITHMS else {}
-    return {name: value for name, value in defaults.items() if getattr(settings, name, 0) is None}
+    return dataclasses.replace(settings, **changes)
 
 
 def bind_registered(spec: str, registry: Registry) -> str:
@@ -103,8 +96,8 @@ def object_digests(values: Mapping[str, Any]) -> str:
 def code_fingerprints(values: Mapping[str, Any]) -> dict[str, str]:
     """Return the hashes of the code of the components that are attached to the settings.
 
-    The key `model Net` has the `NamedObject.fingerprint` of that model. Runs store its `configuration` since the
-    revision 1, and its `contents` since the revision 2.
+    The key `model Net` has the `NamedObject.fingerprint` of that model; further keys have its `configuration` and
+    its `contents`.
     """
     return {
         f"{prefix}{named.registry.kind} {named.entry.name}": fingerprint
@@ -159,17 +152,14 @@ def _read_arrays(weights: Any) -> dict[str, np.ndarray]:
 class ObjectNames:
     """Assigns names to the Python objects, such as models or datasets, that one library call passes as settings.
 
-    Args:
-      legacy: whether the call resumes a run of the revision 0, which reads DataLoaders as it did at its start.
-
     Attributes:
       objects: the objects that have been named.
       unclear_batch_size: why the DataLoaders of the dataset imply no batch size; empty unless they conflict.
       implied: settings that follow from the objects, such as the number of `devices` of a graph.
     """
 
-    def __init__(self, legacy: bool = False) -> None:
-        self._legacy, self.unclear_batch_size = legacy, ""
+    def __init__(self) -> None:
+        self.unclear_batch_size = ""
         self.objects: list[NamedObject] = []
         self.implied: dict[str, Any] = {}
         self._specs: dict[tuple[str, int], str] = {}
@@ -280,7 +270,7 @@ class ObjectNames:
 
     def _name_dataset(self, data: Any, private: bool = True, reference: bool = False) -> str:
         with torch_state():
-            wrapped = wrap_dataset(data, self._free_name, reference=reference, legacy=self._legacy)
+            wrapped = wrap_dataset(data, self._free_name, reference=reference)
         if private:
             self.unclear_batch_size = self.unclear_batch_size or wrapped.unclear_batch_size
         for setting, value in wrapped.implied.items() if private else ():

@@ -1,12 +1,9 @@
 """Presets: values that ddjax supplies and a later release may change, from packaged flag files and `--recommended`."""
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextvars import ContextVar
-from functools import partial
 from typing import Any
-
-from ddjax.experiments.options.fields import GivenSettings
 
 _RECORD: ContextVar[dict[str, Any] | None] = ContextVar("presets", default=None)
 
@@ -19,12 +16,6 @@ def pin_presets(record: dict[str, Any] | None) -> Iterator[None]:
         yield
     finally:
         _RECORD.reset(token)
-
-
-def read_with_presets(read: Callable[[], GivenSettings], presets: dict[str, Any]) -> GivenSettings:
-    """Read settings with these `presets` pinned, and let the result know its presets and how to read itself again."""
-    with pin_presets(record := dict(presets)):
-        return read()._replace(presets=record, reread=partial(read_with_presets, read))
 
 
 def resolve_preset(name: str, current: Any) -> Any:

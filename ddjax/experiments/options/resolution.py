@@ -12,17 +12,27 @@ from ddjax.algorithms.registry import TRAINING, AlgorithmEntry, default_server_l
 from ddjax.data import DATASETS, PARTITIONS, find_dataset
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.experiments.options.added import check_parameter_name
 from ddjax.experiments.options.conditions import BINDING, escapes_condition
-from ddjax.experiments.options.fields import ADDED_SECTION, ADDED_SETTINGS, Field, Role, builtin_fields, setting_fields
+from ddjax.experiments.options.fields import ADDED_SECTION, Field, Role, builtin_fields
 from ddjax.experiments.options.measurements import measurement_conflicts
+from ddjax.experiments.options.parameters import (
+    ADDED_SETTINGS,
+    bind_keys,
+    list_arguments,
+    list_entry_fields,
+    list_selected_entries,
+    make_key,
+    select_parameters,
+    setting_fields,
+)
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import find_revision
 from ddjax.learning.draws import count_from_fraction
 from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate, takes_epsilon
 from ddjax.mixing import ATTACKS, MIXERS
 from ddjax.models import MODELS
 from ddjax.models.hub import is_pretrained
-from ddjax.registry import Registry
+from ddjax.registry import ConfiguredEntry, Registry
 from ddjax.schedules import is_complete_schedule
 
 # Settings that choose an entry of a registry, which may use settings of its own, in the order of the checks.
@@ -58,7 +68,8 @@ class ResolvedSettings(NamedTuple):
     Attributes:
       entry: registry entry of the algorithm.
       settings: the settings, including the values that the algorithm fixes, such as `mixing` for `choco`.
-      used: names of the settings that the run uses, except those that the algorithm fixes.
+      used: names of the settings that the run uses, except those that the algorithm fixes. As in `entry`, a parameter
+        has the name of its attribute in `settings`.
     """
 
     entry: AlgorithmEntry
@@ -89,15 +100,21 @@ def check_entries() -> None:
                     raise unknown_name_error(f"setting of {registry.kind} {entry.name!r}:", name, settings)
 
 
+def select_entry(spec: str, registry: Registry) -> Any:
+    """Return the entry that a specification names, with the attributes of `Settings` as the names of its settings."""
+    entry = registry.parse(spec).entry
+    return bind_keys(entry, registry, Settings) if isinstance(entry, ConfiguredEntry) else entry
+
+
 def entry_parameters(entry: AlgorithmEntry, settings: Settings) -> dict[str, str]:
     """Return argument name → setting name, for the arguments of an algorithm's factory that come from settings.
 
     This includes the arguments of the selected consensus rule and detector.
     """
-    names = dict(entry.settings)
+    names = list_arguments(entry)
     for setting, registry in _OF_ALGORITHMS.items():
         if setting in entry.settings.values():
-            names |= registry[getattr(settings, setting)].settings
+            names |= list_arguments(select_entry(getattr(settings, setting), registry))
     return names
 
 
@@ -108,7 +125,7 @@ def required_datasets(settings: Settings) -> list[str]:
 
 def is_timed(entry: AlgorithmEntry, settings: Settings) -> bool:
     """Return whether the devices' speeds affect the training itself, as with asynchronous algorithms or deadlines."""
-    impatient = 0 < settings.builtin("deadline") < math.inf or settings.builtin("over_selection") > 0
+    impatient = 0 < settings.deadline < math.inf or settings.over_selection > 0
     return "asynchronous" in entry.traits or ("deadline" in entry.names and impatient)
 
 
@@ -118,12 +135,13 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
     Raises:
       InputError: a setting that the run uses names an unknown algorithm, mixer or other component.
     """
-    entry = ALGORITHMS.parse(settings.algorithm).entry
-    effective = dataclasses.replace(settings, **entry.fixed)
+    entry = select_entry(settings.algorithm, ALGORITHMS)
+    effective = dataclasses.replace(settings, **entry.fixed) if entry.fixed else settings
     for name, default in entry.defaults.items():
-        is_parameter = name in ADDED_SETTINGS and ADDED_SETTINGS[name].default is None  # of a method; it may be 0
-        if not (is_parameter or getattr(effective, name)):
+        if not getattr(effective, name):
             effective = dataclasses.replace(effective, **{name: default(effective) if callable(default) else default})
+    if entry.specialize:
+        entry = entry.specialize(entry, effective)
     if "exact_mean" in entry.traits and effective.mixing == "average":
         effective = dataclasses.replace(effective, mixing="tree")
     if "server_optimizer" in entry.supplied and not effective.server_learning_rate:
@@ -132,7 +150,7 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         "client_fraction" in (*entry.taken, *entry.supplied) and settings.participation < 1
     ):  # the server itself draws these devices
         effective = dataclasses.replace(effective, client_fraction=settings.participation, participation=1.0)
-    if "client_epsilon" in entry.names and settings.builtin("client_epsilon") and not settings.update_clipping_norm:
+    if "client_epsilon" in entry.names and settings.client_epsilon and not settings.update_clipping_norm:
         effective = dataclasses.replace(effective, update_clipping_norm=1.0)
     if is_timed(entry, settings) and not settings.clock:
         effective = dataclasses.replace(effective, clock=_DEFAULT_CLOCK)
@@ -142,16 +160,16 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
             spec = getattr(effective, setting)
             if setting == "partition" and not spec:
                 spec = "iid" if settings.task == NEXT_TOKEN else "dirichlet"  # the default for classes
-            choice = registry.parse(spec).entry
+            choice = select_entry(spec, registry)
             if setting != "mixing" or not entry.sends:
                 names |= set(choice.names)
             elif not choice.rule:  # a server needs no graph, and averages without a rule
                 names.remove("mixing")
     if "parameter_mixing" in names and effective.parameters_every and effective.parameter_mixing:
-        names |= set(MIXERS.parse(effective.parameter_mixing).entry.names)
+        names |= set(select_entry(effective.parameter_mixing, MIXERS).names)
     if effective.local_epochs:
         names.discard("local_steps")
-    idle = [name for name, users in _DEPENDENT.items() if not any(effective.builtin(user) for user in users)]
+    idle = [name for name, users in _DEPENDENT.items() if not any(getattr(effective, user) for user in users)]
     if "server_optimizer" in names and not effective.server_optimizer:
         idle.append("server_learning_rate")
     if "server_optimizer" in names and has_own_learning_rate(effective.server_optimizer):
@@ -178,9 +196,10 @@ def apply_entry_presets(settings: Settings) -> Settings:
 
     A conflicting value stays, so that `check_settings` refuses it.
     """
-    entry, fields = ALGORITHMS.parse(settings.algorithm).entry, setting_fields(Settings)
-    if entry is ALGORITHMS.own.get(entry.name) or find_revision(settings) < 2:
+    entry = select_entry(settings.algorithm, ALGORITHMS)
+    if entry is ALGORITHMS.own.get(entry.name) or not entry.fixed:
         return settings
+    fields = setting_fields(settings)
     unset = [name for name in entry.fixed if name in fields and getattr(settings, name) == fields[name].default]
     return dataclasses.replace(settings, **{name: entry.fixed[name] for name in unset})
 
@@ -191,17 +210,17 @@ def _applies_activation(model: str) -> bool:
     return MODELS[name].activates if name in MODELS else not is_pretrained(name)
 
 
-def pin_added_settings(settings: Settings) -> Settings:
-    """Return the settings with the value of each used or non-default user-added setting stored explicitly.
+def pin_parameters(settings: Settings) -> Settings:
+    """Return the settings with the value of each used or non-default parameter stored explicitly.
 
-    All other user-added settings are dropped. A stored run thus keeps its values even if a default changes later, and
-    does not depend on unused settings.
+    All other parameters are dropped. A stored run thus keeps its values even if a default changes later, and does not
+    depend on unused settings.
     """
-    if not ADDED_SETTINGS:
+    if not (fields := {key: field for key, field in setting_fields(settings).items() if key not in vars(settings)}):
         return settings
     used = resolve_settings(settings).used
-    names = [name for name, field in ADDED_SETTINGS.items() if name in used or getattr(settings, name) != field.default]
-    return dataclasses.replace(settings, added=tuple((name, getattr(settings, name)) for name in sorted(names)))
+    keys = [key for key, field in fields.items() if key in used or getattr(settings, key) != field.default]
+    return dataclasses.replace(settings, added=tuple((key, getattr(settings, key)) for key in sorted(keys)))
 
 
 def learns_from_reference(entry: AlgorithmEntry) -> bool:
@@ -223,7 +242,9 @@ def describe_replaced_zeros(settings: Settings, present: Collection[str]) -> Ite
     automatic: dict[str, Any] = dict.fromkeys(("learning_rate", "consensus_step_size"), "an automatic value")
     automatic |= MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {})
     automatic["weight_decay"] = default_weight_decay(settings.optimizer)
-    for name, field in setting_fields(settings).items():
+    for name, field in builtin_fields(settings).items():
+        if make_key(name, settings) in used:  # the user's value belongs to a parameter
+            continue
         given_zero = field.role is Role.HYPERPARAMETER and name in present and not getattr(settings, name)
         if given_zero and name in used and (value := getattr(effective, name) or automatic.get(name)):
             yield f"--{name}=0 stands for {value} in {settings.algorithm}, not for zero"
@@ -231,13 +252,14 @@ def describe_replaced_zeros(settings: Settings, present: Collection[str]) -> Ite
 
 def unused_settings(settings: Settings, names: Collection[str]) -> list[str]:
     """Return which of the settings `names` make no difference to a run."""
-    used = resolve_settings(settings).used
-    return [name for name in setting_fields(Settings) if name in names and name not in used]
+    used = resolve_settings(settings).used if names else ()
+    keys = {field.name: key for key, field in setting_fields(settings).items()}
+    return [name for name, key in keys.items() if name in names and key not in used]
 
 
 def unmet_conditions(settings: Settings) -> list[str]:
     """Return the settings of privacy and attacks that are given, but that the algorithm cannot apply."""
-    names = [name for name in BINDING if escapes_condition(settings.algorithm, name, settings.builtin(name))]
+    names = [name for name in BINDING if escapes_condition(settings.algorithm, name, getattr(settings, name))]
     return unused_settings(settings, names) if names else []
 
 
@@ -246,15 +268,19 @@ def drop_unused_settings(settings: Settings, names: Collection[str]) -> Settings
 
     Settings of privacy and attacks that the algorithm cannot apply stay, so that `check_settings` refuses them.
     """
-    fields, dropped = setting_fields(Settings), {*unused_settings(settings, names)} - {*unmet_conditions(settings)}
-    return dataclasses.replace(settings, **{name: fields[name].default for name in dropped})
+    if not (dropped := {*unused_settings(settings, names)}):
+        return settings
+    dropped -= {*unmet_conditions(settings)}
+    fields = builtin_fields(settings)
+    added = tuple((key, value) for key, value in settings.added if key not in dropped)
+    return dataclasses.replace(settings, **{name: fields[name].default for name in dropped & {*fields}}, added=added)
 
 
 def destabilizing_settings(settings: Settings) -> list[str]:
     """List the settings of a run that can be lowered to prevent divergence."""
     entry, _, used = resolve_settings(settings)
     names = [name for name in _DESTABILIZING if name in used]
-    if "client_epsilon" in used and settings.builtin("client_epsilon"):
+    if "client_epsilon" in used and settings.client_epsilon:
         return ["update_clipping_norm"]  # which scales the noise
     # The learning rate is not in `used` if it is part of the user's optimizer.
     return ["learning_rate", *names] if "learning_rate" in entry.names else names
@@ -268,7 +294,7 @@ def describe_setting_users(name: str) -> str:
     for setting, registry in _CHOOSING.items():
         names += [f"--{setting}={entry.name}" for entry in registry.entries() if name in entry.names]
     names += [f"--dataset={entry.usage}" for entry in DATASETS.entries() if name in entry.names]
-    if name in ADDED_SETTINGS and not names:
+    if name in ADDED_SETTINGS.keys() - builtin_fields(Settings).keys() and not names:
         return "no algorithm or mixer, because no entry has it among its `settings`"
     return ", ".join(names) + _OF_METHODS.get(name, "")
 
@@ -286,6 +312,7 @@ def used_by(field: Field) -> str:
 
 def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[str]:
     """Yield an error message for each setting that conflicts with another setting or with the algorithm."""
+    yield from _find_ambiguous_names(resolved, settings)
     idle = {*resolved.entry.names} - resolved.used - resolved.entry.fixed.keys()
     if "asynchronous" in resolved.entry.traits and settings.participation < 1:
         remedy = "; --concurrency limits how many train at a time" * ("concurrency" in resolved.used)
@@ -303,9 +330,9 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
     for name, reason in resolved.entry.refuses.items():
         if getattr(settings, name):
             yield f"--{name} does not work with {settings.algorithm}, because {reason}"
-    for name in resolved.entry.taken:
-        if getattr(settings, name) is None:
-            yield f"the parameter {name} of {settings.algorithm} has no default; give --{name}"
+    for key, field in select_parameters(settings).items():
+        if key in resolved.used and getattr(settings, key) is None:
+            yield f"the parameter {field.name} of {settings.algorithm} has no default; give --{field.name}"
     yield from _find_server_conflicts(resolved)
     if resolved.entry.sends and "mixing" in idle and settings.mixing != "average":
         rules = ", ".join(entry.usage for entry in MIXERS.entries() if entry.rule)
@@ -323,6 +350,23 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
             )
 
 
+def _find_ambiguous_names(resolved: ResolvedSettings, settings: Settings) -> Iterator[str]:
+    """Yield an error message for each parameter whose name has a second meaning in the same run."""
+    builtin, selected = builtin_fields(settings), select_parameters(settings)
+    for entry, registry in list_selected_entries(vars(settings)):
+        for name, field in list_entry_fields(entry, registry).items():
+            check_parameter_name(name)
+            if field != selected[make_key(name, settings)]:
+                yield f"{entry.name} and another component of this run both have a parameter {name}; rename one of them"
+            if not (rival := builtin.get(name)):
+                continue
+            is_needed = name in resolved.used or name in BINDING
+            if name not in entry.declared:  # a setting of `add_setting` replaces a number, which keeps its default
+                is_needed &= rival.kind is str
+            if is_needed or rival.alters or rival.section == "Data":  # which are also read from stored runs
+                yield f"{entry.name} has a parameter {name}, but this run needs ddjax's setting of that name; rename it"
+
+
 def _find_server_conflicts(resolved: ResolvedSettings) -> Iterator[str]:
     """Yield an error message for each setting that does not work with deadlines, asynchrony or client-level privacy."""
     entry, settings, used = resolved
@@ -331,15 +375,15 @@ def _find_server_conflicts(resolved: ResolvedSettings) -> Iterator[str]:
             yield f"--clock={settings.clock}: simulated time decides what this run learns, so it takes one profile"
         if reason := entry.refuses.get("clock"):
             yield f"a deadline or over-selection does not work with {settings.algorithm}, because {reason}"
-        if settings.builtin("over_selection") and settings.client_fraction == 1:
+        if settings.over_selection and settings.client_fraction == 1:
             yield "--over_selection draws additional devices, so it needs --participation below 1"
     attack = ATTACKS.parse(settings.liars).entry if settings.liars and "liars" in used else None
-    if attack and attack.fewest > (senders := _count_senders(resolved)) and find_revision(settings):
+    if attack and attack.fewest > (senders := _count_senders(resolved)):
         yield (
             f"--byzantine={settings.liars} imitates the honest messages of the same round, so it needs {attack.fewest} "
             f"senders in a round, but {settings.algorithm} has {senders}"
         )
-    if "client_epsilon" in used and settings.builtin("client_epsilon"):
+    if "client_epsilon" in used and settings.client_epsilon:
         uncovered = {
             "a deadline or over-selection": timed,
             "--client_selection": settings.client_selection != "uniform",
@@ -354,7 +398,7 @@ def _count_senders(resolved: ResolvedSettings) -> int:
     """Return the number of messages that an attack sees at once."""
     entry, settings, used = resolved
     if "asynchronous" in entry.traits:
-        return settings.builtin("buffer_size") if "buffer_size" in used else 1
+        return settings.buffer_size if "buffer_size" in used else 1
     return count_from_fraction(settings.client_fraction, settings.devices)
 
 
@@ -378,11 +422,11 @@ def check_settings(settings: Settings) -> ResolvedSettings:
     fixed = resolved.entry.fixed
     for conflict in _find_conflicts(resolved, settings):
         raise InputError(conflict)
-    for name, field in setting_fields(Settings).items():
+    for name, field in setting_fields(settings).items():
         value: Any = getattr(settings, name)
         shared = field.shared and name not in fixed
         if name not in resolved.used and not shared and value not in (field.default, fixed.get(name)):
-            choices = describe_setting_users(name)
+            choices = describe_setting_users(field.name)
             if name == "server_optimizer" and name in fixed:
                 raise InputError(f"{settings.algorithm} fixes --{name}={fixed[name]}; use {choices} for another one")
             if name in fixed and resolved.entry is not ALGORITHMS.own.get(resolved.entry.name):
@@ -395,7 +439,7 @@ def check_settings(settings: Settings) -> ResolvedSettings:
                 choices = (
                     f"{textwrap.shorten(choices, 80, placeholder=' …')}; to use it, add it to `settings` in your entry"
                 )
-            raise InputError(f"--{name} is not used by {without}; it belongs to {choices}")
+            raise InputError(f"--{field.name} is not used by {without}; it belongs to {choices}")
     try:
         resolved.settings.check()  # the settings that the algorithm's name fixes must agree with the others
     except InputError as error:

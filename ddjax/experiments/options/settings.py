@@ -10,16 +10,9 @@ from ddjax.algorithms.dynamic_averaging import BALANCING
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.data import DATASETS, PARTITIONS, SHIFTS
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import (
-    ADDED_SETTINGS,
-    Role,
-    Sweep,
-    builtin_fields,
-    setting,
-    setting_fields,
-    stored_name,
-)
+from ddjax.experiments.options.fields import Deferred, Role, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
+from ddjax.experiments.options.parameters import ADDED_SETTINGS, offer_parameters, select_parameters, setting_fields
 from ddjax.learning import AUGMENTATIONS, DIVERGENCES, MIN_TEMPERATURE, OPTIMIZERS
 from ddjax.learning.views import VIEWS
 from ddjax.mixing import ATTACKS, COMPRESSORS, MIXERS
@@ -38,9 +31,9 @@ _weight = partial(_mixing, role=Role.HYPERPARAMETER, minimum=0)
 _distillation = partial(setting, section="Distillation", role=Role.PROGRAM)
 _strength = partial(_distillation, role=Role.HYPERPARAMETER, minimum=0)
 _training = partial(setting, section="Local training", role=Role.PROGRAM)
-_penalty = partial(_training, role=Role.HYPERPARAMETER, kw_only=True, yields=True, minimum=0)
+_penalty = partial(_training, role=Role.HYPERPARAMETER, kw_only=True, minimum=0)
 _privacy = partial(setting, section="Privacy", role=Role.DATA, kw_only=True)
-_timed = partial(setting, section="Asynchrony and deadlines", role=Role.PROGRAM, kw_only=True, yields=True)
+_timed = partial(setting, section="Asynchrony and deadlines", role=Role.PROGRAM, kw_only=True)
 _output = partial(setting, section="Output", role=Role.OUTPUT)
 _execution = partial(setting, section="Execution", role=Role.EXECUTION)
 _tuning = partial(_execution, section="Execution tuning", kw_only=True, sweep=Sweep.WHOLE)
@@ -51,27 +44,35 @@ def _accept_keywords_of_train(cls: Any) -> Any:
     construct, builtin = cls.__init__, builtin_fields(cls)
 
     def is_plain(name: str, value: Any) -> bool:
-        if (field := ADDED_SETTINGS.get(name) or builtin.get(name)) is None:
-            return name == "added"
-        return value is field.default or isinstance(value, field.kind) or (type(value) is int and field.kind is float)
+        if (field := builtin.get(name)) is None:
+            return isinstance(value, bool | int | float | str | None)
+        is_number = field.kind is float and (type(value) is int or isinstance(value, Deferred))
+        return value is field.default or isinstance(value, field.kind) or is_number
 
     @wraps(construct)
     def __init__(self: Any, *args: Any, **keywords: Any) -> None:
         keywords, inherited = dict(zip(cls.__match_args__, args, strict=False), **keywords), frozenset[str]()
-        added = dict(keywords.pop("added", ()))
-        if not all(map(is_plain, keywords, keywords.values())):
-            if keywords.keys() - builtin.keys() - ADDED_SETTINGS.keys():
-                include_named_files(keywords)  # they may add settings
-            fields = setting_fields(cls)
+        is_copy = "added" in keywords  # as by `dataclasses.replace`, which passes every field
+        added, split_options = dict(keywords.pop("added", ())), keywords.pop("split_options", ())
+        is_registered = str(keywords.get("algorithm", cls.algorithm)).partition(":")[0] in ALGORITHMS
+        if keywords.keys() - builtin.keys() or not (is_copy or is_registered):
+            include_named_files(keywords)  # they may add parameters
+            keys = keywords.keys() & select_parameters(cls, keywords).keys()
+            added |= {key: keywords.pop(key) for key in keys if is_plain(key, keywords[key])}
+        if not all(map(is_plain, keywords, keywords.values())) or keywords.keys() - builtin.keys():
+            added |= {name: None for name, value in keywords.items() if value is None and name in added}
+            with offer_parameters(keywords):
+                fields = setting_fields(cls)
             if unknown := [name for name in keywords if stored_name(name) not in (*fields, "flagfile")]:
                 raise TypeError(f"{cls.__name__}() got an unexpected keyword argument {unknown[0]!r}")
             keywords, inherited = convert_keywords(keywords, fields)
+        for key, field in select_parameters(cls, keywords).items():
+            if field.name in keywords.keys() & builtin.keys():
+                value = keywords.pop(field.name)
+                added |= {} if is_copy and value is builtin[field.name].default else {key: value}
         added |= {name: keywords.pop(name) for name in keywords.keys() - builtin.keys()}
-        for name in builtin.keys() & ADDED_SETTINGS.keys():  # see `Field.yields`
-            keywords.setdefault(name, added.get(name, ADDED_SETTINGS[name].default))
-            added.pop(name, None)
         added = {name: value for name, value in added.items() if value is not None}
-        construct(self, **keywords, added=tuple(sorted(added.items())))
+        construct(self, **keywords, added=tuple(sorted(added.items())), split_options=split_options)
         object.__setattr__(self, "_inherited", inherited)
 
     cls.__init__ = __init__
@@ -86,8 +87,8 @@ class Settings:
     The constructor takes the same objects as `ddjax.train`, and `flagfile`. A setting that is given as an object is
     stored as a name with the object attached. `None` selects the default. For some settings, the default is an empty
     string or 0, which means that the value is derived from other settings; their help text says so. `experiments.build`
-    calls `check`, which rejects invalid values. Settings that users define with `add_setting` are keywords and
-    attributes, too.
+    calls `check`, which rejects invalid values. The parameters of an algorithm or a mixer are keywords and
+    attributes, too. If a parameter has the name of a built-in setting, its attribute ends with an underscore.
     """
 
     algorithm: str = _run("distillation", "Algorithm to run.", registry=ALGORITHMS)
@@ -109,7 +110,6 @@ class Settings:
         role=Role.OUTPUT,  # it is replaced by these values before a run is identified
         sweep=Sweep.WHOLE,
         kw_only=True,
-        yields=True,
     )
     debug: bool = _run(
         False,
@@ -118,7 +118,6 @@ class Settings:
         role=Role.EXECUTION,
         sweep=Sweep.NEVER,
         kw_only=True,
-        yields=True,
     )
 
     dataset: str = _data(
@@ -340,6 +339,7 @@ class Settings:
         1.0,
         "Partial participation: fraction of the devices that take part in a round, drawn anew in each round. The "
         "others neither train nor send.",
+        excludes="client_fraction",
         kw_only=True,
         minimum=0,
         maximum=1,
@@ -414,7 +414,6 @@ class Settings:
         "p: probability of a communication in scaffnew, and of full gradients in marina and l_svrg. 0 means 0.1, or in "
         "marina 1/(1 + ω) for a compressor with the variance ω.",
         kw_only=True,
-        yields=True,
         maximum=1,
     )
     memory_step_size: float = _weight(
@@ -422,7 +421,6 @@ class Settings:
         "α: step size with which the memory of diana or lead follows the compressed messages. 0 means 0.5 in lead, and "
         "in diana 1/(1 + ω) for a compressor with the variance ω.",
         kw_only=True,
-        yields=True,
         maximum=1,
     )
     momentum: float = _mixing(
@@ -456,6 +454,7 @@ class Settings:
     client_fraction: float = _mixing(
         1.0,
         "Fraction of the devices that a server samples in a round; an earlier name of --participation.",
+        excludes="participation",
         minimum=0,
         maximum=1,
         positive=True,
@@ -550,7 +549,6 @@ class Settings:
         "S: norm to which the server clips each device's update, against backdoors or for --client_epsilon; 0 means 1 "
         "with --client_epsilon, and otherwise no clipping.",
         kw_only=True,
-        yields=True,
         minimum=0,
     )
 
@@ -635,14 +633,12 @@ class Settings:
         "Random views of the reference examples on which devices teach each other. Default: images (shifts, flips and "
         "CutMix) if all models are CNNs on images, plain for tokens, and otherwise mixtures of two examples.",
         kw_only=True,
-        yields=True,
         registry=VIEWS,
     )
     fit_iterations: int = _distillation(
         20,
         "Iterations of conjugate gradients with which a student fits the mean message of a round.",
         kw_only=True,
-        yields=True,
         minimum=0,
         positive=True,
     )
@@ -739,7 +735,6 @@ class Settings:
         "σ²: expected squared norm of the Gaussian noise that is added to the gradient of each local step.",
         role=Role.HYPERPARAMETER,
         kw_only=True,
-        yields=True,
         minimum=0,
     )
     l1_penalty: float = _penalty(0.0, "Weight of the penalty ‖θ‖₁, for methods that have a proximal step.")
@@ -774,7 +769,9 @@ class Settings:
         minimum=0,
         shared=True,
     )
-    local_steps: int = _training(1, "Local optimizer steps per round.", minimum=0, positive=True, shared=True)
+    local_steps: int = _training(
+        1, "Local optimizer steps per round.", minimum=0, positive=True, shared=True, excludes="local_epochs"
+    )
     local_epochs: int = _training(
         0,
         "Local epochs per round, as an alternative to --local_steps; with 0, --local_steps applies.",
@@ -813,7 +810,6 @@ class Settings:
         "ε: differential privacy guarantee for all data of each client, enforced by clipping and noise at a trusted "
         "server (DP-FedAvg); 0 turns it off. It needs dp-accounting, as --epsilon does.",
         role=Role.PROGRAM,
-        yields=True,
         minimum=0,
         maximum=100,
     )
@@ -861,7 +857,6 @@ class Settings:
         10.0,
         "Minutes after which a run with a folder writes its next checkpoint; 0 switches this off.",
         kw_only=True,
-        yields=True,
         unit="minutes",
         minimum=0,
         sweep=Sweep.NEVER,
@@ -945,19 +940,28 @@ class Settings:
         False, "Whether a GPU runs the whole loop over rounds as one CUDA graph, which may speed up short rounds."
     )
 
-    # Names and values of added settings. One field holds them all, so that a process can unpickle them before it has
-    # included the file that adds them.
+    # Keys and values of parameters. One field holds them all, so that a process can unpickle them before it has
+    # included the file that declares them.
     added: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True)
+    # Further fields of `data.SplitOptions`, with which a resumed run divides its data as it did at its start.
+    split_options: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True, repr=False)
 
     _inherited = frozenset[str]()  # names from a flag file that may have no effect (see `GivenSettings.inherited`)
 
     if not TYPE_CHECKING:  # which would accept misspelled attributes
 
         def __getattr__(self, name: str) -> Any:
-            values = {name: field.default for name, field in ADDED_SETTINGS.items()} | dict(self.added)
-            if name not in values:
-                raise AttributeError(f"'Settings' object has no attribute {name!r}", name=name, obj=self)
-            return values[name]
+            if name in (added := dict(self.added)):
+                return added[name]
+            if field := select_parameters(self).get(name) or ADDED_SETTINGS.get(name):
+                return field.default
+            raise AttributeError(f"'Settings' object has no attribute {name!r}", name=name, obj=self)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore the identity of defaults, by which `dataclasses.replace` tells them from given values."""
+        defaults = {name: field.default for name, field in builtin_fields(self).items()}
+        same = {name: x for name, x in defaults.items() if type(state.get(name)) is type(x) and state[name] == x}
+        vars(self).update(state | same)
 
     def __eq__(self, settings: object) -> bool:
         """Compare all fields; a Python object differs from a registered component of the same name."""
@@ -971,8 +975,8 @@ class Settings:
         )
 
     def builtin(self, name: str) -> Any:
-        """Return a built-in setting's value, or its default if a user has added a setting with the same name."""
-        return getattr(Settings if name in ADDED_SETTINGS else self, name)
+        """Return the value of a built-in setting, as the attribute of that name does."""
+        return getattr(self, name)
 
     def check(self) -> None:
         """Reject values that are invalid for every algorithm and dataset.
@@ -1001,11 +1005,10 @@ class Settings:
         return targets
 
     def values(self) -> dict[str, Any]:
-        """Return name → JSON-compatible value, for every built-in setting and every user-added setting that is set."""
-        fields = setting_fields(self)
-        values = {
-            name: fields[name].cast(value) for name, value in (*vars(self).items(), *self.added) if name in fields
-        }
+        """Return name → JSON-compatible value, for every built-in setting and every parameter that is set."""
+        fields, added = setting_fields(self), dict(self.added)
+        keys = [key for key, field in fields.items() if key in vars(self) or key in added or key != field.name]
+        values = {fields[key].name: fields[key].cast(getattr(self, key)) for key in keys}
         return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
 
 

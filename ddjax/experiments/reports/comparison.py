@@ -13,8 +13,9 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.formatting.titles import algorithm_title, label_names_algorithm
 from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, escapes_condition, is_immune, is_in_force
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, setting_fields, stored_name
+from ddjax.experiments.options.fields import ESTABLISHED_NAMES, stored_name
 from ddjax.experiments.options.grids import LABEL
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.reports.curves import Curves, is_determined_by, must_be_stated
 from ddjax.experiments.reports.labels import (

@@ -13,8 +13,8 @@ from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures.figure_style import choose_looks
 from ddjax.experiments.formatting.titles import format_value, label_names_algorithm
 from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, escapes_condition, is_immune
-from ddjax.experiments.options.fields import setting_fields
 from ddjax.experiments.options.grids import LABEL
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.reports.labels import describe_absence, privacy_in_force
 from ddjax.experiments.reports.read import VERSION, Sweep

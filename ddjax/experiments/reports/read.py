@@ -14,11 +14,12 @@ import pandas as pd
 from ddjax.errors import InputError
 from ddjax.experiments.figures import figure_style
 from ddjax.experiments.formatting.titles import algorithm_title
+from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.options.conditions import PRIVACY, is_in_force
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.reports.measures import report_measures
 from ddjax.experiments.reports.sources import as_sweep_files, summarize_configs
-from ddjax.experiments.sweeps import legacy
+from ddjax.experiments.sweeps.plan import split_copy
 from ddjax.experiments.sweeps.statistics import total_traffic_bytes
 from ddjax.experiments.sweeps.tables import read_configs
 from ddjax.learning import TASKS
@@ -270,7 +271,8 @@ def read_sweeps(folders: Sequence[Any]) -> Sweep:
     if metric == "accuracy" and "0.05" in set(runs.get("learning_rate", ())):
         runs["learning_rate"] = runs["learning_rate"].replace("0.0", "0.05")  # the default, in two notations
     runs = runs.sort_values(["lost", "revision", "order"], ascending=[True, False, True])
-    runs = runs.drop_duplicates([name for name in names if name not in ("target_accuracy", LABEL)]).sort_values("order")
+    identity = runs[[name for name in names if name not in ("target_accuracy", LABEL)]]
+    runs = runs[~identity.assign(_copy=[split_copy(name)[1] for name in runs.index]).duplicated()].sort_values("order")
     if not (runs["status"] == "done").any():
         raise InputError(f"no run has finished successfully; {str(sources[0][0] / 'failures.csv')!r} has the reasons")
     by_source = [runs.index[runs["source"] == number] for number in range(len(sweeps))]

@@ -13,11 +13,11 @@ from typing import Any
 import pandas as pd
 
 from ddjax.errors import InputError
+from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.mirror import download_folder
-from ddjax.experiments.sweeps.corrections import describe_corrections
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED
 from ddjax.experiments.sweeps.tables import csv_text, read_configs
 from ddjax.experiments.trained.run import TrainedRun

@@ -24,13 +24,12 @@ from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import code_fingerprints, object_digests
 from ddjax.experiments.options.resolution import has_own_learning_rate
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import find_revision
 from ddjax.experiments.storage.files import csv_text
 from ddjax.mixing import MIXERS
 from ddjax.models import MODELS
 from ddjax.models.build import resolve_convolution
 from ddjax.simulation import Evaluation
-from ddjax.version import __version__
+from ddjax.version import REVISION, __version__
 
 _NAMED = 100  # devices whose owners `config.json` names; `devices.csv` names all
 _find_version = functools.cache(version)
@@ -52,7 +51,7 @@ def build_config(experiment: Experiment) -> dict:
         **({"objects": objects} if (objects := object_digests(settings.values())) else {}),
         **({"code": code} if (code := code_fingerprints(settings.values())) else {}),
         "data": metadata,
-        "revision": find_revision(settings),
+        "revision": REVISION,
         **describe_environment(),
     }
 

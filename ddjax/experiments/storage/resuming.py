@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.errors import InputError, changed_parameters_message
 from ddjax.experiments.construction.autotuning import STRATEGIES
@@ -18,13 +19,20 @@ from ddjax.experiments.construction.experiment import Experiment, current_input_
 from ddjax.experiments.construction.inputs import auxiliary_files, file_digests, weight_files
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.construction.profiles import profile_files
+from ddjax.experiments.migration.runs import (
+    describe_incomparable,
+    list_incomparable_objects,
+    translate_settings,
+    upgrade_config,
+)
 from ddjax.experiments.options.code_digests import OPAQUE
+from ddjax.experiments.options.conditions import PRIVACY
 from ddjax.experiments.options.extensions import include_digests
-from ddjax.experiments.options.fields import Role, setting_fields
-from ddjax.experiments.options.objects import code_fingerprints, object_digests
+from ddjax.experiments.options.fields import Role
+from ddjax.experiments.options.objects import bind_components, code_fingerprints, object_digests
+from ddjax.experiments.options.parameters import replace_settings, setting_fields
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import upgrade_flags
 from ddjax.experiments.storage.files import is_vacant
 from ddjax.experiments.storage.readings import changed_reading
 from ddjax.registry import BoundSpec, bound_objects
@@ -36,17 +44,14 @@ _SCHEDULES = [name for name, field in setting_fields(Settings).items() if field.
 
 
 def saved_config(path: Path) -> dict[str, Any]:
-    """Read the `config.json` of the run in the folder `path`, and translate its flags for this version of ddjax.
-
-    Settings that did not exist when the run was saved get their defaults.
+    """Read the `config.json` of the run in the folder `path`, and translate it for this version of ddjax.
 
     Raises:
       InputError: the file is missing or damaged.
     """
     try:
-        config = json.loads((path / "config.json").read_text("utf-8"))
-        return {**config, "flags": Settings().values() | upgrade_flags(config["flags"])}
-    except (OSError, ValueError, KeyError, TypeError):
+        return upgrade_config(json.loads((path / "config.json").read_text("utf-8")))
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
         raise InputError(f"output_dir {str(path)!r} holds no run to resume (no readable config.json)") from None
 
 
@@ -97,14 +102,15 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
     }
     if "mixing_product" in values.keys() & config.get("picked", ()):  # it determines the shapes in the checkpoints
         values["mixing_product"] = config["picked"]["mixing_product"]
-    settings = dataclasses.replace(settings, **values)
+    settings = bind_components(replace_settings(settings, values))  # the run may name further components
     stored, present = ({*text.split(",")} for text in (config.get("objects", ""), object_digests(settings.values())))
-    if names := sorted(text.partition(":")[0] for text in stored - present if text):
+    changed = {text.partition(":")[0] for text in stored - present if text}
+    if names := sorted(changed - list_incomparable_objects(config, vars(settings))):
         raise InputError(
             f"cannot resume: the run was given Python objects ({', '.join(names)}) that are missing or have changed; "
             "pass the same objects to ddjax.train"
         )
-    return settings
+    return translate_settings(settings, config)
 
 
 def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
@@ -155,10 +161,11 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
     `config` is the result of `saved_config`. The error message names the first setting that differs.
     """
     saved, elsewhere, picked = config["flags"], find_moved_files(settings, config), config.get("picked", {})
-    fields = setting_fields(settings)
+    fields = {field.name: field for field in setting_fields(settings).values()}
+    exempt = {"rounds", *elsewhere, *ALGORITHMS.parse(settings.algorithm).entry.fixed}
     for name, value in settings.values().items():
-        free = fields[name].role in (Role.OUTPUT, Role.EXECUTION) or name == "rounds" or name in elsewhere
-        former = picked.get(name, saved.get(name))  # the run lacks an added setting that it did not use
+        free = fields[name].role in (Role.OUTPUT, Role.EXECUTION) or name in exempt
+        former = picked.get(name, saved.get(name, fields[name].default))  # a parameter may be younger than the run
         if not free and value not in (saved.get(name), former):
             past = f"had {former}" if former else "did not set it"
             hint = "; times need all rounds, so begin a new run in another --output_dir" if name == "clock" else ""
@@ -168,14 +175,16 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
         raise InputError(
             f"cannot resume with the included files {files or 'none'}: the run had {saved_files or 'none'}"
         )
+    if incomparable := list_incomparable_objects(config, vars(settings)):
+        warnings.warn(describe_incomparable(incomparable), stacklevel=1)
     for name, fingerprint in code_fingerprints(settings.values()).items():
-        if config.get("code", {}).get(name, fingerprint) != fingerprint:
+        if config.get("code", {}).get(name, fingerprint) != fingerprint and name.split()[-1] not in incomparable:
             raise InputError(f"cannot resume: the {name}, or a value that it reads, has changed since the run began")
         if fingerprint.startswith(OPAQUE):
             warnings.warn(f"the {name} may have changed: it uses {fingerprint}, which cannot be compared", stacklevel=1)
     if saved["rounds"] == settings.rounds:
         return
-    for name in filter(settings.builtin, ("epsilon", "client_epsilon")):
+    for name in (name for name in PRIVACY if getattr(settings, name)):
         raise InputError(
             f"cannot resume with --rounds={settings.rounds}: the run had {saved['rounds']}, on which the noise of "
             f"--{name} depends"
@@ -240,6 +249,8 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
     frozen = metadata.get("frozen", {})
     if changed := [model for model, former in saved.get("frozen", {}).items() if frozen.get(model) != former]:
         raise InputError(f"cannot resume: {changed_parameters_message(changed[0])}")
+    if "digest" not in saved and not {*saved.get("files", {}).values()} <= {*metadata["files"].values()}:
+        raise InputError("cannot resume: a data file has changed since the run began; bring the old data back")
     if saved.get("digest", metadata["digest"]) == metadata["digest"]:
         return "; ".join(
             f"{getattr(settings, name)} has the content of {former}, with which the run began"
@@ -296,20 +307,3 @@ def note_changed_messages(experiment: Experiment, snapshot: Snapshot, last: Eval
         f"this version sends other messages than the one that began the run (see CHANGELOG.md): the "
         f"{last.bytes.total:,} bytes until round {last.round:,} count as {total:,} from now on"
     )
-
-
-def upgrade_state(experiment: Experiment, state: Any) -> Any:
-    """Convert an algorithm's state from the first storage format (commit 442a648) to the current format.
-
-    Raises:
-      InputError: the state is that of gossip learning, and the ages of its models cannot be converted from optimizer
-        steps to examples.
-    """
-    if experiment.settings.algorithm != "gossip":
-        return state
-    if experiment.population.local_epochs or not experiment.population.batch_size:
-        raise InputError(
-            "cannot resume: the checkpoint has the ages of the models in optimizer steps, but with --local_epochs or "
-            "--batch_size=0 gossip needs them in examples; begin a new run in another --output_dir"
-        )
-    return state._replace(age=state.age * experiment.population.batch_size)

@@ -15,6 +15,8 @@ import jax
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.migration.corrections import describe_resumed_run
+from ddjax.experiments.migration.runs import keep_origin
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import (
@@ -92,6 +94,10 @@ class RunFolder:
             return ""
         return broadcast_from_first_process(lambda: check_data(self._settings, metadata, saved_config(self.path)))
 
+    def list_corrections(self) -> list[str]:
+        """Return a warning for each corrected fault that concerns the earlier rounds of a resumed run."""
+        return describe_resumed_run(saved_config(self.path)) if self._settings.resume and self._writes else []
+
     def complete(self) -> bool:
         """Return whether the run to resume is complete and has no checkpoint from which to continue.
 
@@ -168,6 +174,8 @@ class RunFolder:
             return
         self._mirror.drop_incomplete(self.path)
         config = records.build_config(experiment)
+        if self._settings.resume:
+            keep_origin(config, saved_config(self.path))
         config["flags"]["output_dir"] = self._mirror.url or self._settings.output_dir
         try:
             write_atomically(self.path / "config.json", json.dumps(config, indent=2) + "\n")

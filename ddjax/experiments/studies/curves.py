@@ -71,7 +71,7 @@ def effective_distillation_weight(cell: SweepRun) -> float:
 def is_full_batch(cell: SweepRun) -> bool:
     """Return whether each step uses the full batch of private and reference data."""
     distils = convergence_measure(cell) is measure_distillation
-    noisy = cell.settings.batch_size or cell.settings.builtin("gradient_noise")
+    noisy = cell.settings.batch_size or cell.settings.gradient_noise
     return not noisy and not (distils and cell.settings.reference_batch_size)
 
 

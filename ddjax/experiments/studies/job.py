@@ -1,13 +1,12 @@
 """A run of a convergence study as the job of a sweep's worker, and the files in which its results are stored."""
 
-import dataclasses
 import json
 import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -16,19 +15,19 @@ import pandas as pd
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.options.resolution import learns_from_reference
-from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text
 from ddjax.experiments.studies.device_loss import CONVEX_LOSS, LOSS
+from ddjax.experiments.studies.formulas import apply_rules
 from ddjax.experiments.studies.measure import Measured, measure_runs, measured_rounds, with_objective
 from ddjax.experiments.studies.objectives import format_objective, solve_objective
-from ddjax.experiments.studies.rules import find_rules, takes_rule
+from ddjax.experiments.studies.rules import find_rules, is_tunable
 from ddjax.experiments.studies.search import choose_width
 from ddjax.experiments.studies.settings import COSTS, StudySettings, find_ranges
 from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.cells import Outcome, Report
 from ddjax.experiments.sweeps.estimates import Estimate
-from ddjax.experiments.sweeps.plan import LISTED, SweepRun
+from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.simulation import Simulation
 
 
@@ -43,15 +42,21 @@ class StudyJob(NamedTuple):
         """A run uses one accelerator, because step sizes are tried in batches."""
         return (False,)
 
-    def prepare(self, run: SweepRun) -> SweepRun:
-        """Give a run the objective of the study."""
-        return run._replace(settings=with_objective(run.settings, self.study))
+    def prepare(self, run: SweepRun, mesh: jax.sharding.Mesh) -> SweepRun:
+        """Give a run the values of its formulas, and the objective of the study."""
+        return self._prepare(run, mesh, None)[0]
+
+    def _prepare(
+        self, run: SweepRun, mesh: jax.sharding.Mesh, like: Simulation | None
+    ) -> tuple[SweepRun, Simulation | None]:
+        run, like = apply_rules(run, self.study, mesh, like)
+        return run._replace(settings=with_objective(run.settings, self.study)), like
 
     def divide(self, runs: Sequence[SweepRun], estimate: Estimate, total: int) -> list[RunBatch]:
         """Put runs together that differ only in given numbers of the algorithm; a search fills a batch by itself."""
         groups: dict[str, list[SweepRun]] = {}
         for run in runs:
-            shared = [value for name, value in run.values.items() if name in LISTED and not takes_rule(name)]
+            shared = [run.values[name] for name, field in run.fields.items() if not is_tunable(field)]
             groups.setdefault(
                 run.name if find_ranges(run, self.study) else repr([run.settings.rounds, shared]), []
             ).append(run)
@@ -66,7 +71,6 @@ class StudyJob(NamedTuple):
         """Check that the study can measure a run, and add the formula and the constants of its objective."""
         if find_ranges(run, self.study) and not estimate.takes_hyperparameters:
             raise InputError("the algorithm branches on a hyperparameter, so it cannot be tuned; give --learning_rate")
-        self._apply_formulas(run, experiment).check()
         uses_reference = learns_from_reference(experiment.resolved.entry)
         is_loss = run.settings.models in (LOSS, CONVEX_LOSS) or run.settings.dataset.partition(":")[0] == "quadratic"
         return estimate._replace(
@@ -79,30 +83,20 @@ class StudyJob(NamedTuple):
             compiling=0.0,
         )
 
-    def _apply_formulas(self, run: SweepRun, experiment: Experiment) -> Settings:
-        """Return the settings of a run with the values of its formulas; `experiment` has the same problem and graph."""
-        if not (formulas := {name: rule for name, rule in find_rules(run).items() if not rule.bounds}):
-            return run.settings
-        solved = solve_objective(experiment, self.study)
-        gap = experiment.topology.spectral_gap if "topology" in experiment.resolved.used else None
-        constants = {"devices": run.settings.devices, "spectral_gap": gap, **(solved.constants if solved else {})}
-        values: dict[str, Any] = {name: rule.evaluate(constants) for name, rule in formulas.items()}
-        return dataclasses.replace(run.settings, **values)
-
     def execute(
         self, batch: RunBatch, mesh: jax.sharding.Mesh, like: Simulation | None, report: Callable[[Report], None]
     ) -> tuple[list[Outcome], Simulation]:
         """Tune and measure runs; return their files, and a simulation for the next batch."""
-        began, runs = time.perf_counter(), [*map(self.prepare, batch.runs)]
-        first = build(runs[0].settings, mesh, like)
-        experiments = [
-            first if settings is runs[0].settings else build(settings, mesh, first.simulation)
-            for settings in (self._apply_formulas(run, first) for run in runs)
-        ]
+        began, runs, experiments = time.perf_counter(), [], []
+        for run in batch.runs:
+            run, like = self._prepare(run, mesh, like)
+            runs.append(run)
+            experiments.append(build(run.settings, mesh, like))
+            like = experiments[0].simulation
         start = time.perf_counter()
         measured = measure_runs(runs, experiments, self.study, batch.width, lambda round: report(Report(round)))
         store = partial(self._format_files, (start - began) / len(runs), (time.perf_counter() - start) / len(runs))
-        return [*map(store, runs, experiments, measured)], first.simulation
+        return [*map(store, runs, experiments, measured)], experiments[0].simulation
 
     def _format_files(
         self, preparing: float, seconds: float, run: SweepRun, experiment: Experiment, measured: Measured

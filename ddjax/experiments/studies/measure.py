@@ -17,6 +17,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.construction.sparse import is_sparse
+from ddjax.experiments.options.parameters import replace_settings, select_parameters
 from ddjax.experiments.options.settings import ObjectiveSettings, Settings
 from ddjax.experiments.studies.centralized import keep_devices_apart
 from ddjax.experiments.studies.curves import (
@@ -29,6 +30,7 @@ from ddjax.experiments.studies.curves import (
     step_sizes,
 )
 from ddjax.experiments.studies.derive import consensus_rule
+from ddjax.experiments.studies.device_loss import CONVEX_LOSS
 from ddjax.experiments.studies.laws import predict_slopes
 from ddjax.experiments.studies.objectives import (
     SolvedObjective,
@@ -123,6 +125,7 @@ def assemble_curve(
     facts |= {"derived": derived, "results": [run.facts["result"] for run in runs]}
     if None in facts["spectral_gap"]:
         facts["spectral_gap"] = []
+    cells = [_insert_results(cell, run.facts["result"]) for cell, run in zip(cells, runs, strict=True)]
     points, facts["theory"] = _list_points(cells[0].settings, study), {}
     with contextlib.suppress(InputError):  # a schedule may have no two positive values to fit
         facts["theory"] = predict_slopes(cells[0], facts, points[1:], fit_window(points, study.window))
@@ -130,6 +133,12 @@ def assemble_curve(
     # Commit ff833ea3 stored a single device for `centralized`.
     devices = {name: np.array(np.broadcast_arrays(*(run.devices[name] for run in runs))) for name in runs[0].devices}
     return Curve(label, list(cells), points, values, devices, facts)
+
+
+def _insert_results(cell: SweepRun, result: dict[str, Any]) -> SweepRun:
+    """Put the values that a finished run has computed or tuned for its rules into its settings."""
+    values = {name: result.get(f"{name}_value", result["step_size"]) for name in find_rules(cell)}
+    return cell._replace(settings=replace_settings(cell.settings, values)) if values else cell
 
 
 def with_objective(settings: Settings, study: StudySettings) -> Settings:
@@ -153,6 +162,8 @@ def measure_runs(
     initial = measure(experiment.simulation.init(jax.random.key(settings.seed)), {})[0].get(study.error, math.nan)
     start = partial(Trials, experiment, study, solved, initial, progress)
     ranges = find_ranges(cell, study, constants.get("smoothness") or 1.0)
+    keys = {field.name: key for key, field in select_parameters(settings).items()}
+    bounds = {keys.get(name, name): pair for name, pair in ranges.items()}
     work = settings.rounds * len(experiment.problem.x) * math.prod(experiment.facts["inputs"]["shape"])
     copies = width if work < _SHORT else 1
 
@@ -177,11 +188,15 @@ def measure_runs(
         facts: dict[str, Any] = _describe_graph(experiment, study) | {"endpoints": []}
         values = experiment.simulation.hyperparameters | trace.changes
         result = {"step_size": values["learning_rate"] if "learning_rate" in experiment.resolved.used else math.nan}
-        result |= {f"{name}_value": values[name] for name in find_rules(cell) if name != "learning_rate"}
+        result |= {
+            f"{name}_value": values[keys.get(name, name)] for name in find_rules(cell) if name != "learning_rate"
+        }
         if study.target_error:
             result |= {f"{name}_to_target": value for name, value in count_costs(trace).items()}
             note = "; ".join(filter(None, [note, _compare_with_devices(trace, study, measure)]))
-        note = "; ".join(filter(None, [note, describe_other_weights(experiment, study)]))
+        note = "; ".join(
+            filter(None, [note, describe_other_weights(experiment, study), _describe_local_smoothness(cell)])
+        )
         facts["objective"] = "\n".join(format_objective(experiment, study, solved))
         facts["result"] = {**result, **constants, "spectral_gap": next(iter(facts["spectral_gap"]), None), "note": note}
         facts["resolution"] = [solved.resolution if solved else {}]
@@ -200,10 +215,10 @@ def measure_runs(
         traces = record([experiment.simulation.hyperparameters for experiment in experiments], width)
         return [*map(conclude, cells, experiments, traces, (_describe_miss(trace, study) for trace in traces))]
     # With noise or a schedule, an error may rise or fall again after it has settled.
-    is_noisy = settings.batch_size or settings.builtin("gradient_noise")
+    is_noisy = settings.batch_size or settings.gradient_noise
     for stops_early in (False,) if is_noisy or settings.learning_rate_schedule != "constant" else (True, False):
-        best, scores = search_hyperparameters(start, ranges, settings.rounds, width, stops_early)
-        (trace,) = record([dict(zip(ranges, best, strict=True))], copies)
+        best, scores = search_hyperparameters(start, bounds, settings.rounds, width, stops_early)
+        (trace,) = record([dict(zip(bounds, best, strict=True))], copies)
         if trace.since == scores[best][0]:
             break
     return [conclude(cell, experiment, trace, describe_search(best, scores, [*ranges]))]
@@ -230,6 +245,13 @@ def _extrapolate_costs(points: np.ndarray, costs: Values, round: int) -> dict[st
     ):
         return {}
     return {name: (float if name == "seconds" else int)(first + rate * round) for name, (first, rate) in lines.items()}
+
+
+def _describe_local_smoothness(cell: SweepRun) -> str:
+    """Return a note if a formula has the smoothness of a `DeviceLoss`, which is known only at one point."""
+    has_smoothness = any(name.startswith("L") for rule in find_rules(cell).values() for name in rule.symbols)
+    text = "L is the curvature at a single point; where the loss curves more, this formula can be unsafe"
+    return text if has_smoothness and cell.settings.models == CONVEX_LOSS else ""
 
 
 def _describe_miss(trace: _Trace, study: StudySettings) -> str:
@@ -317,7 +339,7 @@ def _compile_measure(
     The coefficients are `None` unless the problem has a closed-form solution.
     """
     settings, simulation = cell.settings, experiment.simulation
-    is_penalized = any(map(settings.builtin, ("weight_decay", "l1_penalty", "nonconvex_penalty")))
+    is_penalized = settings.weight_decay or settings.l1_penalty or settings.nonconvex_penalty
     is_exact = has_closed_form(cell, experiment.problem) and not (
         is_penalized or is_sparse(experiment.problem, experiment.facts)
     )

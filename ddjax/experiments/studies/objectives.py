@@ -121,9 +121,9 @@ def _explain_missing_optimum(experiment: Experiment) -> str:
         return "the loss was not declared with convex=True"
     if not is_convex(name):
         return f"the loss of {name} may be non-convex"
-    if settings.builtin("nonconvex_penalty"):
+    if settings.nonconvex_penalty:
         return "the penalty is non-convex"
-    if experiment.facts["task"] != "regression" and not (settings.weight_decay or settings.builtin("l1_penalty")):
+    if experiment.facts["task"] != "regression" and not (settings.weight_decay or settings.l1_penalty):
         return "logistic regression may have none without --weight_decay"
     return ""
 
@@ -145,8 +145,8 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     learner = open_core(simulation).source.build_population(values).groups[0].learner
     if learner.starts and "topology" not in experiment.resolved.used:
         raise InputError(f"device_starts needs an algorithm with a graph, but {settings.algorithm} has none")
-    penalties = settings.weight_decay, settings.builtin("nonconvex_penalty") or None
-    objective = gather_objective(experiment.problem, penalties, settings.builtin("l1_penalty"), study.weigh_by_examples)
+    penalties = settings.weight_decay, settings.nonconvex_penalty or None
+    objective = gather_objective(experiment.problem, penalties, settings.l1_penalty, study.weigh_by_examples)
     if (reason := _explain_missing_optimum(experiment)) and study.target_error and study.error in _NEED_OPTIMUM:
         raise InputError(f"{study.error} needs a known optimum, but {reason}; use --error=gradient_norm_sq")
     if not is_convex(name):
@@ -240,13 +240,15 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
     settings, counts = experiment.resolved.settings, np.asarray(experiment.problem.private_counts)
     mean = "weighted by their examples" if study.weigh_by_examples else "with equal weights"
     terms = {"weight_decay": "/2 ‖θ‖²", "nonconvex_penalty": " Σ θ_i²/(1 + θ_i²)", "l1_penalty": " ‖θ‖₁"}
-    penalty = "".join(f" + {settings.builtin(name):g}{term}" for name, term in terms.items() if settings.builtin(name))
+    penalty = "".join(
+        f" + {getattr(settings, name):g}{term}" for name, term in terms.items() if getattr(settings, name)
+    )
     lines = [f"objective  F is the mean over devices, {mean}, of f_n(θ) = {_format_loss(experiment)}{penalty}"]
     numbers = [
         f"{CONSTANTS[name]} = {value:{',' if name == 'dimension' else '.4g'}}"
         for name, value in solved.constants.items()
     ]
-    numbers += [f"σ² = {noise:g}"] if (noise := settings.builtin("gradient_noise")) else []
+    numbers += [f"σ² = {noise:g}"] if (noise := settings.gradient_noise) else []
     if reason := _explain_missing_optimum(experiment):
         lines.append(f"optimum    unknown, because {reason}; only gradient norms and the consensus error are measured")
     if solved.constants:

@@ -2,18 +2,22 @@
 
 import ast
 import contextlib
+import functools
 import inspect
 import linecache
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
+
+import jax
+import numpy as np
 
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import OPTIONAL
 from ddjax.experiments.options.code_digests import fingerprint_contents
-from ddjax.experiments.options.fields import Role
-from ddjax.experiments.options.grids import split_list
+from ddjax.experiments.options.fields import Deferred, Field, Role
+from ddjax.experiments.options.grids import split_formulas
 from ddjax.experiments.sweeps.plan import LISTED, SweepRun
 
 # Name in a formula → the column of `Study.runs`.
@@ -29,8 +33,8 @@ _FUNCTIONS = {"sqrt": math.sqrt, "log": math.log, "min": min, "max": max}
 _ARITHMETIC = ast.Expression, ast.BinOp, ast.UnaryOp, ast.Call, ast.Load, ast.Add, ast.Sub, ast.Mult, ast.Div, ast.Pow
 
 
-class Rule(str):
-    """Text that stands for a number in `SweepRun.values`.
+class Rule(Deferred):
+    """Formula or range, which stands for a number in the settings of a run until `formulas.apply_rules` is called.
 
     Attributes:
       bounds: the range to tune; `None` for a formula.
@@ -69,22 +73,38 @@ def _parse_formula(text: str) -> ast.Expression:
     return tree
 
 
-def takes_rule(name: str) -> bool:
+def is_tunable(field: Field) -> bool:
     """Return whether a setting is a number of the algorithm, which changes neither the program nor the objective."""
-    return name in LISTED and LISTED[name].role is Role.HYPERPARAMETER and name not in (*OPTIONAL, "l1_penalty")
+    return field.role is Role.HYPERPARAMETER and field.name not in (*OPTIONAL, "l1_penalty")
+
+
+def takes_rule(name: str) -> bool:
+    """Return whether a setting takes a formula or a range in any algorithm."""
+    return name in LISTED and is_tunable(LISTED[name])
 
 
 def read_rule(name: str, value: Any) -> Any:
     """Convert a formula or a range for the setting `name` into a `Rule`, and return any other value unchanged."""
-    if inspect.isfunction(value):
-        parameters = inspect.signature(value).parameters.values()
-        symbols = [item.name for item in parameters if item.default is item.empty]
-        if {*symbols} <= SYMBOLS.keys():
-            rule = Rule(_describe_function(value))
+    if LISTED[name].kind is not object:
+        return _read_rule(name, value)
+    with contextlib.suppress(InputError):  # other algorithms may take a text or a function under this name
+        if isinstance(rule := _read_rule(name, value), Rule) and (rule.symbols or not rule.function):
+            return rule
+    return value
+
+
+def _read_rule(name: str, value: Any) -> Any:
+    if inspect.isfunction(value.func if isinstance(value, functools.partial) else value):
+        bound = getattr(value, "keywords", {})  # by a partial function
+        parameters = [item for item in inspect.signature(value).parameters.values() if item.name not in bound]
+        required = [item.name for item in parameters if item.default is item.empty]
+        if {*required} <= SYMBOLS.keys():
+            symbols = [item.name for item in parameters if item.name in SYMBOLS]
+            rule = Rule(_describe_function(value, symbols))
             rule.symbols, rule.function, rule.digest = symbols, value, fingerprint_contents(value)
             return rule
-        if len(symbols) > 1 or symbols[0].startswith(("L", "mu", "kappa")) or f"{name}_schedule" not in LISTED:
-            raise InputError(f"a function for {name} takes some of {', '.join(SYMBOLS)}, but got {', '.join(symbols)}")
+        if len(required) > 1 or required[0].startswith(("L", "mu", "kappa")) or f"{name}_schedule" not in LISTED:
+            raise InputError(f"a function for {name} takes some of {', '.join(SYMBOLS)}, but got {', '.join(required)}")
     if type(value) is not str:
         return value
     with contextlib.suppress(ValueError):
@@ -105,8 +125,9 @@ def read_rule(name: str, value: Any) -> Any:
     )
 
 
-def _describe_function(function: Any) -> str:
-    """Return the name of a function or the body of a lambda, with the numbers that it has captured."""
+def _describe_function(formula: Any, symbols: Sequence[str]) -> str:
+    """Return the name of a function or the body of a lambda, with the numbers that it has captured or bound."""
+    function, arguments = getattr(formula, "func", formula), getattr(formula, "args", ())
     code, text = function.__code__, function.__name__
     spans = [span for span in code.co_positions() if span[3]]
     if text == "<lambda>" and len({line for span in spans for line in span[:2]}) == 1:
@@ -114,53 +135,31 @@ def _describe_function(function: Any) -> str:
         text = line[min(span[2] for span in spans) : max(span[3] for span in spans)].decode(errors="replace")
     if text in ("", "<lambda>"):
         text = f"formula {fingerprint_contents(function)[:6]}"
-    captured = {name: item.default for name, item in inspect.signature(function).parameters.items()}
+    parameters = inspect.signature(function).parameters
+    captured = {name: item.default for name, item in parameters.items() if name not in symbols}
+    captured |= dict(zip(parameters, arguments, strict=False)) | getattr(formula, "keywords", {})
     captured |= inspect.getclosurevars(function).nonlocals
-    return text.replace(", ", ",") + "".join(
-        f" ({name}={x})" for name, x in captured.items() if isinstance(x, int | float)
-    )
+    return text.replace(", ", ",") + "".join(f" ({name}={x})" for name, x in captured.items() if _is_number(x))
 
 
-def _split_formulas(values: Any) -> list[Any]:
-    """Split a list as `split_list` does, but not within parentheses."""
-    texts: list[Any] = []
-    for text in split_list(values):
-        is_open = texts and type(texts[-1]) is str and texts[-1].count("(") > texts[-1].count(")")
-        texts.append(f"{texts.pop()},{text}" if is_open else text)
-    return texts
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float | np.number) or (isinstance(value, np.ndarray | jax.Array) and not value.ndim)
 
 
-class StandIns:
-    """Distinct numbers that take the place of rules while a study is planned as a sweep."""
+def read_rules(lists: Mapping[str, Any]) -> dict[str, Any]:
+    """Return setting → texts, with a `Rule` for each formula and each range."""
+    return {
+        name: [read_rule(name, text) for text in split_formulas(texts)] if takes_rule(name) else texts
+        for name, texts in lists.items()
+    }
 
-    def __init__(self) -> None:
-        self._rules: dict[float, Rule] = {}
 
-    def insert(self, lists: Mapping[str, Any]) -> dict[str, Any]:
-        """Return setting → texts, with a number for each rule."""
-        return {
-            name: [self._choose_number(read_rule(name, text)) for text in _split_formulas(texts)]
-            if takes_rule(name)
-            else texts
-            for name, texts in lists.items()
-        }
-
-    def _choose_number(self, text: str) -> str:
-        if not isinstance(text, Rule):
-            return text
-        number = next(
-            (number for number, rule in self._rules.items() if rule == text), 1 / (math.pi + len(self._rules))
-        )
-        if self._rules.setdefault(number, text).digest != text.digest:
-            raise InputError(f"two different formulas are both called {text}; give the functions different names")
-        return str(number)
-
-    def remove(self, run: SweepRun) -> SweepRun:
-        """Put the rules into the label and the values of a run; its settings keep the numbers until it is executed."""
-        for name, number in run.values.items():
-            if rule := self._rules.get(number):
-                run = run._replace(label=run.label.replace(str(number), rule), values=run.values | {name: rule})
-        return run
+def check_distinct(lists: Iterable[Mapping[str, Any]]) -> None:
+    """Raise `InputError` if two functions in the results of `read_rules` have the same text."""
+    digests: dict[str, str] = {}
+    for rule in (text for part in lists for texts in part.values() for text in texts if isinstance(text, Rule)):
+        if digests.setdefault(rule, rule.digest) != rule.digest:
+            raise InputError(f"two different formulas are both called {rule}; give the functions different names")
 
 
 def find_rules(run: SweepRun) -> dict[str, Rule]:

@@ -11,15 +11,19 @@ import jax
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.sharding import make_device_mesh
 from ddjax.backend.waits import waiting_for
 from ddjax.data import find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.migration.corrections import has_wrong_objective
+from ddjax.experiments.migration.presets import restore_presets
 from ddjax.experiments.options.conditions import ABSENT, escapes_condition
-from ddjax.experiments.options.fields import ADDED_SETTINGS, GivenSettings
 from ddjax.experiments.options.grids import Grid, blaming, describe_grids, split_list
+from ddjax.experiments.options.parameters import list_parameter_fields
 from ddjax.experiments.options.presets import pin_presets
+from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.resolution import describe_setting_users, drop_unused_settings, resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import records
@@ -27,10 +31,11 @@ from ddjax.experiments.studies import page
 from ddjax.experiments.studies.curves import Curve, group_differing_in, reached_solution
 from ddjax.experiments.studies.derive import prepare_curve
 from ddjax.experiments.studies.fits import find_resolution, fit_dependence, fit_slopes
+from ddjax.experiments.studies.formulas import apply_rules
 from ddjax.experiments.studies.job import StudyJob, read_measured
 from ddjax.experiments.studies.measure import assemble_curve, fit_window, measured_rounds
 from ddjax.experiments.studies.objectives import is_convex
-from ddjax.experiments.studies.rules import StandIns, find_rules
+from ddjax.experiments.studies.rules import check_distinct, find_rules, read_rules
 from ddjax.experiments.studies.settings import (
     DEFAULTS,
     StudySettings,
@@ -46,9 +51,7 @@ from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.context import Context
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import Reporter
-from ddjax.experiments.sweeps.stored_presets import restore_presets
 from ddjax.experiments.sweeps.tables import read_configs
-from ddjax.models.linear import LINEAR_MODELS
 from ddjax.phrases import format_count
 
 _OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
@@ -84,18 +87,18 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     common, optional = shared_settings(request.values), request.inherited | defaults.keys() - lists.keys()
     if study.target_error and lists.get("rounds") in ("0", ["0"]):
         del lists["rounds"]
-    stand_ins, sweep = StandIns(), request.take(plan.SweepSettings)
-    grids = [grid._replace(lists=stand_ins.insert(grid.lists)) for grid in request.grids]
+    shared, sweep = read_rules(defaults | lists), request.take(plan.SweepSettings)
+    grids = [grid._replace(lists=read_rules(grid.lists)) for grid in request.grids]
+    check_distinct([shared, *(grid.lists for grid in grids)])
     with pin_presets(request.presets):
-        runs = plan.plan_runs(stand_ins.insert(defaults | lists), common, sweep, optional, warn=warn, grids=grids)
+        runs = plan.plan_runs(shared, common, sweep, optional, warn=warn, grids=grids)
     if len({*map(str, of_datasets.values())}) > 1:
         runs = plan.make_runs((_apply_defaults(run, of_datasets, lists), run.grid) for run in runs)
-    runs = [*map(stand_ins.remove, runs)]
     for run in runs:
         _check_run(run, lists, study)
     for text in _describe_unused(runs, lists, optional):
         warn(text)
-    if "step_sizes" in request.present - request.inherited - {*ADDED_SETTINGS} and not any(
+    if "step_sizes" in request.present - request.inherited - {*plan.LISTED} and not any(
         is_tuned(run, study) for run in runs
     ):
         raise InputError("--step_sizes is used only with --target_error and without --learning_rate")
@@ -113,14 +116,14 @@ def _check_run(run: SweepRun, lists: dict[str, Any], study: StudySettings) -> No
         raise InputError(f"a range for --{ranges[0]} needs --target_error, for which it is tuned")
     if len(ranges) > _MOST_TUNED:
         raise InputError(f"a study tunes at most {_MOST_TUNED} settings together, but got {', '.join(ranges)}")
-    if find_rules(run) and not run.settings.rounds:
-        raise InputError("--rounds cannot be derived for a formula; give a number, or --target_error")
 
 
 def _find_ignored(run: SweepRun, lists: dict[str, Any]) -> list[str]:
     """Return the conditions of a study, such as lost messages, that the algorithm of a run cannot apply."""
     lists = lists | {**run.grid.lists}
-    unused = [name for name in lists if run.values[name] is None and name not in ("mixing", *ADDED_SETTINGS)]
+    unused = [
+        name for name in lists if run.values[name] is None and name not in ("mixing", *list_parameter_fields(Settings))
+    ]
     escapes = partial(escapes_condition, run.settings.algorithm)
     return [name for name in unused if all(escapes(name, text) for text in split_list(lists[name]))]
 
@@ -240,7 +243,9 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     if waiting := store.count_waiting():
         reporter.say(f"the last shard to end writes the tables; others have {format_count(waiting, 'run')} left")
         return [], {}, code
-    if any(map(_has_wrong_objective, read_configs(folder).values())):
+    names = {run.name: stored.name for run, stored in zip(runs, store.cells, strict=True)}
+    planned = [curve._replace(cells=[run._replace(name=names[run.name]) for run in curve.cells]) for curve in planned]
+    if any(map(has_wrong_objective, read_configs(folder).values())):
         reporter.warn(
             f"{str(folder)!r} has runs of an earlier version of ddjax, whose objective may differ from the printed one "
             "(see CHANGELOG.md); repeat them in a new folder"
@@ -252,18 +257,9 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     return curves, summary, code
 
 
-def _has_wrong_objective(config: dict[str, Any]) -> bool:
-    """Return whether one of the corrections to studies in revision 2 may concern a stored run."""
-    flags, task = config.get("flags", {}), config.get("data", {}).get("task")
-    is_misread = LINEAR_MODELS.get(flags.get("models"), "") not in ("", task)
-    return config.get("revision", 0) < 2 and bool(
-        is_misread or flags.get("weight_decay") or flags.get("algorithm") == "centralized"
-    )
-
-
 def _keep_derived(curve: PlannedCurve, stored: list[dict[str, Any]]) -> PlannedCurve:
     """Give further seeds of a stored curve the step size and the rounds that were derived for its first seeds."""
-    names = {run.name for run in curve.cells}
+    names = {plan.split_copy(run.name)[0] for run in curve.cells}
     for values in stored if curve.derived else ():
         texts = dict(part.partition("=")[::2] for part in values.get("study_settings", "").split())
         name = plan.hashed_run_name(values | {"study_settings": None, "target_accuracy": None})
@@ -280,7 +276,9 @@ def _name_runs(curve: PlannedCurve, study: StudySettings) -> PlannedCurve:
     values |= {name: rule.digest for name, rule in find_rules(curve.cells[0]).items() if rule.digest}
     text = " ".join(f"{name}={value}" for name, value in (values | curve.derived).items() if name not in _OF_REPORT)
     runs = [run._replace(values=run.values | {"study_settings": text or "defaults"}) for run in curve.cells]
-    return curve._replace(cells=[run._replace(name=plan.hashed_run_name(run.values)) for run in runs])
+    return curve._replace(
+        cells=[run._replace(name=plan.hashed_run_name(run.values) + plan.split_copy(run.name)[1]) for run in runs]
+    )
 
 
 @waiting_for("writing the tables")
@@ -326,7 +324,7 @@ def plan_curves(
     if study.target_error:
         fit_window(np.ones(1), study.window)  # refuses a malformed window before any run
         return [PlannedCurve([_preset_rate(run, study) for run in runs], {}, []) for runs in groups]
-    curves = [PlannedCurve(*prepare_curve(runs, describe_data)) for runs in groups]
+    curves = [PlannedCurve(*prepare_curve(_evaluate_early(runs, study), describe_data)) for runs in groups]
     for curve in curves:
         points = measured_rounds(curve.cells[0].settings, study.points)
         first, last = fit_window(points, study.window)
@@ -335,6 +333,13 @@ def plan_curves(
                 f"fits need two measured rounds from {first} to {last}; increase --points or give another --window"
             )
     return curves
+
+
+def _evaluate_early(runs: list[SweepRun], study: StudySettings) -> list[SweepRun]:
+    """Evaluate the formulas of runs whose step size or rounds are derived; the workers evaluate all others."""
+    if runs[0].settings.learning_rate and runs[0].settings.rounds:
+        return runs
+    return [apply_rules(run, study, make_device_mesh(jax.local_devices()[:1]))[0] for run in runs]
 
 
 def has_diverged(curve: Curve) -> bool:

@@ -8,9 +8,10 @@ from functools import partial
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import CONSENSUS, AlgorithmEntry
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.experiments.options.fields import Field, Role, setting, setting_fields
+from ddjax.experiments.options.fields import Field, Role, setting
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.studies.rules import find_rules
-from ddjax.experiments.sweeps.plan import WHOLE, SweepRun, SweepSettings, list_fields
+from ddjax.experiments.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings, list_fields
 from ddjax.theory.convergence import measure_averaging
 
 _study = partial(setting, section="The study")
@@ -174,4 +175,4 @@ def study_fields() -> dict[str, Field]:
 
 def shared_settings(values: dict) -> dict:
     """Select from the parsed flags `values` the settings that take a single value for all runs of a study."""
-    return {name: values[name] for name in WHOLE if name in values}
+    return {name: values[name] for name in WHOLE if name in values and name not in LISTED}

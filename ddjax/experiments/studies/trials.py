@@ -84,7 +84,7 @@ def _bound_target(experiment: Experiment, study: StudySettings, constants: dict[
     if (study.error, study.measure_at) != ("suboptimality", "mean") or experiment.settings.models == CONVEX_LOSS:
         return 0.0, math.inf
     least, most = constants["global_strong_convexity"], constants["global_smoothness"]
-    is_smooth = most and not experiment.settings.builtin("l1_penalty")
+    is_smooth = most and not experiment.settings.l1_penalty
     return study.target_error / most if is_smooth else 0.0, 4 * study.target_error / least if least > 0 else math.inf
 
 

@@ -13,7 +13,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.formatting.units import format_bytes
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.sweeps.estimates import Estimate
-from ddjax.experiments.sweeps.plan import LISTED, SweepRun
+from ddjax.experiments.sweeps.plan import SweepRun
 
 _WIDEST = 64
 # On a CPU, a batch pays for models with up to this many parameters, while the arrays of its round fit into the cache.
@@ -98,7 +98,7 @@ def _choose_width(runs: Sequence[SweepRun], estimate: Estimate, total: int) -> i
 
 def _group_by_roles(runs: Sequence[SweepRun], roles: set[Role]) -> list[list[SweepRun]]:
     """Group the runs that agree in all settings with these roles."""
-    names = [name for name, field in LISTED.items() if field.role in roles]
+    names = [name for name, field in runs[0].fields.items() if field.role in roles]
     groups: dict[tuple, list[SweepRun]] = {}
     for run in runs:
         groups.setdefault(tuple(map(run.values.get, names)), []).append(run)

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from ddjax.experiments.options.fields import GivenSettings
+from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.runner import Callback
 from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.sweeps import plan

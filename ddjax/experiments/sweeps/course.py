@@ -18,25 +18,26 @@ from ddjax.deprecated.calls import FEDMD
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.autotuning import LONG_RUN
+from ddjax.experiments.migration import sweeps as legacy
+from ddjax.experiments.migration.corrections import describe_corrections
+from ddjax.experiments.migration.presets import restore_presets
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.conditions import BINDING
-from ddjax.experiments.options.fields import GivenSettings
 from ddjax.experiments.options.grids import blaming, describe_grids
 from ddjax.experiments.options.presets import pin_presets
+from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files
 from ddjax.experiments.storage.scalars import check_tensorboard
-from ddjax.experiments.sweeps import estimates, legacy, plan
+from ddjax.experiments.sweeps import estimates, plan
 from ddjax.experiments.sweeps.checkpoints import CheckpointFolder
 from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.context import Context
-from ddjax.experiments.sweeps.corrections import describe_corrections
 from ddjax.experiments.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings
 from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
 from ddjax.experiments.sweeps.store import Store
-from ddjax.experiments.sweeps.stored_presets import restore_presets
 from ddjax.experiments.sweeps.tables import csv_text, read_configs
 from ddjax.experiments.sweeps.training_job import TrainingJob
 from ddjax.experiments.sweeps.worker import Job
@@ -92,7 +93,7 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
     not change the names of the runs.
     """
     by_program: dict[tuple, list[SweepRun]] = {}
-    for run in store.cells:
+    for run in store.distinct:
         by_program.setdefault(run.program, []).append(run)
     names = {run.name for run in cells}
     firsts = [group[0] for group in by_program.values() if any(run.name in names for run in group)]
@@ -137,7 +138,7 @@ def plan_from_command_line(
     If `as_then` is true, the flags have the meanings and defaults of the earliest version of ddjax (see `legacy`).
     `options` are the keyword-only arguments of `plan.plan_runs`.
     """
-    common = {name: command_line.values[name] for name in WHOLE}
+    common = {name: command_line.values[name] for name in WHOLE if name not in LISTED}
     lists = {name: command_line.values[name] for name in LISTED if name in command_line.present}
     if as_then:
         lists, settings = legacy.translate_legacy_lists(lists, settings)
@@ -351,11 +352,11 @@ def execute(
     with waiting_for("checking the settings and the stored runs"):
         check_runs(cells)
         store = Store(path, cells, mirror)
-        store.check_finished_runs()
+        store.check_finished_runs(reporter.warn)
         corrections = describe_corrections(mirror.locate(path), read_configs(path).values())
     for warning in corrections:
         reporter.warn(warning)
-    shard_runs = cells = store.cells
+    shard_runs = cells = store.distinct
     todo = [run for run in cells if not store.holds(run) and (retries or not store.has_failed(run))]
     reporter.say(f"{format_count(len(cells), 'run')}; {sum(map(store.holds, cells))} done already")
     if settings.model_megabytes and (count := store.count_runs_without_models()):

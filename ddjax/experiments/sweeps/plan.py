@@ -5,9 +5,9 @@ import hashlib
 import itertools
 import json
 import math
+import re
 import warnings
-from collections import ChainMap
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, ItemsView, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -20,15 +20,23 @@ from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.formatting.titles import format_value
 from ddjax.experiments.options.extensions import include_digests
-from ddjax.experiments.options.fields import ADDED_SETTINGS, Field, Role, Sweep, builtin_fields, setting, stored_name
-from ddjax.experiments.options.grids import LABEL, Grid, blaming, split_list
+from ddjax.experiments.options.fields import Deferred, Field, Role, Sweep, builtin_fields, setting, stored_name
+from ddjax.experiments.options.grids import LABEL, Grid, blaming, is_excluded, split_formulas, split_list
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.objects import bind_components, object_digests
+from ddjax.experiments.options.parameters import (
+    ADDED_SETTINGS,
+    list_entry_fields,
+    list_parameter_fields,
+    list_selected_entries,
+    select_parameters,
+    setting_fields,
+)
 from ddjax.experiments.options.resolution import (
     apply_entry_presets,
     describe_setting_users,
     drop_unused_settings,
-    pin_added_settings,
+    pin_parameters,
     resolve_settings,
     unmet_conditions,
 )
@@ -100,13 +108,11 @@ class SweepSettings:
         "Whether every run uses all accelerators or cores of its process, as in ddjax train. Otherwise, only a run "
         "that does not fit on one accelerator does.",
         kw_only=True,
-        yields=True,
     )
     checkpoint_minutes: float = _sweep(
         Settings.checkpoint_minutes,
         "Minutes after which each active run writes its next checkpoint; with 0, only a signal makes it write one.",
         kw_only=True,
-        yields=True,
         minimum=0,
     )
     model_megabytes: int = _sweep(
@@ -126,8 +132,28 @@ class SweepSettings:
             raise InputError("with --all_accelerators, runs are trained one at a time; leave out --runs_at_once")
 
 
+class _ListedFields(Mapping[str, Field]):
+    """The settings for which a sweep takes lists, including the parameters of the entries that exist now."""
+
+    def _collect(self) -> dict[str, Field]:
+        parameters = list_parameter_fields(Settings)
+        return BUILTIN_LISTED | {name: field for name, field in parameters.items() if field.sweep is Sweep.LIST}
+
+    def __getitem__(self, name: str) -> Field:
+        return self._collect()[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._collect())
+
+    def __len__(self) -> int:
+        return len(self._collect())
+
+    def items(self) -> ItemsView[str, Field]:
+        return self._collect().items()
+
+
 BUILTIN_LISTED = {name: field for name, field in builtin_fields(Settings).items() if field.sweep is Sweep.LIST}
-LISTED = ChainMap(ADDED_SETTINGS, BUILTIN_LISTED)
+LISTED = _ListedFields()
 WHOLE = {name: field for name, field in builtin_fields(Settings).items() if field.sweep is Sweep.WHOLE}
 
 
@@ -139,7 +165,7 @@ def list_fields() -> dict[str, Field]:
     lists = {name: dataclasses.replace(field, kind=str, default=str(field.default)) for name, field in LISTED.items()}
     return {
         name: dataclasses.replace(field, section=f"{field.section} (comma-separated lists)")
-        for name, field in (lists | WHOLE).items()
+        for name, field in (lists | WHOLE | lists).items()
     }
 
 
@@ -167,11 +193,16 @@ class SweepRun(NamedTuple):
     grid: Grid = Grid({})
 
     @property
+    def fields(self) -> dict[str, Field]:
+        """Name → definition of the settings that a sweep can vary, as this run understands them."""
+        return BUILTIN_LISTED | {field.name: field for field in select_parameters(self.settings).values()}
+
+    @property
     def program(self) -> tuple:
         """Key by which runs are scheduled together, because they probably share compiled code; `Blueprint` decides."""
         program_roles = (Role.PROGRAM, Role.EXECUTION)
-        settings = ((name, self.values.get(name)) for name, field in LISTED.items() if field.role in program_roles)
-        present = [(name, self.settings.builtin(name) > 0) for name in ("epsilon", *OPTIONAL)]
+        settings = ((name, self.values.get(name)) for name, field in self.fields.items() if field.role in program_roles)
+        present = [(name, getattr(self.settings, name) > 0) for name in ("epsilon", *OPTIONAL)]
         strategies = [(name, getattr(self.settings, name)) for name in STRATEGIES]  # `values` lacks autotuned ones
         return *settings, *present, *strategies, ("include", str(self.values.get("include")))
 
@@ -209,7 +240,14 @@ def plan_runs(
     texts = {name: split_list(text) for name, text in lists.items()}
     seeds = _expand_seeds(texts.pop("seed", ["0"]), sweep.seeds)
     grids = grids or [Grid({})]
-    excluded = {text: _parse_exclusion(text) for text in sweep.exclude}
+    formulas = {
+        x
+        for part in (texts, *(g.lists for g in grids))
+        for axis in part.values()
+        for x in axis
+        if isinstance(x, Deferred)
+    }
+    excluded = {text: _parse_exclusion(text, formulas) for text in sweep.exclude}
     matched: set[str] = set()
     candidates, applicable = [], []
     unmet: list[tuple[str, str, Any]] = []  # algorithm, setting and value
@@ -237,7 +275,7 @@ def plan_runs(
     _check_used(texts.keys() - set(inherited), [run.values for run in runs])
     for grid in grids:
         if grid.label and not any(run.grid.label == grid.label for run in runs):
-            warn(f"{grid.name} has only runs that are excluded or that other grids have too, so its label is not used")
+            warn(f"{grid.name} has only runs that are excluded, so its label is not used")
     if len(applicable) == len(candidates):
         return runs
     varying = [name for name in LISTED if name == "algorithm" or len(texts.get(name, ())) > 1]
@@ -263,17 +301,23 @@ def _expand_grids(
     inherited: Collection[str],
 ) -> Iterator[tuple[Grid, Settings, dict[str, Any]]]:
     """Yield each combination's grid, its settings, and the privacy or the attack that its algorithm cannot apply."""
-    tasks = Memo(limit=0)  # keeps the task of each dataset, but no data
-    for name, texts in shared.items():  # so that no grid is blamed for a shared value
-        for text in texts:
-            LISTED[name].parse(text)
+    tasks, fields = Memo(limit=0), dict(LISTED.items())  # the memo keeps the task of each dataset, but no data
+    for name, axis in shared.items():  # so that no grid is blamed for a shared value
+        for text in axis:
+            fields[name].parse(text)
+    choices = {(name, x) for part in (shared, *(g.lists for g in grids)) for name in part for x in part[name]}
+    entries = (entry for choice in choices for entry, _ in list_selected_entries(dict([choice])))
+    claimed = ADDED_SETTINGS.keys() & {name for entry in entries for name in entry.settings.values()}
     for grid in grids:
-        lists = shared | {name: [*texts] for name, texts in grid.lists.items()}
-        lists = {name: lists[name] for name in LISTED if name in lists} if grid.lists else lists
+        replaced = {fields[name].excludes for name in grid.lists if is_excluded(name, shared, fields)}
+        lists = {name: texts for name, texts in shared.items() if name not in replaced}
+        lists |= {name: [*texts] for name, texts in grid.lists.items()}
+        lists = {name: lists[name] for name in fields if name in lists} if grid.lists else lists
         used = []
         with blaming(grid.name):
             for point in itertools.product(*_grid_axes(lists, zips), [{"seed": seed} for seed in seeds]):
-                values = {name: LISTED[name].parse(text) for part in point for name, text in part.items()}
+                texts = {name: text for part in point for name, text in part.items()}
+                values = _parse_point(texts, fields, claimed - grid.lists.keys())
                 with share_results(tasks):
                     settings = apply_recommended(bind_components(Settings(**common, **values)), values)
                 settings = drop_unused_settings(settings, values)
@@ -284,6 +328,19 @@ def _expand_grids(
                 yield grid, settings, conditions
             if not grid.overridden:
                 _check_used(grid.lists.keys() - set(inherited), used, strict=True)
+
+
+def _parse_point(texts: Mapping[str, str], fields: Mapping[str, Field], claimed: Collection[str]) -> dict[str, Any]:
+    """Parse the values of one run, with the types that its algorithm and its mixer give them.
+
+    The `claimed` names are settings of `add_setting` that some run takes. They reach no other run, although a later
+    version of ddjax may have given such a name a meaning there.
+    """
+    fields = {**fields, **builtin_fields(Settings)}
+    fields |= {field.name: field for field in select_parameters(Settings, texts).values()}
+    entries = list_selected_entries({"algorithm": Settings.algorithm, **texts})
+    foreign = {*claimed}.difference(*(entry.settings.values() for entry, _ in entries))
+    return {name: fields[name].parse(text) for name, text in texts.items() if name not in foreign}
 
 
 def _check_used(names: Iterable[str], runs: Sequence[Mapping[str, Any]], strict: bool = False) -> None:
@@ -331,24 +388,34 @@ def change_runs(runs: Iterable[SweepRun], **changes: Any) -> list[SweepRun]:
 
 
 def make_runs(pairs: Iterable[tuple[Settings, Grid]]) -> list[SweepRun]:
-    """Make one run per distinct settings; a run that belongs to grids with different labels gets none of them."""
-    by_name: dict[str, SweepRun] = {}
+    """Make one run per distinct settings and label; with each further label, its name gets a number, as in `.2`."""
+    labels: dict[str, set[str]] = {}
+    runs = []
     for settings, grid in pairs:
-        values = used_values(settings := pin_added_settings(settings))
-        name = hashed_run_name(values)
-        run = by_name.setdefault(name, SweepRun(name, "", apply_entry_presets(settings), values, grid))
-        if run.grid.label != grid.label:
-            by_name[name] = run._replace(grid=run.grid._replace(label=""))
-    runs = [*by_name.values()]
+        values = used_values(settings := pin_parameters(settings))
+        if grid.label not in (seen := labels.setdefault(name := hashed_run_name(values), set())):
+            seen.add(grid.label)
+            runs.append(
+                SweepRun(name + f".{len(seen)}" * (len(seen) > 1), "", apply_entry_presets(settings), values, grid)
+            )
     if any(run.grid.label for run in runs):
         runs = [run._replace(values=run.values | {LABEL: run.grid.label or None}) for run in runs]
     return _label_runs(runs)
 
 
+def split_copy(name: str) -> tuple[str, str]:
+    """Split the name of a run into that of the run with its first label, and the number of its copy, such as `.2`."""
+    match = re.search(r"(?<=-[0-9a-f]{10})\.\d+", name)
+    return (name[: match.start()], match[0]) if match else (name, "")
+
+
 def used_values(settings: Settings) -> dict[str, Any]:
     """Map every setting to the value that the run uses, or to `None` if the run does not use the setting."""
     entry, effective, uses = resolve_settings(settings)
-    values = {name: getattr(settings, name) if name in uses else None for name in LISTED}
+    values: dict[str, Any] = dict.fromkeys(LISTED)
+    for key, field in setting_fields(settings).items():
+        if key in uses and field.sweep is Sweep.LIST:
+            values[field.name] = getattr(settings, key)
     values |= {name: entry.fixed[name] for name in ("devices", "rounds") if name in entry.fixed}  # reports need them
     values |= {"mixing": effective.mixing} if "exact_mean" in entry.traits else {}
     code = ",".join(filter(None, [include_digests(settings.include), object_digests(settings.values())]))
@@ -488,17 +555,17 @@ def _grid_axes(lists: dict[str, list[str]], zips: Iterable[str]) -> list[list[di
     return axes
 
 
-def _parse_exclusion(text: str) -> dict[str, Any]:
+def _parse_exclusion(text: str, formulas: Collection[str]) -> dict[str, Any]:
     """Parse a value of `--exclude` into setting → value; a run is excluded if it has all these values."""
     values = {}
-    for part in text.split(","):
+    for part in split_formulas(text):
         name, equals, value = part.partition("=")
         if not equals:
             raise InputError(f"--exclude={text}: {part!r} is not FLAG=VALUE")
         if (name := stored_name(name)) not in LISTED:
             raise unknown_name_error("flag to exclude by", name, LISTED)
         try:
-            values[name] = LISTED[name].parse(value)
+            values[name] = formula if (formula := value.replace(", ", ",")) in formulas else LISTED[name].parse(value)
             if name == "algorithm":
                 ALGORITHMS.parse(value)
         except InputError as error:
@@ -509,14 +576,16 @@ def _parse_exclusion(text: str) -> dict[str, Any]:
 def hashed_run_name(values: Mapping[str, Any]) -> str:
     """Name a run by its algorithm and a hash of the settings that differ from their defaults.
 
-    If a later version adds a setting, runs that leave it at its default therefore keep their names. Settings that user
-    code has registered are hashed whenever the run uses them, even at their defaults, because their defaults may
-    change.
+    If a later version adds a setting or a parameter, runs that leave it at its default therefore keep their names. The
+    parameters of users' entries are hashed whenever the run uses them, because their defaults may change.
     """
+    fields = dict(BUILTIN_LISTED)
+    for entry, registry in list_selected_entries(values):
+        fields |= list_entry_fields(entry, registry) if entry is registry.own.get(entry.name) else {}
     changes = {
         name: value
         for name, value in values.items()
-        if value is not None and name != LABEL and (name not in BUILTIN_LISTED or value != BUILTIN_LISTED[name].default)
+        if value is not None and name != LABEL and (name not in fields or value != fields[name].default)
     }
     digest = hashlib.sha256(json.dumps(changes, sort_keys=True).encode()).hexdigest()
     return f"{values['algorithm'].replace(':', '_')}-{digest[:10]}"

@@ -26,7 +26,7 @@ from ddjax.experiments.options.fields import Role, setting
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.costs import build_on_one, describe_simulated_costs, dry_run_costs
 from ddjax.experiments.sweeps import estimates, plan, selection
-from ddjax.experiments.sweeps.plan import BUILTIN_LISTED, LISTED, SweepRun, SweepSettings
+from ddjax.experiments.sweeps.plan import BUILTIN_LISTED, SweepRun, SweepSettings
 from ddjax.learning import CLASSIFICATION, TASKS, infer_task
 from ddjax.phrases import format_count
 
@@ -263,7 +263,8 @@ def _describe_settings(values: Mapping[str, Any]) -> str:
 def flag_lines(settings: Settings) -> list[str]:
     """Format the non-default settings that a run uses as the lines of a flag file."""
     settings = dataclasses.replace(settings, eval_every=max(1, settings.rounds // 20))
-    used = {name: value for name, value in plan.used_values(settings).items() if name in LISTED and value is not None}
-    pairs = [(name, str(value)) for name, value in used.items() if value != LISTED[name].default]
+    (run,) = plan.runs_from_settings([settings])
+    values = {name: run.values[name] for name, field in run.fields.items() if run.values[name] != field.default}
+    pairs = [(name, str(value)) for name, value in values.items() if value is not None]
     pairs += [("include", path) for path in settings.include]
     return [f"--{name}=" + re.sub(r"([ '\"$])", r"\\\1", text) for name, text in pairs]

@@ -16,6 +16,7 @@ from ddjax.experiments.formatting.titles import format_value
 from ddjax.experiments.options.conditions import BINDING, PRIVACY, escapes_condition
 from ddjax.experiments.options.fields import Role, stored_name
 from ddjax.experiments.options.grids import LABEL
+from ddjax.experiments.options.parameters import select_parameters
 from ddjax.experiments.sweeps.plan import (
     COSTS_TO_TARGET,
     LISTED,
@@ -265,16 +266,24 @@ def _algorithm_key(sweep: SweepSettings) -> Key:
 
     Runs with the same key compete with each other in hyperparameter selection.
     """
-    names = _compared_settings(sweep)
-    return lambda run: tuple((name, run.values[name]) for name in (*names, LABEL) if name in run.values)
+    names, requested = _compared_settings(sweep), sweep.select_per.split(",")
+
+    def key(run: SweepRun) -> tuple:
+        tuned = {field.name for field in select_parameters(run.settings).values()} - {*requested}
+        return tuple((name, run.values[name]) for name in (*names, LABEL) if name in run.values and name not in tuned)
+
+    return key
 
 
 def _tuned_settings_getter(sweep: SweepSettings) -> Key:
     """Make a function that maps a run to its tuned hyperparameters."""
-    fixed_names = {*_compared_settings(sweep), "seed", LABEL} | {
-        name for name, field in LISTED.items() if field.role is Role.EVALUATION
-    }
-    return lambda run: tuple((name, value) for name, value in run.values.items() if name not in fixed_names)
+    compared = _algorithm_key(sweep)
+
+    def key(run: SweepRun) -> tuple:
+        fixed = {*dict(compared(run)), "seed", *(name for name, f in run.fields.items() if f.role is Role.EVALUATION)}
+        return tuple((name, value) for name, value in run.values.items() if name not in fixed)
+
+    return key
 
 
 def _compared_settings(sweep: SweepSettings) -> list[str]:

@@ -11,31 +11,31 @@ import os
 import shutil
 import time
 import uuid
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 
-from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.data import digest_path
 from ddjax.errors import InputError
+from ddjax.experiments.migration import sweeps as legacy
+from ddjax.experiments.migration.runs import describe_incomparable, list_incomparable_objects
 from ddjax.experiments.options.code_digests import OPAQUE
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.objects import code_fingerprints
 from ddjax.experiments.storage import files
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import Scalars
-from ddjax.experiments.sweeps import legacy
 from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.cells import Outcome, failed_outcome
 from ddjax.experiments.sweeps.checkpoints import UNFINISHED
-from ddjax.experiments.sweeps.plan import LISTED, SweepRun, hashed_run_name
+from ddjax.experiments.sweeps.plan import SweepRun, hashed_run_name, split_copy
 from ddjax.experiments.sweeps.tables import csv_text, read_tables
 from ddjax.phrases import format_count
 
-_FOUND_IDLE = ("activation", "server_epsilon")  # which runs of revision 0 listed as used even without an effect
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
 _UPLOAD_AFTER = 5.0  # seconds for which finished runs are collected before they are uploaded together
 
@@ -51,6 +51,7 @@ class Store:
     Attributes:
       cells: the given runs, each with the name under which the folder stores it. This name can differ from the given
         one if an earlier version of ddjax began the sweep.
+      distinct: the `cells` that have to be executed. A run with a further label gets a copy of the results.
 
     Raises:
       InputError: the path is a file or a broken link, or the folder holds another sweep, other files, or a damaged
@@ -66,43 +67,28 @@ class Store:
             raise InputError(f"sweep_dir {str(path)!r} is a link to {os.readlink(path)!r}, which does not exist")
         if path.is_dir() and any(path.glob("[!.]*")) and not (path / "sweep.json").exists():
             raise InputError(f"sweep_dir {str(path)!r} holds something other than a sweep; name a new folder")
-        names = {hashed_run_name(_identifying_flags(saved)): name for name, saved in self._plan().items()}
-        self.cells = [run._replace(name=names.get(run.name, run.name)) for run in cells]
-        self._earlier = self._match_earlier_runs()
+        saved = self._plan()
+        names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}
+        renamed = [run._replace(name=names.get(run.name, run.name)) for run in cells]
+        self.cells, self._earlier = legacy.match_stored_runs(path, saved, renamed)
+        stored = {planned.name: run for planned, run in zip(cells, self.cells, strict=True)}
+        self._copies = [
+            (stored[base], run)
+            for name, run in stored.items()
+            if (base := split_copy(name)[0]) in stored and base != name
+        ]
+        copies = {run.name for _, run in self._copies}
+        self.distinct = [run for run in self.cells if run.name not in copies]
         self._check()
         read_tables(self._plan(), self._folder, self._failure)  # reports damaged files before any run starts
+        self._incomparable: set[str] = set()
         self._digests = self._saved_digests()
         self._executed: list[str] = []
-
-    def _match_earlier_runs(self) -> dict[str, dict[str, Any]]:
-        """Return the stored runs that an earlier version planned from the same command, with other settings in use.
-
-        A run of this version takes the name of a stored run that differs only in settings without effect.
-        """
-        saved, names = self._plan(), {run.name for run in self.cells}
-        earlier = {}
-        for name in (name for name in saved if name not in names and self._folder(name).is_dir()):
-            then = _identifying_flags(saved[name])
-            for number, run in enumerate(self.cells):
-                differing = {key for key in {*then, *run.values} - {LABEL} if then.get(key) != run.values.get(key)}
-                differing -= {key for key in differing if key not in then and run.values[key] in (None, _default(key))}
-                ignored = {key for key in differing & {*_FOUND_IDLE} if run.values[key] is None}
-                supplied = ALGORITHMS.parse(run.settings.algorithm).entry.supplied
-                if differing - ignored <= {key for key in (*supplied, "delta") if supplied and then.get(key) is None}:
-                    earlier[name] = saved[name]
-                    if (
-                        ignored
-                        and run.name not in saved
-                        and all(run.values[key] == _default(key) for key in differing - ignored)
-                    ):
-                        self.cells[number] = run._replace(name=name)
-                        break
-        return earlier
 
     def _check(self) -> None:
         path = self.path
         saved, names = self._plan(), {*self._earlier, *(run.name for run in self.cells)}
-        foreign = [settings for name, settings in saved.items() if name not in names]
+        foreign = [settings for name, settings in saved.items() if name not in names and not split_copy(name)[1]]
         if foreign and names < set(saved):
             raise InputError(
                 f"sweep_dir {str(path)!r} has {format_count(len(foreign), 'run')} that this sweep leaves out; name a "
@@ -133,7 +119,12 @@ class Store:
             config_path = self._folder(run.name) / "config.json"
             try:
                 config = json.loads(config_path.read_text(encoding="utf-8"))
-                digests |= config.get("data", {}).get("files", {}) | config.get("code", {})
+                names = list_incomparable_objects(config, vars(run.settings))
+                digests |= {
+                    name: digest for name, digest in config.get("code", {}).items() if name.split()[-1] not in names
+                }
+                digests |= config.get("data", {}).get("files", {})
+                self._incomparable |= names
             except (OSError, ValueError, AttributeError):
                 raise InputError(
                     f"{str(config_path)!r} is damaged; remove {str(config_path.parent)!r} to repeat that run"
@@ -149,8 +140,10 @@ class Store:
                     "or name a new sweep_dir"
                 )
 
-    def check_finished_runs(self) -> None:
+    def check_finished_runs(self, warn: Callable[[str], None] = warnings.warn) -> None:
         """Raise `InputError` if a file or a user's code has changed since the finished runs used it."""
+        if self._incomparable:
+            warn(describe_incomparable(self._incomparable))
         present = [path for path in self._digests if as_url(path) or Path(path).expanduser().exists()]
         self.check_data({path: digest_path(find_local_copy(path)) for path in present})
         for run in self.cells:
@@ -277,6 +270,7 @@ class Store:
         them complete. `overhead` returns the seconds that this process has spent outside of runs, which `timings.csv`
         divides among the runs that the process has executed.
         """
+        self._copy_shared_runs()
         if self._mirror.push(self.path):
             self._mirror.pull(self.path)
             self._remove_checkpoints()
@@ -293,6 +287,14 @@ class Store:
                 self._mirror.pull(self.path)
             if before == self._present():
                 return failures
+
+    def _copy_shared_runs(self) -> None:
+        for original, copy in (pair for pair in self._copies if not self.holds(pair[1])):
+            if self.holds(original):
+                paths = filter(Path.is_file, (folder := self._folder(original.name)).rglob("*"))
+                self.put(copy, {str(path.relative_to(folder)): path.read_bytes() for path in paths})
+            elif self.has_failed(original):
+                self.fail(copy, **json.loads(self._failure(original.name).read_text("utf-8")))
 
     def _remove_checkpoints(self) -> None:
         """Delete the released checkpoints or, if the sweep is complete, all; it may have grown into other batches."""
@@ -324,10 +326,6 @@ class Store:
 def attach_sweep(mirror: Mirror, path: Path) -> None:
     """Download what a `Store` reads, which leaves out the tables, the models and the checkpoints."""
     mirror.attach(path, r"sweep\.json", r"sweep\.json|timings\.csv|(failed|tensorboard)/.*|cells/[^/]+/[^/]+")
-
-
-def _default(name: str) -> Any:
-    return LISTED[name].default if name in LISTED else None
 
 
 def _identifying_flags(saved: dict[str, Any]) -> dict[str, Any]:

@@ -11,13 +11,13 @@ from typing import Any
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import setting_fields
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 
 _CLOCK = ["seconds_train", "rounds_per_second"]  # columns that differ when a run is repeated
 _TIMES = ["cell", "seconds_compile", "seconds_train", "us_per_device_step"]
 _TIMES += ["seconds_prepare", "seconds_evaluate", "seconds_overhead", "runs_at_once"]
-_TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean"}
+_TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean", object: "Float64"}
 
 
 def read_tables(

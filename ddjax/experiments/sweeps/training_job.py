@@ -87,7 +87,7 @@ class TrainingJob(NamedTuple):
         """Whether a run uses all accelerators of its process, in the order of preference."""
         return (True,) if self.settings.all_accelerators else (False, True)
 
-    def prepare(self, run: SweepRun) -> SweepRun:
+    def prepare(self, run: SweepRun, mesh: jax.sharding.Mesh) -> SweepRun:
         """Return the run unchanged."""
         return run
 

@@ -19,7 +19,7 @@ from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError, changed_parameters_message, unknown_name_error
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.pretrained import adapter_spec, use_recorded
+from ddjax.experiments.construction.pretrained import use_recorded
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.trained.storage import Contents, Trained, load_models
 from ddjax.learning import CLASSIFICATION, REGRESSION, Group, Population, supervised_learner
@@ -328,7 +328,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             flags["activation"],
             tokens=inputs["tokens"],
             view=view,
-            adapters=adapter_spec(flags.get("adapters", "")),
+            adapters=flags.get("adapters", ""),
             next_token="next_token" in inputs,
         )
 

@@ -21,6 +21,7 @@ from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.inputs import read_options
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.descriptions.messages import reference_bytes
+from ddjax.experiments.migration.runs import describe_incomparable, list_incomparable_objects, upgrade_config
 from ddjax.experiments.options.extensions import INCLUDING, include_digests
 from ddjax.experiments.options.objects import ObjectNames, bind_registered, code_fingerprints
 from ddjax.experiments.options.settings import Settings
@@ -82,7 +83,7 @@ class TrainedRun:
         self.path: Path = cast(Path, None) if folder is None else download_folder(folder, r"[^/]*|models/.*")
         self._say, self._contents = say, contents
         try:
-            self._config = contents.config if contents else saved_config(self.path)
+            self._config = upgrade_config(contents.config) if contents else saved_config(self.path)
             self._flags, self._metadata = self._config["flags"], self._config["data"]
         except (InputError, KeyError):
             is_sweep = self.path is not None and (self.path / "sweep.json").exists()
@@ -97,7 +98,9 @@ class TrainedRun:
             if (name := named.entry.name) not in recorded:
                 raise InputError(f"the run has no model {name!r}; its models are {self._flags['models']}")
             present = code_fingerprints({"models": BoundSpec(name, [named])})
-            if named.digest != recorded[name] or any(
+            if list_incomparable_objects(self._config, {"models": BoundSpec(name, [named])}):
+                say(describe_incomparable([name]))
+            elif named.digest != recorded[name] or any(
                 self._config.get("code", {}).get(key, fingerprint) != fingerprint
                 for key, fingerprint in present.items()
             ):

@@ -24,7 +24,7 @@ _IN_UPDATE = re.compile(r"(.*)parametrizations\.(\w+)\.\d+\.lora_A")
 
 
 def with_lora(
-    module: nn.Module, is_drawn: Callable[[torch.Tensor], bool], rank: int, legacy: bool = False
+    module: nn.Module, is_drawn: Callable[[torch.Tensor], bool], rank: int, peft_only: bool = False
 ) -> nn.Module:
     """Add low-rank matrices to the pretrained layers of a model, as the package `peft` does.
 
@@ -38,8 +38,8 @@ def with_lora(
       module: the model; it is not modified.
       is_drawn: function that tells whether the model's constructor initialized a tensor at random.
       rank: rank of the matrix `B A`.
-      legacy: whether to adapt only linear layers and 2-d convolutions, using `peft` for all of them. Runs saved by
-        earlier versions need this behaviour, although some of their adapters have no effect or cannot be merged.
+      peft_only: whether to adapt only linear layers and 2-d convolutions, using `peft` for all of them. Some of these
+        adapters have no effect, or cannot be merged.
 
     Returns:
       A copy of the model, in which only trained parameters require a gradient.
@@ -54,7 +54,7 @@ def with_lora(
     except ImportError as error:
         raise InputError(f"adapters need the package peft; {install_hint('hub,torch')}") from error
     kinds: Any = nn.Linear | nn.Conv2d | Conv1D
-    if not legacy:
+    if not peft_only:
         kinds |= nn.Conv1d | nn.Conv3d | nn.MultiheadAttention
     weights = [
         (name, attribute)
@@ -84,16 +84,16 @@ def with_lora(
         part = adapted.get_submodule(name)
         weight = getattr(part, attribute)
         plain = name and isinstance(part, nn.Linear | nn.Conv2d | Conv1D) and getattr(part, "groups", 1) == 1
-        if legacy or (plain and len(holders[id(weight)]) < 2):
+        if peft_only or (plain and len(holders[id(weight)]) < 2):
             layers.append(name)
         else:
             parametrized[id(weight)] = weight, dict.fromkeys(holders[id(weight)] or [(part, attribute)])
     if layers:
         # `peft` takes the names in a list as suffixes, so that "1" would also select the layer "0.1".
-        targets = layers if legacy else "|".join(map(re.escape, layers))
+        targets = layers if peft_only else "|".join(map(re.escape, layers))
         with mute("warnings"):  # on the transposed weights of Conv1D, which `peft` handles itself
             inject_adapter_in_model(LoraConfig(r=rank, lora_alpha=_ALPHA, target_modules=targets), adapted)
-    for layer in () if legacy else map(adapted.get_submodule, layers):
+    for layer in () if peft_only else map(adapted.get_submodule, layers):
         layer.__class__ = _with_adapted_weight(cast(Any, type(layer)))
     for weight, places in parametrized.values():
         update = _LowRankUpdate(weight, rank)
@@ -157,8 +157,8 @@ def merge_lora(module: nn.Module, trained: Mapping[str, torch.Tensor]) -> dict[s
       The merged tensors, keyed by their names in `module`.
 
     Raises:
-      InputError: an adapted weight is computed instead of being stored as a parameter, or a `legacy` adapter belongs to
-        a grouped convolution or to a tied weight.
+      InputError: an adapted weight is computed instead of being stored as a parameter, or an adapter of `peft` belongs
+        to a grouped convolution or to a tied weight.
     """
     parameters, merged = dict(module.named_parameters(remove_duplicate=False)), dict(trained)
     holders = _find_holders(module)

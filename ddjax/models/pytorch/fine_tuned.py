@@ -16,8 +16,7 @@ class FineTuned(nn.Module):
     Args:
       pretrained: model for texts or images.
       outputs: number `K` of outputs.
-      legacy: whether to normalize colors with only the image processor's mean and standard deviation, as older ddjax
-        versions did (see `hub_files.Origin`).
+      stated_colors: as in `hub_files.Origin`.
 
     Raises:
       InputError: the image processor changes colors in a way other than reordering, shifting and scaling the channels.
@@ -25,12 +24,12 @@ class FineTuned(nn.Module):
 
     colours: torch.Tensor  # mean and deviation of each channel, [2, 3, 1, 1]
 
-    def __init__(self, pretrained: Pretrained, outputs: int, legacy: bool = False):
+    def __init__(self, pretrained: Pretrained, outputs: int, stated_colors: bool = False):
         super().__init__()
         self.network, self._pretrained = pretrained.network, pretrained
         self.out = nn.Linear(pretrained.width, outputs)
         if pretrained.kind == "images":
-            self._order, colours, self._edges = _measure_processor(pretrained.processor, legacy)
+            self._order, colours, self._edges = _measure_processor(pretrained.processor, stated_colors)
             self.register_buffer("colours", colours[..., None, None])
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -53,7 +52,7 @@ class FineTuned(nn.Module):
         return (x - self.colours[0]) / self.colours[1]
 
 
-def _measure_processor(processor: Any, legacy: bool) -> tuple[list[int], torch.Tensor, list[int]]:
+def _measure_processor(processor: Any, stated_colors: bool) -> tuple[list[int], torch.Tensor, list[int]]:
     """Measure what an image processor does, by applying it to single-color images.
 
     Returns:
@@ -70,7 +69,7 @@ def _measure_processor(processor: Any, legacy: bool) -> tuple[list[int], torch.T
     stated = None
     if getattr(processor, "image_mean", None) is not None:
         stated = torch.tensor([processor.image_mean, processor.image_std])
-    if legacy and stated is not None:
+    if stated_colors and stated is not None:
         return [0, 1, 2], stated, edges
     outputs = pixels[..., pixels.shape[-2] // 2, pixels.shape[-1] // 2].float()
     slopes = outputs[1:4] - outputs[0]

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import GivenSettings, stored_name
+from ddjax.experiments.options.fields import stored_name
 from ddjax.experiments.options.grids import split_list
+from ddjax.experiments.options.request import GivenSettings
 
 
 def restore_presets(

@@ -1,14 +1,16 @@
-"""Faults of earlier releases that make stored results wrong, with the warnings that reports and sweeps give."""
+"""Faults of earlier releases that make stored results wrong, with the warnings for resumed runs and reports."""
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from ddjax.algorithms import ALGORITHMS
+from ddjax.experiments.migration.runs import may_lack_messages, upgrade_flags
 from ddjax.experiments.options.fields import Role, builtin_fields
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.stored import upgrade_flags
 from ddjax.learning import OPTIMIZERS
 from ddjax.models import MODELS
+from ddjax.models.linear import LINEAR_MODELS
 from ddjax.registry import Registry
 
 Runs = Sequence[Mapping[str, Any]]  # for each run, setting → value, with every built-in setting
@@ -22,6 +24,9 @@ _WRONG_NOISE = (
     "fedmd",
     "kt_pfl",
 )
+
+
+_READ_RATE = ("qffl", "apfl", "augmented_distillation", "dual_distillation")
 
 
 def _shared_noise(runs: Runs) -> bool:
@@ -73,6 +78,32 @@ _CORRECTIONS[1] = [
         ),
         "the local models of apfl began the learning rate schedule anew in each round",
     ),
+    (
+        lambda runs: any(run["algorithm"].startswith("qffl") and run["mixing"] != "average" for run in runs),
+        "qffl applied the robust aggregation rule before its weights",
+    ),
+    (
+        lambda runs: _uses_own_code(
+            [run for run in runs if run["algorithm"].startswith(_READ_RATE)], "optimizer", OPTIMIZERS
+        ),
+        "if its optimizer has its own learning rate, the formulas of the algorithm used the default instead",
+    ),
+    (
+        lambda runs: any(
+            run["algorithm"] == "ad_psgd" and (run["has_code"] or "resnet" in run["models"]) for run in runs
+        ),
+        "if its models have running statistics, ad_psgd added stale changes to them",
+    ),
+    (
+        lambda runs: _uses_own_code(
+            [run for run in runs if run["algorithm"] == "augmented_distillation"], "models", MODELS
+        ),
+        "if its models convolve signals, augmented_distillation flipped and shifted them as if they were images",
+    ),
+    (
+        lambda runs: _uses_own_code([run for run in runs if run["participation"] < 1], "algorithm", ALGORITHMS),
+        "if its algorithm is a variant of FedAvg, the server did not draw the clients, nor time them correctly",
+    ),
 ]
 _CORRECTIONS[2] = [
     (
@@ -89,6 +120,10 @@ _CORRECTIONS[2] = [
     (
         lambda runs: any(run["gradient_noise"] and run["algorithm"] in _WRONG_NOISE for run in runs),
         "--gradient_noise also disturbed distillation steps, and was not averaged over the devices in centralized",
+    ),
+    (
+        lambda runs: _uses_own_code(runs, "algorithm", ALGORITHMS),
+        "if its algorithm has presets such as a learning rate, they did not apply",
     ),
 ]
 # These faults depend on the user's code, which `config.json` does not describe.
@@ -112,6 +147,22 @@ def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> l
       folder: name of the sweep or of the single run, for the warnings.
       configs: content of each run's `config.json`.
     """
+    return [
+        f"{folder!r} {'may have' if text.startswith('if ') else 'has'} wrong results from an earlier version of ddjax: "
+        f"{text}; repeat these runs in a new folder"
+        for text in _list_faults(configs)
+    ]
+
+
+def describe_resumed_run(config: Mapping[str, Any]) -> list[str]:
+    """Return a warning for each corrected fault that affects a run with the result `config` of `upgrade_config`."""
+    start = "this run began with an earlier version of ddjax"
+    texts = [f"{start}: {text}; the remaining rounds are corrected" for text in _list_faults([config])]
+    unchecked = f"{start}, which did not check that {config['flags']['mixing']} gets enough messages to be robust"
+    return texts + [unchecked] * may_lack_messages(config)
+
+
+def _list_faults(configs: Iterable[Mapping[str, Any]]) -> list[str]:
     defaults = Settings().values()
     runs = [
         (
@@ -123,9 +174,17 @@ def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> l
         for config in configs
     ]
     return [
-        f"{folder!r} {'may have' if text.startswith('if ') else 'has'} wrong results from an earlier version of ddjax: "
-        f"{text}; repeat these runs in a new folder"
+        text
         for corrected, faults in _CORRECTIONS.items()
         for affects, text in faults
         if affects([run for revision, run in runs if revision < corrected])
     ]
+
+
+def has_wrong_objective(config: dict[str, Any]) -> bool:
+    """Return whether one of the corrections to studies in revision 2 may concern a stored run."""
+    flags, task = config.get("flags", {}), config.get("data", {}).get("task")
+    is_misread = LINEAR_MODELS.get(flags.get("models"), "") not in ("", task)
+    return config.get("revision", 0) < 2 and bool(
+        is_misread or flags.get("weight_decay") or flags.get("algorithm") == "centralized"
+    )

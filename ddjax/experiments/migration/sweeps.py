@@ -1,0 +1,172 @@
+"""Support for reading and continuing sweeps that an earlier version of ddjax began."""
+
+import dataclasses
+import json
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ddjax.algorithms import ALGORITHMS
+from ddjax.experiments.migration.runs import has_same_python, reset_replaced_settings, upgrade_flags
+from ddjax.experiments.options.fields import Deferred
+from ddjax.experiments.options.grids import LABEL
+from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.sweeps.plan import (
+    BUILTIN_LISTED,
+    SweepRun,
+    SweepSettings,
+    hashed_run_name,
+    split_copy,
+    used_values,
+)
+from ddjax.registry import bound_objects
+
+FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
+
+
+def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Translate a stored run's settings into this version's `SweepRun.values`, including `target_accuracy`.
+
+    Args:
+      saved: the run's settings in `sweep.json`.
+      folder: folder of the run, which need not exist.
+    """
+    flags: Mapping[str, Any] = {"algorithm": "", **saved}
+    if flags["algorithm"] == "fedmd":
+        flags = _run_flags(folder) or flags
+    if (reset := reset_replaced_settings(flags)) and _read_json(folder / "config.json").get("revision", 0) < 3:
+        flags = {**flags, **reset}
+    values = {name: value for name, value in upgrade_flags(flags).items() if value is not None}
+    has_added = values.keys() - Settings.__dataclass_fields__.keys() - {LABEL} and not _is_legacy_format(flags)
+    if not flags["algorithm"] or "include" in flags or has_added or flags.keys() >= BUILTIN_LISTED.keys():
+        return dict(flags)
+    settings = {name: value for name, value in values.items() if name in BUILTIN_LISTED}
+    label = {LABEL: saved[LABEL]} if LABEL in saved else {}
+    return used_values(Settings(**settings)) | label | {"target_accuracy": saved.get("target_accuracy", "")}
+
+
+def _run_flags(folder: Path) -> dict[str, Any]:
+    """Return the flags from a run's `config.json` if it has the earliest storage format; otherwise an empty mapping.
+
+    The flags in `sweep.json` cannot be used instead. When a later version of ddjax continued a sweep of that format, it
+    recorded the old algorithm `fedmd` as if it were the current algorithm of that name.
+    """
+    flags = _read_json(folder / "config.json").get("flags")
+    return flags if isinstance(flags, dict) and _is_legacy_format(flags) else {}
+
+
+def _read_json(path: Path) -> dict[str, Any]:
+    try:
+        return dict(json.loads(path.read_text("utf-8")))
+    except (OSError, ValueError, TypeError):  # not finished, or damaged, which `Store` reports
+        return {}
+
+
+def match_stored_runs(
+    path: Path, saved: Mapping[str, dict[str, Any]], runs: Sequence[SweepRun]
+) -> tuple[list[SweepRun], dict[str, dict[str, Any]]]:
+    """Find the runs that another version of ddjax or of Python has planned from the same command under other names.
+
+    Args:
+      path: folder of the sweep.
+      saved: name → values, for the runs in that folder.
+      runs: the runs that this process has planned.
+
+    Returns:
+      The `runs`, with the stored name wherever a stored run is the same, and the finished runs that keep their values.
+    """
+    runs, earlier = [*runs], {}
+    names, ignores_code = {run.name for run in runs}, not has_same_python(_read_json(path / "sweep.json"))
+    for name in (name for name in saved if name not in names):
+        stored, is_finished = saved[name], (path / "cells" / name).is_dir()
+        for number, run in enumerate(runs if is_finished or ignores_code else ()):
+            if split_copy(run.name)[1] != split_copy(name)[1]:
+                continue
+            differing = _list_differences(stored, run, ignores_code)
+            # Earlier releases listed some settings without effect, and left out those that an entry is supplied.
+            idle = {key for key in differing if run.values.get(key, "") is None}
+            supplied = ALGORITHMS.parse(run.settings.algorithm).entry.supplied
+            omitted = {key for key in (*supplied, "delta") if supplied and stored.get(key) is None}
+            if not differing - idle <= omitted or (differing and not is_finished):
+                continue
+            earlier |= {name: stored} if differing or run.name in saved else {}
+            is_same = all(run.values[key] == BUILTIN_LISTED[key].default for key in differing - idle)
+            if is_same and (idle or not differing) and run.name not in saved:
+                runs[number] = run._replace(name=name)
+                break
+    return runs, earlier
+
+
+def _list_differences(stored: Mapping[str, Any], run: SweepRun, ignores_code: bool) -> set[str]:
+    """Return the settings in which two runs differ, except for defaults of settings that did not exist then."""
+    then, values = (_mask_digests(part, run) if ignores_code else part for part in (stored, run.values))
+    keys = {
+        key
+        for key in {*then, *values} - {LABEL, "target_accuracy"}
+        if not _is_same_value(then.get(key), values.get(key))
+    }
+    fields = run.fields if keys - then.keys() else {}
+    return keys - {key for key in (keys - then.keys()) & fields.keys() if values[key] == fields[key].default}
+
+
+def _is_same_value(stored: Any, value: Any) -> bool:
+    """Compare two values; until ca758137, the text of a formula lacked the NumPy integers that it had captured."""
+    return stored == value or (isinstance(value, Deferred) and value.startswith(f"{stored} ("))
+
+
+def _mask_digests(values: Mapping[str, Any], run: SweepRun) -> dict[str, Any]:
+    """Remove from the values of a run the digests of the code that `run` has."""
+    names = [
+        named.entry.name for named in bound_objects(*vars(run.settings).values()) if named.fingerprint or named.contents
+    ]
+    digest = re.compile(rf"(\b(?:{'|'.join(names) or '^$'}):|\w=|formula )(?:[0-9a-f]{{12}}|[0-9a-f]{{6}})\b")
+    return {name: digest.sub(r"\1", x) if isinstance(x, str) and digest.search(x) else x for name, x in values.items()}
+
+
+def _is_legacy_format(flags: Mapping[str, Any]) -> bool:
+    return upgrade_flags({**flags, "algorithm": "fedmd"})["algorithm"] != "fedmd"
+
+
+def is_legacy_sweep(path: Path) -> bool:
+    """Return whether the folder holds a sweep that was begun in ddjax's earliest storage format (commit 442a648)."""
+    try:
+        plan = json.loads((path / "sweep.json").read_text("utf-8"))
+        return plan.get("began") == FIRST or any(map(_is_legacy_format, plan["cells"].values()))
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `Store` reports damage
+        return False
+
+
+def read_run_values(path: Path) -> list[dict[str, Any]]:
+    """Return the `SweepRun.values` of the runs of the sweep stored in `path`; empty if there is no such sweep."""
+    try:
+        runs = json.loads((path / "sweep.json").read_text("utf-8"))["cells"]
+        values = [upgrade_run_values(saved, path / "cells" / name) for name, saved in runs.items()]
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `Store` reports damage
+        return []
+    return [{name: value for name, value in run.items() if name != "target_accuracy"} for run in values]
+
+
+def upgraded_run_names(path: Path) -> set[str]:
+    """Return the names that this version of ddjax would give to the runs of the sweep stored in `path`."""
+    return {*map(hashed_run_name, read_run_values(path))}
+
+
+def translate_legacy_lists(lists: Mapping[str, Any], sweep: SweepSettings) -> tuple[dict[str, Any], SweepSettings]:
+    """Translate a sweep command written for the earliest version of ddjax, so that it keeps its original meaning.
+
+    In the flag values `lists` and in `--exclude`, `fedmd` becomes `server_distillation`. The learning rate defaults to
+    0.05.
+    """
+    lists = {**lists, "learning_rate": lists.get("learning_rate", "0.05")}
+    if "algorithm" in lists:
+        lists["algorithm"] = _rename_fedmd(",".join(np.atleast_1d(lists["algorithm"])), "")
+    exclude = tuple(_rename_fedmd(text, "algorithm=") for text in sweep.exclude)
+    return lists, dataclasses.replace(sweep, exclude=exclude)
+
+
+def _rename_fedmd(text: str, prefix: str) -> str:
+    """In the comma-separated `text`, replace each item `<prefix>fedmd` with `<prefix>server_distillation`."""
+    return ",".join(f"{prefix}server_distillation" if part == f"{prefix}fedmd" else part for part in text.split(","))
