@@ -40,6 +40,7 @@ EXPECTED = {
     "needs a mixer that": "exact_diffusion gradient_tracking",
     "needs linear models that see all features": "co_regularization corlsr",
     "does not work with feature views": "fml",
+    "fails for inputs [B, 4, 2]": "fedbn fedsa_lora ffa_lora",  # their model in `variations.py` needs all features
     "normalizes the updates of SGD": "fednova",
     "all devices need the same architecture": """
         ad_psgd apfl choco def_kt deprl dfedavgm dfedsam ditto ditto_neighbors dsgd dynamic_averaging
