@@ -125,7 +125,10 @@ def _batch_sampler(loader: Any) -> Any:
 
 
 def select_batches(loader: Any, predicting: bool = False, keeps_last: bool = False) -> list[list[int]]:
-    """Return the rows of its dataset that a DataLoader visits, batch by batch; shuffled rows are sorted."""
+    """Return the rows of its dataset that a DataLoader visits, batch by batch; shuffled rows are sorted.
+
+    With `keeps_last`, the `drop_last` of the loader is ignored.
+    """
     batches, count = _batch_sampler(loader), len(loader.dataset)
     standard = batches is None or type(batches).__name__ == "BatchSampler"
     sampler = loader.sampler if batches is None else batches.sampler if standard else batches

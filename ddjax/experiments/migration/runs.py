@@ -31,6 +31,7 @@ _OF_SECOND_FORMAT = "distillation_epochs"
 # Settings of --consensus=gradient. The first format accepted them with the other rules, where they have no effect.
 _OF_GRADIENT = {"consensus_step_size": 0.0, "consensus_step_size_schedule": "constant"}
 
+# Settings that `add_setting` could replace until commit ca758137.
 _REPLACEABLE = {"recommended", "debug", "coin_probability", "memory_step_size", "update_clipping_norm", "concurrency"}
 _REPLACEABLE |= {"buffer_size", "staleness_weight", "deadline", "over_selection", "views", "fit_iterations"}
 _REPLACEABLE |= {"gradient_noise", "l1_penalty", "nonconvex_penalty", "client_epsilon"}

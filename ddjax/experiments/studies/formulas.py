@@ -20,7 +20,7 @@ def apply_rules(
 ) -> tuple[SweepRun, Simulation | None]:
     """Return a run whose settings have the values of its formulas, and a simulation whose programs it can reuse.
 
-    A range gets its lower bound, which each trial of the search replaces. `SweepRun.values` keep the rules.
+    A range gets its lower bound, which each trial of the search replaces. `SweepRun.values` keeps the rules.
 
     Raises:
       InputError: a formula needs an unknown constant, or gives a value that the setting does not take.
