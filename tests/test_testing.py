@@ -60,8 +60,8 @@ def algorithm(name, population):
     values = vars(Settings()) | VALUES | dict(entry.fixed)
     if values["server_optimizer"]:
         values["server_optimizer"] = build_server_optimizer(values["server_optimizer"], 0.1, 0.9, 1e-3)
-    if name == "student_distillation":  # later iterations of conjugate gradients amplify rounding errors
-        values |= {"mixing": "tree", "fit_iterations": 3}
+    if "exact_mean" in entry.traits:
+        values["mixing"] = "tree"
     if name == "fml":
         proxy = population.groups[0].learner
         groups = [group._replace(learner=with_proxy(group.learner, proxy)) for group in population.groups]

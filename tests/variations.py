@@ -71,7 +71,6 @@ NEEDS = {
     **{name: {"models": _SMALL} for name in ("fedbn", "ffa_lora", "fedsa_lora")},
     **{name: {"models": "mlp_4"} for name in ("fedper", "fedrep", "deprl", "lg_fedavg", "fedgh", "moon")},
     **{name: {"models": "mlp_4"} for name in ("fedproto", "fedtgp", "feddf")},
-    "student_distillation": {"fit_iterations": 3},  # later iterations of conjugate gradients amplify rounding errors
     "relaysgd": {"topology": "path"},
     "idkd": {"homogenize_after": 1},
     "dynamic_averaging": {"check_every": 1},

@@ -12,6 +12,7 @@ from ddjax.stacked import fill_missing
 from ddjax.types import Learner, PyTree
 
 STEP_LENGTHS = (1.0, 0.5, 0.25, 0.0625)
+_ROUNDING = 4  # error of a product with the Jacobian, in units of the machine precision
 
 
 class Linearization(NamedTuple):
@@ -52,32 +53,65 @@ def linearize_outputs(learner: Learner, params: PyTree, x: jax.Array, key: jax.A
 def fit_outputs(model: Linearization, target: jax.Array, key: jax.Array, iterations: int, damping: float) -> PyTree:
     """Return a step `v` of the parameters that changes the outputs by about `target` `[b, K]`.
 
-    Conjugate gradients minimize `‖J v − target‖² + λ ‖v‖²`, starting from 0. `λ` is `damping` times a random estimate
-    of the mean eigenvalue of `J Jᵀ`. The step is then shortened if that brings the real outputs closer to the target.
+    LSQR (Paige and Saunders, ACM TOMS 1982) minimizes `‖J v − target‖² + λ ‖v‖²`, starting from 0. `λ` is `damping`
+    times a random estimate of the mean eigenvalue of `J Jᵀ`. The step is then shortened if that brings the real outputs
+    closer to the target.
     """
-    probe = model.pull(jax.random.rademacher(key, target.shape, target.dtype))
-    ridge = damping * _square(probe) / target.size
-
-    def iterate(_: jax.Array, carry: tuple) -> tuple:
-        step, residual, direction, previous = carry
-        gradient = optax.tree.add_scale(model.pull(residual), -ridge, step)
-        norm = _square(gradient)
-        direction = optax.tree.add_scale(gradient, _divide(norm, previous), direction)
-        change = model.push(direction)
-        # The exact line search keeps rounding errors from growing once the iteration has converged.
-        length = _divide(optax.tree.vdot(gradient, direction), _square(change) + ridge * _square(direction))
-        return optax.tree.add_scale(step, length, direction), residual - length * change, direction, norm
-
-    zeros = optax.tree.zeros_like(probe)
-    step = jax.lax.fori_loop(0, iterations, iterate, (zeros, target, zeros, jnp.zeros((), target.dtype)))[0]
+    size = _norm(model.pull(jax.random.rademacher(key, target.shape, target.dtype)))  # about J's Frobenius norm
+    step = _solve_least_squares(model, target, iterations, damping * size**2 / target.size, size)
     lengths = jnp.asarray(STEP_LENGTHS, target.dtype)
-    errors = jax.lax.map(lambda length: _square(model.change(optax.tree.scale(length, step)) - target), lengths)
+    errors = jax.lax.map(lambda length: _norm(model.change(optax.tree.scale(length, step)) - target), lengths)
     return optax.tree.scale(lengths[errors.argmin()], step)
 
 
-def _square(tree: PyTree) -> jax.Array:
-    return optax.tree.norm(tree, squared=True)
+def _solve_least_squares(
+    model: Linearization, target: jax.Array, iterations: int, ridge: jax.Array, size: jax.Array
+) -> PyTree:
+    """Run LSQR, in the notation of its paper, for a Jacobian with the Frobenius norm `size`.
+
+    In exact arithmetic, the iterates are those of conjugate gradients. Both methods amplify rounding errors once their
+    vectors are no longer orthogonal, so each new vector `u` of outputs is orthogonalized against the earlier ones. The
+    far larger vectors `v` of parameters then stay orthogonal, too (Simon and Zha, SIAM J. Sci. Comput. 2000).
+    """
+    first, length = _normalize(target.ravel())
+    tolerance = _ROUNDING * jnp.finfo(target.dtype).eps * size * length
+
+    def iterate(number: jax.Array, carry: tuple) -> tuple:
+        step, basis, v, w, beta, rho, cosine, sine, phi_bar = carry
+        v, alpha = _normalize(optax.tree.add_scale(model.pull(basis[number].reshape(target.shape)), -beta, v))
+        # This product is the norm of the gradient. Once it has vanished, further directions are only rounding errors.
+        v, alpha, phi_bar = optax.tree.scale(abs(phi_bar * cosine * alpha) > tolerance, (v, alpha, phi_bar))
+        w, rho_bar = optax.tree.add_scale(v, -_divide(sine * alpha, rho), w), -cosine * alpha
+        u = model.push(v).ravel()
+        for _ in range(2):  # one pass of Gram-Schmidt leaves an error if most of `u` cancels
+            u -= jnp.matmul(jnp.matmul(basis, u, precision="highest"), basis, precision="highest")
+        u, beta = _normalize(u)
+        damped = _root(rho_bar**2 + ridge)
+        rho, phi_bar = _root(damped**2 + beta**2), phi_bar * _divide(rho_bar, damped)
+        cosine, sine = _divide(damped, rho), _divide(beta, rho)
+        step = optax.tree.add_scale(step, _divide(cosine * phi_bar, rho), w)
+        return step, basis.at[number + 1].set(u), v, w, beta, rho, cosine, sine, sine * phi_bar
+
+    zeros, one = optax.tree.zeros_like(jax.eval_shape(model.pull, target)), jnp.ones_like(length)
+    basis = jnp.zeros((iterations + 1, target.size), target.dtype).at[0].set(first)
+    return jax.lax.fori_loop(0, iterations, iterate, (zeros, basis, zeros, zeros, length, one, -one, 0 * one, length))[
+        0
+    ]
 
 
-def _divide(numerator: jax.Array, denominator: jax.Array) -> jax.Array:
+def _normalize(tree: PyTree) -> tuple[PyTree, jax.Array]:
+    norm = _norm(tree)
+    return optax.tree.scale(_divide(1, norm), tree), norm
+
+
+def _norm(tree: PyTree) -> jax.Array:
+    return _root(optax.tree.norm(tree, squared=True))
+
+
+def _root(square: jax.Array) -> jax.Array:
+    """Return the square root, with a finite derivative at 0."""
+    return jnp.sqrt(jnp.where(square == 0, 1, square)) * (square != 0)
+
+
+def _divide(numerator: jax.Array | float, denominator: jax.Array) -> jax.Array:
     return numerator / jnp.where(denominator > 0, denominator, jnp.inf)

@@ -637,7 +637,7 @@ class Settings:
     )
     fit_iterations: int = _distillation(
         20,
-        "Iterations of conjugate gradients with which a student fits the mean message of a round.",
+        "Iterations of LSQR (conjugate gradients) with which a student fits the mean message of a round.",
         kw_only=True,
         minimum=0,
         positive=True,
