@@ -33,8 +33,8 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
     the features.
 
     Features are the inputs of the last layer, average-pooled to the feature width of the narrowest model. The authors'
-    code collects features in the last local epoch; ddjax and the benchmark library HtFLlib collect them in all local
-    epochs.
+    code collects features in the last local epoch, and lets a device predict only its own classes. ddjax and the
+    benchmark library HtFLlib collect features in all local epochs, and predict all classes.
 
     Args:
       population: the devices; their architectures may differ.
@@ -192,7 +192,8 @@ ALGORITHMS.add(
         settings=_SETTINGS,
         defaults={"server_learning_rate": 0.01},
         title="FedTGP",
-        recommended={"local_epochs": 1, "extra_loss_weight": 0.1},
+        # The paper's λ = 0.1 weights the Euclidean distance. The authors' code weights the mean squared error by 10.
+        recommended={"local_epochs": 1, "extra_loss_weight": 10.0, "server_epochs": 100},
         warnings=(warn_of_common_test_set,),
     )
 )
