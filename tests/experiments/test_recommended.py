@@ -1,5 +1,8 @@
 """What ddjax recommends for its variants of distillation."""
 
+import dataclasses
+from types import SimpleNamespace
+
 import pytest
 from commands import cells
 
@@ -27,5 +30,9 @@ def test_regression_gets_no_loss_for_classes():
     assert recommended("divergence", *flags) == ["kl", "squared_euclidean"]
 
 
-def test_distillation_names_the_recommended_variant():
-    assert "--algorithm=student_distillation" in suggest_variant(build(Settings(devices=4, models="linear")))
+def test_distillation_names_the_recommended_variant_only_where_it_has_won():
+    run = build(Settings(devices=4, models="linear:2+mlp_4:2"))
+    assert "--algorithm=student_distillation" in suggest_variant(run)
+    for change in ({"models": "resnet8"}, {"models": "linear:2+lenet:2"}, {"liars": "flip:0.25"}, {"churn": "3:1"}):
+        resolved = run.resolved._replace(settings=dataclasses.replace(run.settings, **change))
+        assert not suggest_variant(SimpleNamespace(resolved=resolved, facts=run.facts, problem=run.problem))

@@ -1,8 +1,13 @@
 """Warnings about settings that handicap the chosen algorithm, so that users do not unknowingly run a weak baseline."""
 
+import re
 from collections.abc import Iterator
 
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.options.conditions import ABSENT, is_in_force
+from ddjax.models import MODELS, parse_models
+
+_IDLE = ("delta", "clipping_norm", "compressor")  # conditions that do not matter for the advice
 
 
 def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
@@ -12,7 +17,20 @@ def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
 
 
 def suggest_variant(experiment: Experiment) -> str:
-    """Name the recommended variant in a run of `distillation`; empty for other algorithms."""
-    if experiment.settings.algorithm != "distillation" or experiment.resolved.settings.proxy:
-        return ""
-    return "--algorithm=student_distillation with --recommended is usually more accurate"
+    """Name the recommended variant in a run of `distillation` that is like those in which this variant has won.
+
+    These runs classify with built-in linear models and MLPs, without faults, attacks and privacy.
+    """
+    settings = experiment.resolved.settings
+    models = [re.sub(r"(_\d+)+$", "", name) for name, _ in parse_models(settings.models, settings.devices)]
+    is_measured = (
+        settings.algorithm == "distillation"
+        and experiment.facts["task"] == "classification"
+        and all(name in ("linear", "mlp") and MODELS[name] is MODELS.own[name] for name in models)
+        and not any(is_in_force(name, getattr(settings, name)) for name in ABSENT if name not in _IDLE)
+        and not (settings.proxy or settings.parameters_every or experiment.problem.known is not None)
+    )
+    return is_measured * (
+        "with linear models and MLPs, --algorithm=student_distillation --recommended was more accurate in our "
+        "experiments, but computes more"
+    )
