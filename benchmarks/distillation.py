@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from common import format_cells, run_once, write_table
+from common import final_by_seed, format_against, format_cells, run_once, write_table
 from models import TinyCNN
 
 import ddjax
@@ -64,6 +64,28 @@ def train_cnns(**settings: Any) -> pd.DataFrame:
         np.savez("cifar10_16.npz", x_train=small[0], y_train=y, x_test=small[1], y_test=y_test)
     rounds = 50 * 1000 // 32 // settings.get("local_steps", 1)
     return run_once(**CNNS | settings, rounds=rounds, learning_rate_schedule=f"cosine:{rounds // 10}", seeds=3)
+
+
+def defaults_on_cnns() -> None:
+    """Compare the defaults of the paper's distillation with local training on eight small CNNs."""
+    names = "local", "distillation"
+    columns = [
+        format_cells(pd.concat(train_cnns(**data, algorithm=name) for name in names), names, "local")
+        for data in (IID, SKEWED)
+    ]
+    write_table(
+        "default cnns", ["algorithm", "IID", "α = 0.1"], zip(map(algorithm_title, names), *columns, strict=True)
+    )
+
+
+def without_reference() -> None:
+    """Compare the algorithms that need no reference set, with their recommended settings, on local test sets."""
+    settings = {"models": "mlp:4+mlp_64_32:4", "devices": 8, "local_epochs": 1, "rounds": 60, "private_test": 0.2}
+    names = ["local", "fml", "fedtgp", "fedproto"]
+    results = run_once(**settings, algorithm=names, recommended=True, seed=20, seeds=5)
+    scores = [final_by_seed(results, column) for column in ("accuracy_private_mean", "accuracy_mean")]
+    rows = [[algorithm_title(name), *(format_against(score, name, "local") for score in scores)] for name in names]
+    write_table("no reference", ["algorithm", "local test sets", "common test set"], rows)
 
 
 def _list_neighbors(point: dict[str, Any]) -> Iterator[dict[str, Any]]:

@@ -5,13 +5,23 @@ import dataclasses
 import jax
 import optax
 import pandas as pd
-from common import format_cells, name_rows, run_once, run_sweep, write_table
+from common import (
+    final_by_seed,
+    format_against,
+    format_cells,
+    format_megabytes,
+    name_rows,
+    run_once,
+    run_sweep,
+    write_table,
+)
 from distillation import AUGMENTED, IID, SKEWED, train_cnns
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
 
 STUDENT = "Student distillation"
+ARCHITECTURES = {"linear": "linear", "mlp_32": "MLP", "mlp_32_32": "deeper MLP"}
 
 
 def write_comparison(name: str, problems: dict[str, pd.DataFrame]) -> None:
@@ -25,6 +35,25 @@ def own_architectures() -> None:
     """Compare the algorithms that can run if every device has its own architecture."""
     files = {"Fashion-MNIST": "own_architectures", "CLINC150": "own_architectures_text"}
     write_comparison("own architectures", {title: name_rows(run_sweep(file)) for title, file in files.items()})
+
+
+def participation_mixed() -> None:
+    """Compare the algorithms for three architectures with a tenth of the devices, and with all devices."""
+    everyone = name_rows(run_sweep("scaling_mixed")).query("row == @STUDENT").assign(row=f"{STUDENT}, all devices")
+    sampled = name_rows(run_sweep("participation_mixed"))
+    rows = []
+    for devices in sampled.devices.unique():
+        runs = pd.concat([everyone, sampled]).query("devices == @devices")
+        runs["up"] = (runs.bytes_sent_total - runs.bytes_sent_server) / 1e6
+        runs["down"] = runs.bytes_received_per_device * devices / 1e6
+        accuracy = final_by_seed(runs, by="row")
+        for row in runs.row.unique():
+            scores = (final_by_seed(runs, f"accuracy_mean_{model}", "row")[row].mean() for model in ARCHITECTURES)
+            traffic = (format_megabytes(final_by_seed(runs, way, "row")[row].mean()) for way in ("up", "down"))
+            cells = format_against(accuracy, row, STUDENT), *(f"{score:.3f}" for score in scores), *traffic
+            rows.append([f"{devices:,}", row, *cells])
+    head = ["devices", "algorithm", "all models", *ARCHITECTURES.values(), "MB sent", "MB received"]
+    write_table("participation", head, rows)
 
 
 def students_on_speech() -> None:

@@ -214,6 +214,8 @@ class Learner(NamedTuple):
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.
 RELAYED = "relayed "
+# Prefix of a kind of message from the server's earlier rounds, which a device fetches and learns from before its steps.
+MISSED = "missed "
 
 
 class Traffic(NamedTuple):

@@ -61,7 +61,8 @@ TRAITS = {
     "digests": "After the exchange, devices make one pass over the round's reference examples, apart from their steps.",
     "new_inputs": "Each round has new reference inputs, so a mixer carries no compression errors to the next round.",
     "fits": "Deprecated: the entry has the `reference_flops` of student distillation.",
-    "exact_mean": "The algorithm needs the mean of all devices, so the default mixer `average` stands for `tree`.",
+    "exact_mean": "All devices need the same mean, so the default mixer `average` stands for `tree`, or for `server` "
+    "if devices can miss a round.",
     "method": "The algorithm is a function of flat arrays; see `ddjax.method`.",
     "penalizes": "The algorithm transforms gradients, so `weight_decay` is a part of them, not of the optimizer.",
     "head": "The last layer of a model has a role of its own, so a run prints the parameters of this layer.",

@@ -1,5 +1,6 @@
 """Student distillation: private data train a temporary teacher, and the kept model learns only from messages."""
 
+import dataclasses
 import operator
 from functools import partial
 from typing import Any, NamedTuple
@@ -8,23 +9,26 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from ddjax.algorithms.exact_mean import SAME_MEAN, average_messages, check_exact_mean, count_sampled, size_messages
 from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, check_number
-from ddjax.learning import CLASSIFICATION, Group, Population, round_keys
+from ddjax.learning import CLASSIFICATION, Population, round_keys
+from ddjax.learning.calibration import calibrate_statistics
+from ddjax.learning.draws import RoundKeys
 from ddjax.learning.gauss_newton import STEP_LENGTHS, fit_outputs, linearize_outputs
 from ddjax.learning.projection import add_input_noise
-from ddjax.learning.reference_phase import check_reference_batch, draw_reference
+from ddjax.learning.reference_phase import check_reference_batch
+from ddjax.learning.sampling import update_sampled
 from ddjax.learning.views import VIEWS, choose_views
-from ddjax.mixing.checks import check_mixing
 from ddjax.mixing.compression import COMPRESSORS, shrinks_messages
 from ddjax.networks import Faulty
 from ddjax.registry import Parameter
-from ddjax.stacked import fill_missing
+from ddjax.stacked import fill_missing, select_devices
 from ddjax.types import Algorithm, Device, Info, Learner, Mixer, Problem, PyTree, Traffic
 
 _WIDENING = 8  # factor by which more devices compose their messages at a time than train at a time
-_SAME_MEAN = "all devices must receive the same exact mean in every round"
+_RARELY = 0.1  # up to this participation, a residual decays so much between a device's rounds that it does not help
 
 
 class State(NamedTuple):
@@ -34,12 +38,25 @@ class State(NamedTuple):
       round: `[]` number of rounds done.
       devices: for each group of devices with one architecture, the students' parameters, which are equal within the
         group, and the teachers' optimizer states; both are stacked along a leading device axis.
-      residuals: for each group, the stacked updates of the teachers that the students have not received yet.
+      residuals: for each group, the stacked updates of the teachers that the students have not received yet. With a
+        participation of at most a tenth, each group has `None` instead.
+      missed: `[N]` number of means that each device has yet to fetch; `None` on a network without faults.
     """
 
     round: jax.Array
     devices: tuple[Device, ...]
     residuals: tuple[PyTree, ...]
+    missed: Any = None
+
+
+class _Teachers(NamedTuple):
+    """What the teachers of a group keep and send in a round, stacked; `loss` and `steps` are as in `Info`."""
+
+    optimizer: PyTree
+    residuals: PyTree
+    messages: jax.Array
+    loss: jax.Array
+    steps: jax.Array
 
 
 def student_distillation(
@@ -60,20 +77,24 @@ def student_distillation(
     is their Jacobian in `θ_n`. In a round, a copy of the student, the teacher, takes the local steps. Then
 
         e_n ← decay · e_n + teacher − θ_n
-        m   = mean over all devices of the messages J_n e_n + pull · f_n
+        m   = mean over the devices that take part of the messages J_n e_n + pull · f_n
         v_n ≈ argmin ‖J_n v − (m − pull · f_n)‖² + λ ‖v‖²
         θ_n ← θ_n + v_n,   e_n ← e_n − v_n.
 
-    The fit is a damped Gauss-Newton step by conjugate gradients (Martens, ICML 2010), which is shortened if that brings
-    the real outputs closer to their target. In classification, `m − pull · f_n` is first clipped to a root mean square
-    of 1. The teacher's optimizer keeps its state between rounds. A student's running statistics, as in BatchNorm, come
-    only from the reference set. The students of a group start equal and stay equal, so they are computed once.
+    The fit is a damped Gauss-Newton step (Martens, ICML 2010) by LSQR, which is shortened if that brings the real
+    outputs closer to their target. In classification, `m − pull · f_n` is first clipped to a root mean square of 1. The
+    teacher's optimizer keeps its state between rounds. A student's running statistics, as in BatchNorm, come only from
+    the reference set. The students of a group start equal and stay equal, so they are computed once.
+
+    A device that does not take part in a round only multiplies its residual by `decay`. It still has to fit the mean:
+    at once over a tree, or, with a server, before it next takes part. If the participation is at most a tenth, devices
+    keep no residuals, so `decay` does not apply.
 
     Args:
       population: the devices; their architectures may differ.
       mixer: `tree()` or `server()`, with or without a compressor.
       reference_batch_size: `b`, number of views in each round.
-      fit_iterations: iterations of conjugate gradients; each costs about two backward passes over the views.
+      fit_iterations: iterations of LSQR; each costs about two backward passes over the views.
       views: as in `augmented_distillation`; `mixtures` also get Gaussian noise, so that they span the input space.
       pull: fraction of their disagreement that different students try to remove in a round, in [0, 1].
       decay: fraction of the residual that is kept from round to round, in [0, 1].
@@ -81,7 +102,8 @@ def student_distillation(
 
     Raises:
       InputError: the mixer does not give the exact mean, or the devices have proxy models. `Algorithm.check` raises
-        this error for a network with faults, and for an unsuitable graph or reference set.
+        this error for an unsuitable graph or reference set, for sporadic training, and for a tree with churn or lost
+        messages.
 
     Examples:
       >>> algorithm = ddjax.student_distillation(population, ddjax.server(), reference_batch_size=32)
@@ -94,26 +116,51 @@ def student_distillation(
     check_number("damping", damping)
     if not mixer.traits & {"central", "relayed"}:
         raise InputError(
-            f"student_distillation cannot use the mixer {mixer.name}, because {_SAME_MEAN}; use tree or server"
+            f"student_distillation cannot use the mixer {mixer.name}, because {SAME_MEAN}; use tree or server"
         )
     if any(group.learner.proxy for group in population.groups):
         raise InputError("student_distillation does not work with proxies; use distillation")
     groups = population.groups
 
     def init(key: jax.Array, problem: Problem) -> State:
-        devices = population.init(key, common=True)
+        devices, network = population.init(key, common=True), problem.network
         trained = (group.learner.trained(stacked.params) for group, stacked in zip(groups, devices, strict=True))
-        return State(jnp.zeros((), jnp.int32), devices, optax.tree.zeros_like(tuple(trained)))
+        residuals, missed = optax.tree.zeros_like(tuple(trained)), None
+        if isinstance(network, Faulty):
+            missed = jnp.zeros(population.size, jnp.int32)
+            residuals = residuals if network.participation > _RARELY else (None,) * len(groups)
+        return State(jnp.zeros((), jnp.int32), devices, residuals, missed)
 
-    def compose(
-        key: jax.Array, x: jax.Array, group: Group, student: PyTree, teachers: Device, residuals: PyTree
-    ) -> tuple:
-        """Return a group's residuals with the teachers' updates added, and its messages `[n, b, K]`."""
-        if group.chunk and group.chunk > 1:  # the devices of a chunk share the student's forward pass
-            group = group._replace(chunk=_WIDENING * group.chunk)
-        return group.map(
-            partial(_compose_message, group.learner), (student, x, key, pull, decay), residuals, teachers.params
+    def teach(
+        keys: RoundKeys, x: jax.Array, state: State, problem: Problem, reached: jax.Array | None, number: int
+    ) -> _Teachers:
+        """Train the teachers of the group with this `number`, and compose their messages `[n, b, K]`."""
+        group, members = population.members()[number]
+        devices, residuals = state.devices[number], state.residuals[number]
+        learner, student = group.learner, _first(devices.params)
+        # The devices of a chunk share the student's forward pass.
+        composers = group._replace(chunk=_WIDENING * group.chunk) if group.chunk and group.chunk > 1 else group
+
+        def train(problem: Problem, ids: Any, stacked: Device, residuals: PyTree) -> _Teachers:
+            teachers, phase = population.train_group(group, keys.train, state.round, stacked, problem, ids)
+            shared = student, x, keys.reference, pull, decay
+            residuals, messages = composers.map(partial(_compose_message, learner), shared, residuals, teachers.params)
+            return _Teachers(teachers.optimizer, residuals, messages, phase.loss, phase.steps)
+
+        if reached is None:
+            return train(problem, members, devices, residuals)
+
+        def train_rows(rows: jax.Array, last: _Teachers) -> _Teachers:
+            stacked = Device(replicate_tree(student, len(rows)), last.optimizer)
+            faultless = problem._replace(network=problem.network.inner)
+            return train(faultless, members.start + rows, stacked, last.residuals)
+
+        messages = jnp.zeros((group.size, reference_batch_size, population.outputs_count(problem)))
+        idle = _Teachers(
+            devices.optimizer, residuals, messages, jnp.zeros(group.size), jnp.zeros(group.size, jnp.int32)
         )
+        most = count_sampled(problem.network)
+        return update_sampled(train_rows, group, reached[members], idle, most, most / population.size)
 
     def fit(
         key: jax.Array, x: jax.Array, learner: Learner, student: PyTree, mean: jax.Array
@@ -131,23 +178,25 @@ def student_distillation(
         x = VIEWS.parse(kind).build()(keys.reference, problem, reference_batch_size)
         if kind == "mixtures" and jnp.issubdtype(x.dtype, jnp.floating):
             x = add_input_noise(keys.reference, x)
-        teachers, phase = population.train(keys.train, state.round, state.devices, problem)
-        students = [_first(stacked.params) for stacked in state.devices]
-        residuals, parts = zip(
-            *map(partial(compose, keys.reference, x), groups, students, teachers, state.residuals), strict=True
-        )
-        messages, network = jnp.concatenate(parts), problem.network.at_round(keys.graph, state.round)
-        means, _, sent = mixer.mix(keys.mix, messages, mixer.init(messages, 2), network)
-        examples, devices, steps, distances = draw_reference(keys.reference, problem, reference_batch_size), [], [], []
-        for group, student, stacked in zip(groups, students, teachers, strict=True):
-            step, distance = fit(keys.reference, x, group.learner, student, means[0])
-            student = fill_missing(optax.tree.add(group.learner.trained(student), step), student)
-            student = _calibrate_statistics(group.learner, student, examples, keys.reference)
-            devices.append(stacked._replace(params=replicate_tree(student, group.size)))
-            steps.append(step)
+        reached = problem.network.at_round(keys.graph, state.round).reached
+        taught = [teach(keys, x, state, problem, reached, number) for number in range(len(groups))]
+        messages, loss, steps = map(jnp.concatenate, zip(*(teachers[2:] for teachers in taught), strict=True))
+        mean, sent, missed = average_messages(mixer, keys, state.round, messages, problem.network, state.missed)
+        devices, residuals, distances = [], [], []
+        for (group, members), stacked, teachers in zip(population.members(), state.devices, taught, strict=True):
+            learner, before = group.learner, _first(stacked.params)
+            step, distance = fit(keys.reference, x, learner, before, mean)
+            student = fill_missing(optax.tree.add(learner.trained(before), step), before)
+            student = calibrate_statistics(learner, student, keys.reference, problem, reference_batch_size)
+            left = None if teachers.residuals is None else optax.tree.sub(teachers.residuals, step)
+            if reached is not None:
+                student = optax.tree.where(reached.any(), student, before)
+                left = select_devices(reached[members], left, optax.tree.scale(decay, teachers.residuals))
+            devices.append(Device(replicate_tree(student, group.size), teachers.optimizer))
+            residuals.append(left)
             distances.append(jnp.full(group.size, distance))
-        info = Info(phase.loss, jnp.concatenate(distances) * phase.steps, phase.steps, sent)
-        return State(state.round + 1, tuple(devices), optax.tree.sub(residuals, tuple(steps))), info
+        info = Info(loss, jnp.concatenate(distances) * steps, steps, sent)
+        return State(state.round + 1, tuple(devices), tuple(residuals), missed), info
 
     def predict(state: State, x: jax.Array) -> jax.Array:
         pairs = zip(groups, state.devices, strict=True)
@@ -157,19 +206,14 @@ def student_distillation(
 
     def message_bytes(problem: Problem) -> Traffic:
         shape = population.size, reference_batch_size, population.outputs_count(problem)
-        return mixer.message_bytes(jax.ShapeDtypeStruct(shape, jnp.result_type(float)), 2)
+        return size_messages(mixer, jax.ShapeDtypeStruct(shape, jnp.result_type(float)), problem.network)
 
     def check(problem: Problem) -> None:
         population.check(problem)
         check_reference_batch(problem, "student_distillation", reference_batch_size)
-        if isinstance(problem.network, Faulty):
-            raise InputError(
-                f"in student_distillation, {_SAME_MEAN}; with partial participation, churn or lost messages, use "
-                "augmented_distillation"
-            )
-        check_mixing(mixer, problem.network)
+        check_exact_mean(mixer, problem.network, "student_distillation")
 
-    return Algorithm(init, round, predict, message_bytes, check)
+    return Algorithm(init, round, predict, message_bytes, check, {"shared": ("devices", "residuals", "missed")})
 
 
 def _first(stacked: PyTree) -> PyTree:
@@ -177,33 +221,19 @@ def _first(stacked: PyTree) -> PyTree:
 
 
 def _compose_message(learner: Learner, shared: tuple, residual: PyTree, teacher: PyTree) -> tuple[PyTree, jax.Array]:
-    """Return ONE device's residual with its teacher's update added, and its message `[b, K]`."""
+    """Return ONE device's residual with its teacher's update added, or `None` for `None`, and its message `[b, K]`."""
     student, x, key, pull, decay = shared
-    residual = optax.tree.add_scale(optax.tree.sub(learner.trained(teacher), learner.trained(student)), decay, residual)
+    update = optax.tree.sub(learner.trained(teacher), learner.trained(student))
+    if residual is not None:
+        update = residual = optax.tree.add_scale(update, decay, residual)
     model = linearize_outputs(learner, student, x, key)
-    return residual, model.push(residual) + pull * model.outputs
+    return residual, model.push(update) + pull * model.outputs
 
 
-def _calibrate_statistics(learner: Learner, params: PyTree, x: jax.Array, key: jax.Array) -> PyTree:
-    """Move a model's running statistics halfway to those of the minibatch `x`, whatever the momentum of its layers.
-
-    A student sees one minibatch per round, for which the usual momentum is far too slow. The update of a moving average
-    is affine in its old value, so the slope of this update is the momentum. Any other statistic gets its own update.
-    """
-    trained = learner.trained(params)
-    if len(jax.tree.leaves(trained)) == len(jax.tree.leaves(params)):
-        return params
-
-    def compute_changes(shift: int) -> PyTree:
-        shifted = fill_missing(trained, jax.tree.map(lambda old: old + shift * (1 + abs(old)), params))
-        return learner.follow(lambda outputs, _: outputs[:, 0], shifted, x, x, None, key)[0]
-
-    def move(old: jax.Array, change: jax.Array, once: jax.Array, twice: jax.Array) -> jax.Array:
-        slope, further = (once - change) / (1 + abs(old)), (twice - once) / (1 + abs(old))
-        is_average = (abs(further - slope) < slope / 100).all()
-        return (old - change / jnp.where(is_average, 2 * slope, 1)).astype(old.dtype)
-
-    return fill_missing(trained, jax.tree.map(move, params, *map(compute_changes, range(3))))
+def _drop_idle_decay(entry: AlgorithmEntry, settings: Any) -> AlgorithmEntry:
+    if settings.participation > _RARELY:
+        return entry
+    return dataclasses.replace(entry, parameters={name: x for name, x in entry.parameters.items() if name != "decay"})
 
 
 def _warn_of_bias(run: Any) -> str:
@@ -227,18 +257,24 @@ ALGORITHMS.add(
         settings={name: name for name in ("reference_batch_size", "fit_iterations", "views")},
         parameters={
             "pull": Parameter("Fraction of their disagreement that different students try to remove in a round.", 0, 1),
-            "decay": Parameter("Fraction of a teacher's residual that is kept from round to round.", 0, 1),
+            "decay": Parameter(
+                "Fraction of a teacher's residual that is kept from round to round. With a --participation of "
+                "at most 0.1, there are no residuals.",
+                0,
+                1,
+            ),
             "damping": Parameter("λ: damping of a student's fit, relative to the mean eigenvalue of J Jᵀ.", 0),
         },
         uses=(*TRAINING, "mixing", "compressor"),
         refuses={
             "audit": "its attacker does not model messages that are projections of updates",
-            "message_delay": _SAME_MEAN,
+            "message_delay": SAME_MEAN,
         },
         mixes="logits",
         contents={"value": "{batch} {logits}"},
         traits={"exact_mean", "new_inputs"},
         reference_flops=_count_reference_flops,
+        specialize=_drop_idle_decay,
         warnings=(_warn_of_bias,),
         title="Student distillation",
         recommended={

@@ -52,7 +52,10 @@ def tree(compressor: Compressor | None = None, members: np.ndarray | None = None
             state = state._replace(rows=(None if last is None else mean, residual))
         else:
             mean = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf.mean(0), leaf.shape), x)
-        return mean, state, Traffic({_SUM: paths.up, _MEAN: paths.down})
+        up = paths.up
+        if network.reached is not None and members is None:
+            up *= _mark_ancestors(network.reached, paths.parents)[network.sent.pairs()[1]]
+        return mean, state, Traffic({_SUM: up, _MEAN: paths.down})
 
     def message_bytes(x: PyTree, leading: int) -> Traffic:
         size = compressed_bytes(compressor, x)
@@ -68,6 +71,16 @@ def tree(compressor: Compressor | None = None, members: np.ndarray | None = None
         traits={"relayed", "compressed"} if compressor else {"relayed"},
         among=lambda members: tree(compressor, members),
     )
+
+
+def _mark_ancestors(marked: jax.Array, parents: jax.Array) -> jax.Array:
+    """Mark `[N]` the devices whose subtree has a `marked` device; the others need not send their sum, which is 0."""
+
+    def spread(state: tuple[jax.Array, Any]) -> tuple[jax.Array, jax.Array]:
+        new = state[0].at[parents].max(state[0])
+        return new, (new != state[0]).any()
+
+    return jax.lax.while_loop(lambda state: state[1], spread, (marked, jnp.array(True)))[0]
 
 
 def _compressed_all_reduce(

@@ -9,7 +9,8 @@ import numpy as np
 
 from ddjax.algorithms.events import Activity
 from ddjax.backend.sharding import to_host
-from ddjax.types import RELAYED, Info, Traffic
+from ddjax.simulation.accounting import LOST
+from ddjax.types import MISSED, RELAYED, Info, Traffic
 
 # Orders of the stages of a round: communication after the local steps, communication before them, or the server's
 # broadcast first and the upload last.
@@ -42,6 +43,10 @@ class Timing:
     reached device `n` at `u + latency_n / 2 + R_n · receive_n`. No latency is added for a device that sends or receives
     nothing. The attribute `order` says when the server sends: after the uploads, or before the local steps, as in
     `fedavg`. A message that is lost takes as long as one that arrives.
+
+    A device that returns after an absence may first have to fetch messages whose type begins with `MISSED`. That takes
+    a round trip, their download, and `digest_n` for each of them. If messages are relayed, every device digests the
+    result, even if it takes no step.
 
     If any device takes no optimizer step in a round, as under partial participation, all devices begin the next round
     together, when the slowest has finished. A device that does not participate uses no energy.
@@ -111,14 +116,16 @@ class Timing:
     def after(self, times: jax.Array, info: Info, message_bytes: Traffic) -> jax.Array:
         """Return the times `[N, P]` at which the devices finish a round, given their start `times`."""
 
-        def traffic(direction: str) -> Any:
+        def traffic(direction: str, missed: bool = False) -> jax.Array:
             counts, sizes = getattr(info.messages, direction), getattr(message_bytes, direction)
-            return sum((counts[kind] * float(sizes[kind]) for kind in counts), jnp.zeros(()))
+            kinds = [kind for kind in counts if kind.removeprefix(LOST).startswith(MISSED) == missed]
+            return sum((counts[kind] * float(sizes[kind]) for kind in kinds), jnp.zeros(len(steps)))[:, None]
 
-        steps = info.steps[:, None]
-        up, down = (jnp.broadcast_to(traffic(direction), len(steps))[:, None] for direction in ("up", "down"))
-        computing = {"steps": steps * self.step, "phase": (steps > 0) * self.phase}
-        computing["digest"] = 0 if self.digest is None else (steps > 0) * self.digest
+        steps, digest = info.steps[:, None], 0 if self.digest is None else self.digest
+        up, down, fetched = traffic("up"), traffic("down"), traffic("down", missed=True)
+        current, earlier = _count_digests(info.messages, steps > 0, 1)
+        computing = {"steps": steps * self.step, "phase": (steps > 0) * self.phase, "digest": current * digest}
+        times = times + fetched * self.receive + (fetched > 0) * self.latency + earlier * digest
         for stage in self.order:
             if stage == "peer":
                 times = self._peer(times, info.messages, message_bytes)
@@ -195,10 +202,12 @@ class Timing:
             np.subtract(getattr(evaluation.bytes, direction), getattr(last.bytes, direction)).astype(float)[:, None]
             for direction in ("sent", "received")
         )
-        extra_compute = host.phase if host.digest is None else host.phase + host.digest
-        computing = (
-            np.asarray(totals.info.steps)[:, None] * host.step + np.asarray(totals.trained)[:, None] * extra_compute
-        )
+        info, trained = jax.tree.map(np.asarray, (totals.info, totals.trained))
+        computing = info.steps[:, None] * host.step + trained[:, None] * host.phase
+        if host.digest is not None:
+            computing += (
+                sum(_count_digests(info.messages, trained[:, None], evaluation.round - last.round)) * host.digest
+            )
         joules = host.compute_watts * computing + host.radio_watts * (sent * host.send + received * host.receive)
         added = {"seconds": np.asarray(totals.times).max(0), "joules": joules.mean(0)}
         return evaluation._replace(
@@ -207,6 +216,15 @@ class Timing:
                 for name, values in added.items()
             }
         )
+
+
+def _count_digests(messages: Traffic, trained: Any, rounds: int) -> tuple[Any, Any]:
+    """Count how often each device digests messages of the current round, and of earlier rounds.
+
+    `trained` `[N, 1]` says in how many of the `rounds` each device has taken steps.
+    """
+    earlier = sum(counts[:, None] for kind, counts in messages.down.items() if kind.startswith(MISSED))
+    return rounds if any(kind.startswith(RELAYED) for kind in messages.peer) else trained, earlier
 
 
 def add_activity(evaluation: Any, activity: Activity, timing: Timing | None) -> Any:

@@ -63,6 +63,29 @@ def test_the_fit_is_ridge_regression_and_a_step_that_overshoots_is_shortened():
         np.testing.assert_allclose(fit_outputs(model, target, jax.random.key(0), 20, 0.1), length * ridge, 1e-4)
 
 
+@pytest.mark.parametrize(("outputs", "parameters", "rank"), [(30, 3, 3), (3, 30, 3), (30, 20, 5)])
+def test_the_fit_survives_more_iterations_than_the_rank_and_a_target_of_zero(outputs, parameters, rank):
+    rng = np.random.default_rng(0)
+    jacobian = rng.normal(size=(outputs, rank)) @ rng.normal(size=(rank, parameters))
+
+    @jax.jit
+    def fit(target):
+        model = Linearization(0 * target, lambda v: jacobian @ v, lambda r: r @ jacobian, lambda v: jacobian @ v)
+        return fit_outputs(model, target, jax.random.key(0), 20, 0.0)
+
+    for target in (*rng.normal(size=(5, outputs)), jacobian[:, 0], np.zeros(outputs)):
+        np.testing.assert_allclose(fit(target), np.linalg.pinv(jacobian, 1e-9) @ target, atol=1e-5)
+    assert np.isfinite(jax.grad(lambda target: fit(target).sum())(jnp.zeros(outputs))).all()
+
+
+def test_the_fit_does_not_amplify_rounding_errors():
+    """With these singular values, 20 iterations of plain conjugate gradients change by several percent."""
+    scales, target = jnp.geomspace(1, 1e-3, 50), jax.random.normal(jax.random.key(0), (50,))
+    fit = jax.jit(lambda s: fit_outputs(Linearization(0 * s, *[lambda v: s * v] * 3), target, jax.random.key(1), 20, 0))
+    first, *others = (fit(scales * (1 + 2e-7 * number)) for number in range(5))
+    assert np.linalg.norm(np.array(others) - first, axis=1).max() < 1e-4 * np.linalg.norm(first)
+
+
 @pytest.mark.slow
 def test_one_student_per_group_equals_simulating_all_and_rounding_errors_stay_small():
     population, mixer = make_learners(("mlp_8",)), ddjax.server(compressor("identity"))
@@ -77,7 +100,8 @@ def test_one_student_per_group_equals_simulating_all_and_rounding_errors_stay_sm
     assert 0 < np.ptp(all_parameters(state), axis=0).max() < 1e-3
 
 
-def test_running_statistics_come_from_the_reference_set_whatever_their_momentum():
+@pytest.mark.parametrize("batch", [20, 5])
+def test_running_statistics_come_from_the_whole_reference_set_whatever_their_momentum(batch):
     def model(rngs):
         return nnx.Sequential(
             nnx.BatchNorm(DIMENSIONS, momentum=0.99, rngs=rngs), nnx.Linear(DIMENSIONS, CLASSES, rngs=rngs)
@@ -85,10 +109,11 @@ def test_running_statistics_come_from_the_reference_set_whatever_their_momentum(
 
     population = ddjax.Population([ddjax.Group(ddjax.supervised_learner(model, optax.adam(0.01)), DEVICES)], 4)
     reference = 3 * np.asarray(PROBLEM.reference) + 5
-    state, _ = rounds(students(population, reference_batch_size=20), PROBLEM._replace(reference=reference), 14)
+    state, _ = rounds(students(population, reference_batch_size=batch), PROBLEM._replace(reference=reference), 14)
     statistics = ddjax.models.by_name(state.devices[0].params)
     np.testing.assert_allclose(statistics["layers.0.mean"][-1], reference.mean(0), 1e-3)
-    np.testing.assert_allclose(statistics["layers.0.var"][-1], reference.var(0), 1e-3)
+    if batch == len(reference):  # otherwise, it is the mean variance within random minibatches
+        np.testing.assert_allclose(statistics["layers.0.var"][-1], reference.var(0), 1e-3)
 
 
 @pytest.mark.slow
@@ -99,10 +124,17 @@ def test_linear_regression_with_enough_views_follows_the_all_reduce_of_parameter
 
 
 @pytest.mark.parametrize(
-    "change", [{"mixing": "gossip"}, {"mixing": "server", "participation": 0.5}, {"message_loss": 0.1}]
+    ("change", "cause"),
+    [
+        ({"mixing": "gossip"}, "the same exact mean"),
+        ({"mixing": "tree", "churn": "3:1"}, "a tree breaks"),
+        ({"mixing": "tree", "message_loss": 0.1}, "a tree breaks"),
+        ({"link_rates": "1:1"}, "a tree breaks"),
+        ({"training_rates": "1:1"}, "every sending device to train"),
+    ],
 )
-def test_anything_but_the_exact_mean_is_refused(change):
-    with pytest.raises(ddjax.InputError, match="the same exact mean"):
+def test_anything_but_the_exact_mean_is_refused(change, cause):
+    with pytest.raises(ddjax.InputError, match=cause):
         build(algorithm="student_distillation", devices=4, models="linear", **change)
 
 
@@ -134,7 +166,8 @@ def test_all_messages_of_a_round_hold_the_same_random_parameters():
 
 
 @pytest.mark.slow
-def test_equal_students_are_the_average_model_and_a_biased_compressor_gets_a_warning():
-    with pytest.warns(UserWarning, match="sign shrinks messages"):
-        run = ddjax.train(algorithm="student_distillation", devices=4, models="linear", rounds=2, compressor="sign")
+@pytest.mark.parametrize("spec", ["sign", "top_classes:3"])
+def test_equal_students_are_the_average_model_and_a_biased_compressor_gets_a_warning(spec):
+    with pytest.warns(UserWarning, match=f"{spec.partition(':')[0]} shrinks messages"):
+        run = ddjax.train(algorithm="student_distillation", devices=4, models="linear", rounds=2, compressor=spec)
     np.testing.assert_equal(run.models.weights("average"), run.models.weights(3))

@@ -111,7 +111,8 @@ def test_a_packaged_file_has_the_runs_that_it_had_with_zip(name):
         request = read_flags(f"--flagfile={name}", "--seeds=1", presets=presets)
         return {run.name for run in selection.plan_trials(plan_request(request), request.take(plan.SweepSettings))}
 
-    assert names({}) == names(stored_presets._read_changes()["ff833ea3"])
+    kept = {run for run in names({}) if not run.startswith("student_distillation")}  # which is a later addition
+    assert kept == names(stored_presets._read_changes()["ff833ea3"])
 
 
 def test_a_command_that_replaced_a_zipped_list_keeps_its_meaning():

@@ -77,7 +77,7 @@ REFUSED = {
     "corlsr": "predictions of all devices",
     "exact_diffusion": "can grow without bound",
     "relaysgd": "needs every sum",
-    "student_distillation": "the same exact mean",
+    "student_distillation": "a tree breaks",
     **dict.fromkeys(("fedbuff", "fedasync", "ad_psgd", "async_distillation"), "does not work with faults"),
     **{entry.name: "needs all devices" for entry in ALGORITHMS.entries() if "method" in entry.traits},
 }

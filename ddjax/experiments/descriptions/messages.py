@@ -19,7 +19,7 @@ from ddjax.mixing.registry import FAULTS
 from ddjax.phrases import format_count
 from ddjax.simulation import Simulation
 from ddjax.simulation.accounting import LOST
-from ddjax.types import Traffic, working_dtype
+from ddjax.types import MISSED, Traffic, working_dtype
 
 _SAMPLE, _LARGE_ERROR = 1000, 0.05  # length of a test message, and relative squared error that deserves a note
 _DIRECTIONS = {"peer": "to a neighbour", "up": "to the server", "down": "from the server"}
@@ -64,7 +64,8 @@ def message_lines(experiment: Experiment, batch: int) -> Iterator[str]:
                 continue
             # The server sends the uncompressed value if some devices missed its last reply.
             uncompressed = direction == "down" and count > messages.up.get(kind, count)
-            content = _describe_content(experiment, kind, batch, not uncompressed)
+            content = _describe_content(experiment, kind.removeprefix(MISSED), batch, not uncompressed)
+            content += ", for each round that a returning device has missed" * kind.startswith(MISSED)
             yield f"message    {_format_message_size(count)} {text}: {content}; {compare_with_model_size(count, model)}"
     if _lacks_error_feedback(experiment):
         compressor, mixing = experiment.resolved.settings.compressor, experiment.resolved.settings.mixing

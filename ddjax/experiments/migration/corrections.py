@@ -126,8 +126,13 @@ _CORRECTIONS[2] = [
         "if its algorithm has presets such as a learning rate, they did not apply",
     ),
 ]
-# These faults depend on the user's code, which `config.json` does not describe.
 _CORRECTIONS[3] = [
+    (
+        lambda runs: any(run["algorithm"] == "student_distillation" for run in runs),
+        "if its models have running statistics, student_distillation took them from single minibatches, and with any "
+        "model, its fit amplified rounding errors",
+    ),
+    # These faults depend on the user's code, which `config.json` does not describe.
     (
         lambda runs: _uses_own_code(runs, "models", MODELS),
         "if its models are written in Flax, their train flag was ignored, and all their variables were trained",

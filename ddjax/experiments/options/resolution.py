@@ -143,7 +143,8 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
     if entry.specialize:
         entry = entry.specialize(entry, effective)
     if "exact_mean" in entry.traits and effective.mixing == "average":
-        effective = dataclasses.replace(effective, mixing="tree")
+        has_absences = effective.participation < 1 or effective.churn or effective.message_loss
+        effective = dataclasses.replace(effective, mixing="server" if has_absences else "tree")
     if "server_optimizer" in entry.supplied and not effective.server_learning_rate:
         effective = dataclasses.replace(effective, server_learning_rate=default_server_learning_rate(effective))
     if (
