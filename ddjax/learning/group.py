@@ -1,6 +1,6 @@
 """Groups of devices that have the same model architecture.
 
-Only this module decides how computations are vectorized over devices, and how many devices are computed at a time.
+This module decides how computations are vectorized over devices, and how many devices are computed at a time.
 """
 
 import math

@@ -134,3 +134,5 @@ def test_a_run_says_which_mixer_it_takes_and_whether_decay_applies():
     assert resolve() == resolve(mixing="tree", participation=0.5) == ("tree", True)
     assert resolve(churn="3:1") == resolve(message_loss=0.1) == resolve(participation=0.2) == ("server", True)
     assert resolve(participation=0.1) == ("server", False)
+    with pytest.raises(ddjax.InputError, match=r"decay has no effect .* at most 0\.1"):
+        build(algorithm="student_distillation", participation=0.1, decay=0.5)

@@ -432,6 +432,9 @@ def check_settings(settings: Settings) -> ResolvedSettings:
                 raise InputError(f"{settings.algorithm} fixes --{name}={fixed[name]}; use {choices} for another one")
             if name in fixed and resolved.entry is not ALGORITHMS.own.get(resolved.entry.name):
                 raise InputError(f"{settings.algorithm} fixes --{name}={fixed[name]}; leave out --{name}")
+            dropped = select_entry(settings.algorithm, ALGORITHMS).declared.get(field.name)
+            if dropped and field.name not in resolved.entry.declared:  # by `specialize`
+                raise InputError(f"--{field.name} has no effect in this run of {settings.algorithm}: {dropped.help}")
             of_data = choices.startswith("--dataset=")
             without = f"--dataset={settings.dataset}" if of_data else _choice_ignoring(name, resolved)
             if without == settings.algorithm and "method" in resolved.entry.traits:
