@@ -54,7 +54,7 @@ EXPECTED = {
     "use a denser graph": "distillation dsgd",
     "needs a running value": "augmented_distillation dual_distillation",
     "leave out training_rates": """
-        compressed_feddf fedavg_per_architecture
+        compressed_feddf fedavg_per_architecture student_distillation
         cmfd def_kt ditto ds_fl fed_distill fedct fedct_neighbors feddf feddyn fedgh fedmd fedproto fedprox fedtgp
         fml gossip gradient_tracking idkd kt_pfl lg_fedavg quasi_global_momentum scaffold
     """,

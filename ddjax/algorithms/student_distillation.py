@@ -188,12 +188,12 @@ def student_distillation(
             step, distance = fit(keys.reference, x, learner, before, mean)
             student = fill_missing(optax.tree.add(learner.trained(before), step), before)
             student = calibrate_statistics(learner, student, keys.reference, problem, reference_batch_size)
-            left = None if teachers.residuals is None else optax.tree.sub(teachers.residuals, step)
+            residual = None if teachers.residuals is None else optax.tree.sub(teachers.residuals, step)
             if reached is not None:
                 student = optax.tree.where(reached.any(), student, before)
-                left = select_devices(reached[members], left, optax.tree.scale(decay, teachers.residuals))
+                residual = select_devices(reached[members], residual, optax.tree.scale(decay, teachers.residuals))
             devices.append(Device(replicate_tree(student, group.size), teachers.optimizer))
-            residuals.append(left)
+            residuals.append(residual)
             distances.append(jnp.full(group.size, distance))
         info = Info(loss, jnp.concatenate(distances) * steps, steps, sent)
         return State(state.round + 1, tuple(devices), tuple(residuals), missed), info
