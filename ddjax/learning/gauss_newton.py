@@ -73,7 +73,7 @@ def _solve_least_squares(
     vectors are no longer orthogonal, so each new vector `u` of outputs is orthogonalized against the earlier ones. The
     far larger vectors `v` of parameters then stay orthogonal, too (Simon and Zha, SIAM J. Sci. Comput. 2000).
     """
-    first, length = _normalize(target.ravel())
+    start, length = _normalize(target.ravel())
     tolerance = _ROUNDING * jnp.finfo(target.dtype).eps * size * length
 
     def iterate(number: jax.Array, carry: tuple) -> tuple:
@@ -92,11 +92,10 @@ def _solve_least_squares(
         step = optax.tree.add_scale(step, _divide(cosine * phi_bar, rho), w)
         return step, basis.at[number + 1].set(u), v, w, beta, rho, cosine, sine, sine * phi_bar
 
-    zeros, one = optax.tree.zeros_like(jax.eval_shape(model.pull, target)), jnp.ones_like(length)
-    basis = jnp.zeros((iterations + 1, target.size), target.dtype).at[0].set(first)
-    return jax.lax.fori_loop(0, iterations, iterate, (zeros, basis, zeros, zeros, length, one, -one, 0 * one, length))[
-        0
-    ]
+    zeros = optax.tree.zeros_like(jax.eval_shape(model.pull, target))
+    basis = jnp.zeros((iterations + 1, target.size), target.dtype).at[0].set(start)
+    rho, cosine, sine = jnp.array([1, -1, 0], target.dtype)  # these give the first iteration `w = v` and `ρ̄ = α`
+    return jax.lax.fori_loop(0, iterations, iterate, (zeros, basis, zeros, zeros, length, rho, cosine, sine, length))[0]
 
 
 def _normalize(tree: PyTree) -> tuple[PyTree, jax.Array]:
