@@ -184,6 +184,8 @@ class Learner(NamedTuple):
       complete: `(key, params, gradient) → gradient`, which adds to a result of `follow` on private examples the
         penalties and the noise that the function `gradient` includes.
       starts: `() →` stacked parameters from which the devices start in place of those of `init`; usually `None`.
+      penalty: `(params) → []`, the part of `objective` that `StepInfo.loss` leaves out, such as an L2 penalty.
+      is_random: whether `gradient` depends on its key, as with dropout, augmentation or noise.
     """
 
     init: Callable[[jax.Array], Device]
@@ -210,6 +212,8 @@ class Learner(NamedTuple):
     example_losses: Any = None
     complete: Callable[[jax.Array, PyTree, PyTree], PyTree] = lambda key, params, gradient: gradient
     starts: Any = None
+    penalty: Callable[[PyTree], Any] = lambda params: 0.0
+    is_random: bool = False
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.

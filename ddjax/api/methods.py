@@ -30,20 +30,21 @@ def method(
     """Turn a function `(s, net, step_size, …) → dict`, which computes one round on flat arrays, into an algorithm.
 
     `s.x` `[N, P]` holds the trainable parameters of all `N` devices, `s.round` counts from 0, and the other attributes
-    of `s` are the variables of `state`. The function returns the variables that change. `net` has the operations
-    `grad`, `full_grad`, `mix`, `upload`, `broadcast`, `average`, `compress`, `prox`, `coin`, `key`, `cond` and
-    `repeat`. JAX compiles the function, so it must use `jax.numpy`, and `net.cond` in place of `if`.
+    of `s` are the variables of `state`. The function returns the variables that change; it may return the server's
+    model `[P]` as `x`. `net` has the `Operations`, such as `grad`, `mix`, `upload` and `compress`. JAX compiles the
+    function, so it must use `jax.numpy`, and `net.cond` in place of `if`.
 
     `step_size` is the round's `learning_rate`; a third parameter without a default may have any name. Each further
     parameter becomes a keyword and a flag, with the type of its default, or a float without one. It belongs to this
     method alone; a run is refused if it needs a setting of the same name, such as `batch_size`. Running statistics, as
-    in BatchNorm, stay on their devices. A method refuses partial participation, lost messages, attacks, privacy and
-    simulated time.
+    in BatchNorm, stay on their devices. A method takes the setting `participation` if it uses `net.participants`. It
+    refuses lost messages, attacks, privacy and simulated time.
 
     Args:
       function: the method, if the decorator has no arguments.
       state: names of variables `[N, P]` that start at zero, as in `"g h"`, or a function `(x, net) → dict` that returns
-        initial values of any shape. Its operations count as a part of the first round.
+        initial values of any shape. Its operations count as a part of the first round. Integers and Booleans keep their
+        dtype, unless the method returns floats for them.
       fixed_graph: whether to refuse graphs that change between rounds.
       stochastic: which sums of the mixing matrix must be 1: `doubly`, `row` or `column`.
       title: name in tables and figures; by default, the name of the function.

@@ -22,13 +22,13 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     """Measure how fast algorithms minimize an objective, as the command `ddjax convergence` does.
 
     The keywords are those of `sweep`, with lists and Python objects, and the settings of a study. With `target_error`
-    and without `learning_rate`, each run searches the step size with which it reaches the target soonest, and then
-    stays there. By default, 16 devices with linear models use full-batch gradients. Files are written only if you
+    and without `learning_rate`, each run searches the step size with which it reaches the target at the lowest `cost`, and
+    then stays there. By default, 16 devices with linear models use full-batch gradients. Files are written only if you
     set `output_dir`; repeating the call then continues the study.
 
     The learning rate and an algorithm's other real-valued settings also take a range such as `"0.01:1"`, which is tuned
-    together with the step size, or a formula of `L`, `mu`, `L_global`, `mu_global`, `gap` and `N`. A formula is a text
-    such as `"sqrt(mu/L)"`, or a function whose parameters have these names.
+    together with the step size, or a formula of `L`, `mu`, `L_global`, `mu_global`, `gap`, `N`, `P` and `omega`. A formula
+    is a text such as `"sqrt(mu/L)"`, or a function whose parameters have these names.
 
     Args:
       loss: your own loss for each device, which replaces `dataset`, `models` and `devices`.
@@ -52,7 +52,8 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     """
     implied = {} if loss is None else convert_device_loss(loss)
     if twice := sorted(implied.keys() & settings.keys()):
-        raise InputError(f"loss determines {twice[0]}; leave {twice[0]} out")
+        remedy = ", or declare the loss with finite_sum=True" * (twice[0] == "batch_size")
+        raise InputError(f"loss determines {twice[0]}; leave {twice[0]} out{remedy}")
     folder = settings.get("output_dir") or settings.pop("sweep_dir", None)
     saving = _save_on_signals("ddjax.convergence", verbose)
     with saving, errors_in_keywords(settings), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:

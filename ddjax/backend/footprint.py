@@ -90,7 +90,7 @@ def matmul_flops(jaxpr: Any) -> Iterator[float]:
     """Yield the FLOPs of each matrix multiplication and convolution, summed over the iterations of enclosing scans."""
     for equation in jaxpr.eqns:
         shapes, params = [variable.aval.shape for variable in equation.invars], equation.params
-        outputs = equation.outvars[0].aval.size
+        outputs = equation.outvars[0].aval.size if equation.outvars else 0  # jax.debug.print has no result
         if equation.primitive.name == "dot_general":
             yield 2 * outputs * math.prod(shapes[0][axis] for axis in params["dimension_numbers"][0][0])
         elif equation.primitive.name == "conv_general_dilated":

@@ -22,7 +22,7 @@ from ddjax.experiments.construction.experiment import build
 from ddjax.experiments.construction.recommended import apply_recommended, list_recommended
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
 from ddjax.experiments.formatting.units import format_duration
-from ddjax.experiments.migration.runs import find_stored_array, upgrade_state
+from ddjax.experiments.migration.runs import find_stored_array, is_optional_array, upgrade_state
 from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.resolution import (
@@ -202,7 +202,10 @@ def _train(
     resume, earlier_rows = None, []
     if folder and folder.checkpoints.latest() is not None:
         resume = folder.checkpoints.restore(
-            experiment.simulation, partial(upgrade_state, experiment), find_stored_array
+            experiment.simulation,
+            partial(upgrade_state, experiment),
+            find_stored_array,
+            partial(is_optional_array, experiment),
         )
         earlier_rows = [row for row in folder.rows() if int(row["round"]) < resume[1].round]
         notes.append(note_changed_messages(experiment, *resume))

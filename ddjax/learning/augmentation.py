@@ -71,7 +71,7 @@ def with_augmentation(learner: Learner, spec: str, black: Any = 0.0) -> Learner:
         keys = jax.random.split(jax.random.fold_in(key, _STREAM), len(x))
         return learner.gradient(key, params, (jax.vmap(augment_image)(keys, x), *rest), *public, **term)
 
-    return learner._replace(gradient=gradient, augments=True)
+    return learner._replace(gradient=gradient, augments=True, is_random=True)
 
 
 AUGMENTATIONS.add(Entry("crop", random_crop, (Argument("PIXELS", integer_in_range(1)),)))

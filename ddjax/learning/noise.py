@@ -20,4 +20,4 @@ def with_gradient_noise(learner: Learner, variance: Any) -> Learner:
         noise = jax.random.normal(jax.random.fold_in(key, _STREAM), flat.shape, flat.dtype)
         return fill_missing(unflatten(flat + (variance / flat.size) ** 0.5 * noise), exact)
 
-    return extend_gradients(learner, add_noise)
+    return extend_gradients(learner, add_noise)._replace(is_random=True)

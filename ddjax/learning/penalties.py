@@ -41,6 +41,7 @@ def with_penalty(learner: Learner, l2: Any = None, nonconvex: Any = None) -> Lea
     return extend_gradients(learner, add_slope)._replace(
         objective=lambda params, *data: learner.objective(params, *data) + penalize(params),
         example_losses=lambda params, x, y: learner.example_losses(params, x, y) + penalize(params),
+        penalty=lambda params: learner.penalty(params) + penalize(params),
     )
 
 

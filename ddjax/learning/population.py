@@ -313,7 +313,7 @@ class Population:
         def train_device(shared: tuple, device: Device, part: _DeviceInputs) -> tuple[Device, Phase]:
             key, round, x, y, reference = shared
             round = round if part.round is None else part.round
-            frequencies = (_class_frequencies(y[part.indices], part.size, outputs),) if learner.adjusts else ()
+            frequencies = (class_frequencies(y[part.indices], part.size, outputs),) if learner.adjusts else ()
             public = (reference, part.targets) if part.mask is None else (reference, part.targets, part.mask)
 
             extra = {"term": partial(_compute_term, term.loss, part.arrays)} if term else {}
@@ -483,7 +483,7 @@ def _check_result(function: Callable, content: str, result: PyTree, expected: Py
     )
 
 
-def _class_frequencies(labels: jax.Array, count: jax.Array, classes: int) -> jax.Array:
+def class_frequencies(labels: jax.Array, count: jax.Array, classes: int) -> jax.Array:
     """Compute the class frequencies `[K]` among the first `count` labels."""
     return jnp.zeros(classes).at[labels].add(jnp.arange(len(labels)) < count) / count
 

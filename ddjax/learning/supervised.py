@@ -241,6 +241,7 @@ def supervised_learner(
         training_decisions=lambda params, x, key: task.decision(pure.trained_outputs(params, x, key)[0], temperature),
         example_losses=lambda params, x, y: example_loss(outputs(params, x), y),
         starts=pure.starts,
+        is_random=pure.is_random or protected,
         features=lambda params, x: call_with_features(lambda params, x: (outputs(params, x), ()), params, x)[1],
     )
 

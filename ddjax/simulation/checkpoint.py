@@ -76,6 +76,7 @@ class Checkpoints:
         simulation: Simulation,
         upgrade: Callable[[Any], Any] = lambda state: state,
         aliases: Callable[[str], Sequence[str]] = lambda path: (),
+        optional: Callable[[str], bool] = lambda path: False,
     ) -> tuple[Snapshot, Evaluation]:
         """Load the last snapshot and the last evaluation.
 
@@ -83,6 +84,8 @@ class Checkpoints:
           simulation: simulation whose state was saved.
           upgrade: function that converts a state saved in the old checkpoint format 1 to the current format.
           aliases: function that lists other paths for an array that the checkpoint lacks.
+          optional: function that says whether an array starts at zero if the checkpoint lacks it, and is dropped if
+            only the checkpoint has it.
 
         Raises:
           InputError: if there is no checkpoint, or if the last checkpoint is damaged or was written by an incompatible
@@ -95,14 +98,16 @@ class Checkpoints:
             with _read_quietly():
                 progress = self._progress(step)
                 stored = progress["shapes"]
+                needed = arrays_by_path(
+                    Snapshot(simulation.shapes.state, simulation.shapes.messages, simulation.shapes.totals, 0.0)
+                )
+                spare = stored.keys() - needed.keys()
                 paths = {
-                    path: next((alias for alias in (path, *aliases(path)) if alias in stored), path)
-                    for path in arrays_by_path(
-                        Snapshot(simulation.shapes.state, simulation.shapes.messages, simulation.shapes.totals, 0.0)
-                    )
+                    path: next((name for name in aliases(path) if name in spare), path)
+                    for path in needed.keys() - stored.keys()
                 }
                 # An optimizer may have had further arrays, for which Orbax needs a place too.
-                unused = {name: np.zeros(shape) for name, shape in stored.items() if "optimizer" in name}
+                unused = {name: np.zeros(stored[name]) for name in spare if "optimizer" in name or optional(name)}
 
                 def read(shapes: dict[str, Any]) -> dict[str, Any]:
                     arrays = self._read(step, unused | {paths.get(path, path): leaf for path, leaf in shapes.items()})
@@ -110,7 +115,7 @@ class Checkpoints:
 
                 shapes = stored | {path: stored[alias] for path, alias in paths.items() if alias in stored}
                 snapshot, evaluation = rebuild_checkpoint(
-                    self._name(step), progress | {"shapes": shapes}, simulation, read
+                    self._name(step), progress | {"shapes": shapes}, simulation, read, optional
                 )
             if progress["format"] == 1:
                 self._check(step, simulation.measure(snapshot.state), evaluation)
@@ -246,7 +251,11 @@ def describe_checkpoint(snapshot: Snapshot, evaluation: Evaluation) -> dict[str,
 
 
 def rebuild_checkpoint(
-    source: str, progress: dict[str, Any], simulation: Simulation, read: Callable[[dict[str, Any]], dict[str, Any]]
+    source: str,
+    progress: dict[str, Any],
+    simulation: Simulation,
+    read: Callable[[dict[str, Any]], dict[str, Any]],
+    optional: Callable[[str], bool] = lambda path: False,
 ) -> tuple[Snapshot, Evaluation]:
     """Rebuild a snapshot and its evaluation.
 
@@ -255,6 +264,7 @@ def rebuild_checkpoint(
       progress: result of `describe_checkpoint`.
       simulation: simulation whose state was saved.
       read: function that maps path → shape with its sharding to path → array.
+      optional: as in `Checkpoints.restore`.
 
     Raises:
       InputError: the checkpoint was written by an incompatible version or for another simulation.
@@ -278,8 +288,10 @@ def rebuild_checkpoint(
     arrays, new = arrays_by_path(template), {}
     for name, leaf in arrays.items():
         if (saved_shape := progress["shapes"].get(name)) is None:
-            if ".rows" in name:  # up to commit de43cb1, no residuals of error feedback were stored
-                new[name] = jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding)
+            if ".rows" in name or optional(name):  # up to commit de43cb1, no residuals of error feedback were stored
+                new[name] = (
+                    leaf if isinstance(leaf, np.ndarray) else jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding)
+                )
                 continue
             raise InputError(f"{source} lacks the array {name}, which this run needs")
         if saved_shape != list(leaf.shape):

@@ -1,5 +1,7 @@
 """The `Algorithm` that executes a method."""
 
+import contextlib
+import functools
 from collections.abc import Callable, Mapping
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -7,18 +9,24 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.methods.operations import COUNTS, DryRun, Ledger, Operations
-from ddjax.backend.eager import infer_shapes, mute_debugging
+from ddjax.algorithms.fedavg import draw_clients
+from ddjax.algorithms.methods.dry_run import DryRun
+from ddjax.algorithms.methods.operations import Kind, Operations, Plan, open_ledger
+from ddjax.algorithms.methods.oracle import ModelOracle, Sampling, describe_sampling, insert_parameters
+from ddjax.backend.eager import is_eager, mute_debugging
 from ddjax.backend.mistakes import explain_mistakes, locate_function
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
-from ddjax.learning.gradients import compute_gradients
+from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing.compression import Compressor, require_contraction
 from ddjax.networks import Faulty, check_network
-from ddjax.stacked import fill_missing, flatten_stacked, subtract, unflatten_stacked
-from ddjax.types import Algorithm, Device, Info, Problem, PyTree, Traffic, working_dtype
+from ddjax.networks.network import NetworkRound
+from ddjax.stacked import flatten_stacked, tree_shapes
+from ddjax.types import Algorithm, Device, Info, Problem, Traffic, working_dtype
 
-OPERATIONS = frozenset({"compress", "mix", "prox"})  # those that have settings
+# The operations that have a setting → its name.
+OPERATIONS = {"compress": "compressor", "mix": "topology", "prox": "l1_penalty", "participants": "participation"}
+IMPLICIT = " without net.broadcast"  # suffix of the kind of such a message
 _ADVICE = {
     "TracerBool": "Python cannot branch on an array in compiled code; write net.cond(condition, lambda: a, lambda: b), "
     "which counts the costs of only one branch",
@@ -52,17 +60,20 @@ class Method(NamedTuple):
     def start(self, x: jax.Array, net: Operations) -> dict[str, jax.Array]:
         """Return the variables besides `x` before the first round."""
         names = self.state.replace(",", " ").split() if isinstance(self.state, str) else ()
-        values = self.state(x, net) if callable(self.state) else dict.fromkeys(names, jnp.zeros_like(x))
+        with net._enter("start"):
+            values = self.state(x, net) if callable(self.state) else {name: jnp.zeros_like(x) for name in names}
         if not isinstance(values, Mapping) or {"x", "round"} & {*values}:
             raise self.blame("`state` must give names other than x and round, or a dictionary with such keys")
-        return {name: jnp.asarray(value, x.dtype) for name, value in values.items()}
+        return {name: jnp.asarray(value) for name, value in values.items()}
 
     def step(self, variables: dict, round: jax.Array, net: Operations, parameters: dict) -> dict[str, jax.Array]:
-        """Return the variables after a round."""
+        """Return the variables after a round, in which `x` may be the server's model `[P]`."""
         if callable(rate := parameters.get(self.step_size)):
             parameters = parameters | {self.step_size: rate(round)}
-        s = SimpleNamespace(**variables, round=round)
-        changes = self.function(s, net, **parameters)
+        with net._enter("round"):
+            variables = jax.tree.map(jnp.copy, variables)
+            s = SimpleNamespace(**variables, round=round)
+            changes = self.function(s, net, **parameters)
         if not isinstance(changes, Mapping):
             raise self.blame("a method must return the variables that change, as in dict(x=…)")
         for name in vars(s).keys() - {"round", *changes}:
@@ -71,12 +82,16 @@ class Method(NamedTuple):
         for name, value in changes.items():
             if name not in variables:
                 raise self.blame(f"the method returns {name!r}, but its `state` has no such variable")
-            if jnp.shape(value) != (shape := variables[name].shape):
+            shape = variables[name].shape
+            if jnp.shape(value) not in (shape, shape[name == "x" :]):
                 hint = "; net.broadcast sends an array of the server to the devices" * (jnp.shape(value) == shape[1:])
                 raise self.blame(f"{name} must keep the shape {[*shape]}, but got {[*jnp.shape(value)]}{hint}")
             if jnp.iscomplexobj(value):
                 raise self.blame(f"{name} must be real, but it is complex")
-        return variables | {name: jnp.asarray(value, working_dtype()) for name, value in changes.items()}
+        results = variables | {name: jnp.asarray(value) for name, value in changes.items()}
+        if isinstance(net, DryRun):
+            net.flow.feed_back({name: results[name] for name in variables}, variables)
+        return results
 
     def blame(self, text: str) -> InputError:
         """Return an error that names the place of the method."""
@@ -90,13 +105,34 @@ class State(NamedTuple):
       round: `[]` number of rounds done.
       devices: the stacked models, whose trainable parameters are the variable `x`.
       variables: the other variables, by name.
-      counts: each of the `COUNTS` so far, per device.
+      counts: the `communications` so far, and each device's `examples` as the two words `[N, 2]` of a wide integer.
     """
 
     round: jax.Array
     devices: tuple[Device, ...]
     variables: dict[str, jax.Array]
     counts: dict[str, jax.Array]
+
+
+class Outline(NamedTuple):
+    """What a dry run has found out about a method.
+
+    Attributes:
+      variables: shapes and dtypes of the variables besides `x`.
+      used: which of the `OPERATIONS` it calls.
+      sizes: bytes of one message of each kind.
+      plan: what its operations must know in advance.
+    """
+
+    variables: dict[str, Any]
+    used: frozenset[str]
+    sizes: dict[Kind, int]
+    plan: Plan
+
+
+def count_examples(state: State) -> int:
+    """Return the number of examples in the gradients of all devices so far."""
+    return sum((high << 32) + low for high, low in state.counts["examples"].tolist())
 
 
 def build_method(
@@ -106,6 +142,7 @@ def build_method(
     *,
     _compressor: Compressor | None = None,
     _l1_penalty: Any = 0.0,
+    _participation: float = 1.0,
     **parameters: Any,
 ) -> Algorithm:
     """Make the algorithm of a method; `parameters` are the arguments of its function, with a schedule as step size."""
@@ -113,76 +150,133 @@ def build_method(
     compressor = require_contraction(_compressor) if method.contracts else _compressor
     trained = single_group(population, name).learner.trained
 
-    def insert(x: jax.Array, params: PyTree) -> PyTree:
-        return fill_missing(unflatten_stacked(x, trained(params)), params)
-
-    def inspect() -> tuple[DryRun, dict[str, Any]]:
+    @functools.cache
+    def outline_for(sampling: Sampling) -> Outline:
         shape = size, sum(leaf.size // size for leaf in jax.tree.leaves(trained(population.parameters)))
-        return run_dry(method, shape, compressor, parameters)
+        return run_dry(method, shape, sampling, compressor, parameters)
+
+    def inspect(problem: Problem) -> Outline:
+        return outline_for(describe_sampling(population, problem))
 
     def init(key: jax.Array, problem: Problem) -> State:
-        variables = {name: jnp.zeros(leaf.shape, leaf.dtype) for name, leaf in inspect()[1].items()}
-        counts = {name: jnp.int32(0) for name in COUNTS}
+        variables = {name: jnp.zeros(leaf.shape, leaf.dtype) for name, leaf in inspect(problem).variables.items()}
+        counts = {"communications": jnp.int32(0), "examples": jnp.zeros((size, 2), jnp.uint32)}
         return State(jnp.int32(0), population.init(key, common=True), variables, counts)
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        def differentiate(x: jax.Array, params: PyTree, draw: jax.Array, full: bool) -> tuple:
-            gradients, loss = compute_gradients(population, keys.train, insert(x, params), problem, draw, full)
-            return flatten_stacked(trained(gradients)), loss, fill_missing(trained(params), subtract(params, gradients))
-
-        keys, (devices,) = round_keys(key), state.devices
+        keys, (devices,), outline = round_keys(key), state.devices, inspect(problem)
         network, x = problem.network.at_round(keys.graph, state.round), flatten_stacked(trained(devices.params))
-        counts, messages = dict.fromkeys(COUNTS, jnp.int32(0)), dict.fromkeys(inspect()[0].sizes, jnp.int32(0))
-        ledger = Ledger(keys.mix, counts, messages, jnp.zeros(size), devices.params)
-        net = Operations(ledger, x.shape, differentiate, network.received.product, compressor, l1_penalty)
+        unsent = {
+            "peer": 0 * network.sent.links(),
+            "up": jnp.zeros(size, jnp.int32),
+            "down": jnp.zeros(size, jnp.int32),
+        }
+        net = Operations(
+            open_ledger(keys.mix, size, {kind: unsent[kind[0]] for kind in outline.sizes}, devices.params),
+            x.shape,
+            ModelOracle(population, problem, keys.train),
+            functools.partial(_select_links, network, method.stochastic == "column"),
+            compressor,
+            l1_penalty,
+            participants=draw_clients(keys.mix, size, count_from_fraction(_participation, size)),
+            plan=outline.plan,
+        )
         variables = state.variables
         if callable(method.state):  # within the first round, so that its gradients and messages are counted
-            variables = net.cond(state.round == 0, lambda: method.start(x, net), lambda: state.variables)
-        variables = method.step(variables | {"x": x}, state.round, net, parameters)
-        _, counts, messages, loss, params = net._ledger
-        links = {"peer": network.sent.links(), "up": jnp.ones(size, jnp.int32), "down": jnp.ones(size, jnp.int32)}
-        sent = _as_traffic({kind: number * links[kind[0]] for kind, number in messages.items()})
-        steps = jnp.full(size, counts["minibatch_gradients"] + counts["full_gradients"])
-        devices = devices._replace(params=insert(variables.pop("x"), params))
-        state = State(state.round + 1, (devices,), variables, jax.tree.map(jnp.add, state.counts, counts))
-        return state, Info(loss, jnp.zeros(size), steps, sent)
+            start = functools.partial(method.start, x, net)
+            variables = net._branch(state.round == 0, lambda: _cast(start(), state.variables), lambda: state.variables)
+        variables, ledger = method.step(variables | {"x": x}, state.round, net, parameters), net._ledger
+        x = jnp.broadcast_to(variables.pop("x"), x.shape).astype(x.dtype)
+        high, low = state.counts["examples"].T
+        added = low + ledger.examples.astype(jnp.uint32)
+        counts = {
+            "communications": state.counts["communications"] + ledger.communications,
+            "examples": jnp.stack([high + (added < low), added], 1),
+        }
+        devices = devices._replace(params=insert_parameters(population, x, ledger.params))
+        info = Info(ledger.loss, jnp.zeros(size), ledger.gradients, _as_traffic(ledger.messages))
+        return State(state.round + 1, (devices,), _cast(variables, state.variables), counts), info
 
     def check(problem: Problem) -> None:
         population.check(problem)
         with explain_mistakes(*_ADVICE.items()):
-            used = inspect()[0].used
+            used = inspect(problem).used
         for operation in sorted(used.difference(method.operations)):
-            raise method.blame(f"whether a method calls net.{operation} must not depend on the size of the model")
-        for setting, value, operation in ("compressor", compressor, "compress"), ("l1_penalty", l1_penalty, "prox"):
+            raise method.blame(f"whether a method calls net.{operation} must not depend on the model or the data")
+        for operation, value in {
+            "compress": compressor,
+            "prox": l1_penalty,
+            "participants": _participation < 1,
+        }.items():
             if operation not in used and value:
-                raise InputError(f"--{setting} has no effect, because {name} does not call net.{operation}")
+                raise InputError(
+                    f"--{OPERATIONS[operation]} has no effect, because {name} does not use net.{operation}"
+                )
         if isinstance(problem.network, Faulty):
-            raise InputError(f"{name} needs all devices and all links in every round")
+            raise InputError(f"{name} cannot simulate faults of devices or links")
         if "mix" in used:
             check_network(problem.network, method.stochastic, fixed=name * method.fixed_graph)
 
     def predict(state: State, x: jax.Array) -> jax.Array:
         return population.predict(state.devices, x)
 
-    return Algorithm(init, round, predict, lambda problem: _as_traffic(inspect()[0].sizes), check)
+    return Algorithm(init, round, predict, lambda problem: _as_traffic(inspect(problem).sizes), check)
 
 
 def run_dry(
-    method: Method, shape: tuple[int, int], compressor: Compressor | None, parameters: dict[str, Any]
-) -> tuple[DryRun, dict[str, Any]]:
-    """Trace a method without a model; return its operations, and the shapes of its variables besides `x`."""
-    runs = []
+    method: Method,
+    shape: tuple[int, int],
+    sampling: Sampling,
+    compressor: Compressor | None,
+    parameters: dict[str, Any],
+) -> Outline:
+    """Trace a method without a model. A variable keeps its initial dtype, unless a round needs a wider one."""
+    runs, dtypes = list[DryRun](), dict[str, Any]()
 
-    def run() -> dict[str, jax.Array]:
-        runs.append(net := DryRun(x := jnp.zeros(shape), compressor))
-        variables = method.start(x, net)
-        method.step(jax.tree.map(jnp.copy, variables) | {"x": x}, jnp.int32(0), net, parameters)
+    def run() -> tuple[dict[str, jax.Array], ...]:
+        runs.append(net := DryRun(shape, sampling, compressor))
+        first = method.start(x := jnp.zeros(shape), net)
+        first = {name: value.astype(_widen(dtypes.get(name, value), value)) for name, value in first.items()}
+        last = method.step(first | {"x": x}, jnp.int32(0), net, parameters)
+        net.flow.mark("needed", last["x"] if last["x"].shape == shape else None)
         net.finish()
-        return variables
+        return first, last
 
+    while True:
+        program, (first, last) = _trace(run)
+        dtypes |= {name: _widen(value, last[name]) for name, value in first.items()}
+        if all(value.dtype == dtypes[name] for name, value in first.items()):
+            break
+    outline = Outline(first, frozenset(runs[-1].used), runs[-1].sizes, runs[-1]._plan)
+    for scope, text, length in runs[-1].flow.find_broadcasts(program.jaxpr) if program else ():
+        outline.sizes["down", text + IMPLICIT] = length
+        outline.plan.implicit.setdefault(scope or (("round",),), []).append(("down", text + IMPLICIT))
+    return outline
+
+
+def _trace(function: Callable[[], Any]) -> tuple[Any, Any]:
+    """Return the program and the shapes of a function; in a debugger, a function that needs values has no program."""
     with mute_debugging():
-        shapes = infer_shapes(run)
-    return runs[-1], shapes
+        with contextlib.suppress(*[Exception] * is_eager()), jax.disable_jit(False):
+            return jax.make_jaxpr(lambda: function(), return_shape=True)()  # a new function, because JAX caches traces
+        return None, tree_shapes(function())
+
+
+def _widen(*arrays: Any) -> Any:
+    """Return the dtype of a variable that can hold these arrays."""
+    dtype = jnp.result_type(*arrays)
+    return working_dtype() if jnp.issubdtype(dtype, jnp.inexact) else dtype
+
+
+def _cast(variables: dict[str, jax.Array], like: dict[str, jax.Array]) -> dict[str, jax.Array]:
+    return {name: value.astype(like[name].dtype) for name, value in variables.items()}
+
+
+def _select_links(network: NetworkRound, by_sender: bool, mask: Any, senders: Any) -> tuple[Callable, jax.Array]:
+    """Return the product with the mixing matrix among the devices of `mask`, and the links that `senders` use."""
+    matrix, (receiving, sending) = network.sent, network.sent.pairs()
+    matrix = matrix if mask is None else matrix.thinned(mask[receiving] & mask[sending], by_sender)
+    return matrix.product, matrix.links() * (1 if senders is None else senders[sending])
 
 
 def _as_traffic(values: Mapping[tuple[str, str], Any]) -> Traffic:

@@ -50,7 +50,7 @@ def scaffnew(s: Any, net: Operations, step_size: float, coin_probability: float)
 
 @_register(
     "EF21",
-    "compress prox",
+    "compress prox participants",
     lambda x, net: {"g": (g := net.grad(x)), "mean": net.upload(g)},
     contracts=True,
     compressor="top_k:0.1",
@@ -58,11 +58,11 @@ def scaffnew(s: Any, net: Operations, step_size: float, coin_probability: float)
 def ef21(s: Any, net: Operations, step_size: float) -> dict:
     """EF21 (Richtárik, Sokolov, Fatkhullin, NeurIPS 2021, algorithm 2), whose first gradients are sent uncompressed.
 
-    With `l1_penalty`, this is EF21-Prox (Fatkhullin et al. 2021).
+    With `l1_penalty` and `participation`, this is EF21-Prox and EF21-PP (Fatkhullin et al. 2021).
     """
-    x = net.broadcast(net.prox(s.x[0] - step_size * s.mean, step_size))
-    change = net.compress(net.grad(x) - s.g)
-    return {"x": x, "g": s.g + change, "mean": s.mean + net.upload(change)}
+    x, active = net.prox(s.x[0] - step_size * s.mean, step_size), net.participants
+    change = net.compress(net.grad(net.broadcast(x, mask=active), mask=active) - s.g)
+    return {"x": x, "g": s.g + active[:, None] * change, "mean": s.mean + net.upload(change, mask=active, fill=0)}
 
 
 @_register("DIANA", "compress prox", "h", compressor="unbiased_random_k:0.1")
@@ -74,20 +74,36 @@ def diana(s: Any, net: Operations, step_size: float, memory_step_size: float) ->
     return {"x": net.broadcast(net.prox(s.x[0] - step_size * estimate, step_size)), "h": s.h + alpha * change}
 
 
-@_register("MARINA", "compress", lambda x, net: {"g": net.upload(net.full_grad(x))}, compressor="unbiased_random_k:0.1")
+def _start_marina(x: jax.Array, net: Operations) -> dict:
+    gradients = net.full_grad(x)
+    memory = {"last_gradient": gradients, "has_last_gradient": jnp.ones(len(x), bool)}
+    return {"g": net.upload(gradients), **(memory if net.deterministic else {})}
+
+
+@_register("MARINA", "compress participants", _start_marina, compressor="unbiased_random_k:0.1")
 def marina(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
     """MARINA (Gorbunov, Burlachenko, Li, Richtárik, ICML 2021), for unbiased compressors.
 
-    With minibatches, this is VR-MARINA. A difference costs two gradients, also with full batches.
+    With full batches, a device keeps its last gradient, and so computes one per round. With minibatches of `b` out of
+    `m` examples, this is VR-MARINA, in which a difference costs two gradients. With `participation`, this is PP-MARINA,
+    whose `r` of `N` devices are drawn without replacement; all devices still receive, and send full gradients.
+
+    By default, the probability of full gradients is `r/N / (1 + ω)`, and at most `b/(m + b)` for the mean `m`.
     """
-    x = s.x - step_size * net.broadcast(s.g)
+    x, active, b = s.x - step_size * net.broadcast(s.g), net.participants, net.batch_size
+    default = jnp.minimum(active.sum() / len(x) / (1 + net.omega), b / (net.num_examples.mean() + b) if b else 1)
+    coin = net.coin(jnp.where(coin_probability > 0, coin_probability, default))
 
-    def correct() -> jax.Array:
-        new, old = net.grad(x, s.x)
-        return s.g + net.upload(net.compress(new - old))
+    def correct(new: jax.Array, old: jax.Array) -> jax.Array:
+        return s.g + net.upload(net.compress(new - old), mask=active)
 
-    coin = net.coin(jnp.where(coin_probability > 0, coin_probability, 1 / (1 + net.omega)))
-    return {"x": x, "g": net.cond(coin, lambda: net.upload(net.full_grad(x)), correct)}
+    if not net.deterministic:
+        g = net.cond(coin, lambda: net.upload(net.full_grad(x)), lambda: correct(*net.grad(x, s.x, mask=active)))
+        return {"x": x, "g": g}
+    new, lacking = net.full_grad(x, mask=active | coin), active & ~coin & ~s.has_last_gradient
+    old = s.last_gradient + net.cond(lacking.any(), lambda: net.full_grad(s.x, mask=lacking), lambda: jnp.zeros_like(x))
+    g = net.cond(coin, lambda: net.upload(new), lambda: correct(new, old))
+    return {"x": x, "g": g, "last_gradient": new, "has_last_gradient": active | coin}
 
 
 def _start_beer(x: jax.Array, net: Operations) -> dict:
@@ -133,10 +149,15 @@ def lead(s: Any, net: Operations, step_size: float, choco_step_size: float, memo
     return {"x": local - step_size * d, "d": d, **copies}
 
 
-@_register("L-SVRG", "prox", lambda x, net: {"w": x, "full": net.full_grad(x)}, coin_probability=0.1)
+@_register("L-SVRG", "prox", lambda x, net: {"w": x, "full": net.full_grad(x)})
 def l_svrg(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
-    """Loopless SVRG (Kovalev, Horváth, Richtárik, ALT 2020), with a server that averages the devices' estimates."""
+    """Loopless SVRG (Kovalev, Horváth, Richtárik, ALT 2020), with a server that averages the devices' estimates.
+
+    By default, the probability of full gradients is `b/m`, for minibatches of `b` out of `m` examples on average.
+    """
     new, old = net.grad(s.x, s.w)
     x = net.prox(s.x - step_size * net.average(new - old + s.full), step_size)
-    w, full = net.cond(net.coin(coin_probability), lambda: (s.x, net.full_grad(s.x)), lambda: (s.w, s.full))
+    default = jnp.minimum(net.batch_size / net.num_examples.mean(), 1) if net.batch_size else 1
+    coin = net.coin(jnp.where(coin_probability > 0, coin_probability, default))
+    w, full = net.cond(coin, lambda: (s.x, net.full_grad(s.x)), lambda: (s.w, s.full))
     return {"x": x, "w": w, "full": full}

@@ -10,6 +10,7 @@ from typing import Any
 import jax
 
 from ddjax.algorithms.methods.algorithm import OPERATIONS, Method, build_method, run_dry
+from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.algorithms.registry import AVERAGING, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.mixing.registry import ON_GRAPH
@@ -24,6 +25,7 @@ _REFUSED = {
     "audit": "the attacker does not know what its messages mean",
 }
 _TRIAL_SIZE, _MOST_TRIALS = 840, 6  # parameters of the model with which a method is traced first; it has many divisors
+_TRIAL_EXAMPLES = 120
 
 
 def make_method_entry(
@@ -79,11 +81,12 @@ def _bind_method(method: Method) -> Callable:
 def _add_operations(entry: AlgorithmEntry, method: Method, operations: frozenset[str]) -> AlgorithmEntry:
     settings = {"_compressor": "compressor"} if "compress" in operations else {}
     settings |= {"_l1_penalty": "l1_penalty"} if "prox" in operations else {}
+    settings |= {"_participation": "client_fraction"} if "participants" in operations else {}
     return dataclasses.replace(
         entry,
         build=_bind_method(method._replace(operations=operations)),
         settings={**entry.settings, **settings},
-        uses=(*entry.uses, *ON_GRAPH * ("mix" in operations)),
+        uses=(*entry.uses, *ON_GRAPH * ("mix" in operations), *["participation"] * ("participants" in operations)),
     )
 
 
@@ -94,16 +97,18 @@ def _trace_entry(method: Method, entry: AlgorithmEntry, settings: Any) -> Algori
     floats = tuple(name for name, x in values.items() if type(x) not in (bool, int, str) or name == method.step_size)
     static = tuple(item for item in values.items() if item[0] not in floats)
     code = tuple(named[2:] for named in bound_objects(settings.algorithm))
-    trace = functools.partial(_trace_operations, method, code, settings.devices)
+    is_random = settings.batch_size or settings.gradient_noise or settings.augment
+    sampling = Sampling(_TRIAL_EXAMPLES, settings.batch_size, not is_random)
+    trace = functools.partial(_trace_operations, method, code, settings.devices, sampling)
     operations = trace(static, floats)
     if operations is None:
         operations = trace(tuple(values.items()), ())
-    return _add_operations(entry, method, OPERATIONS if operations is None else operations)
+    return _add_operations(entry, method, frozenset(OPERATIONS) if operations is None else operations)
 
 
 @functools.lru_cache(maxsize=256)
 def _trace_operations(
-    method: Method, code: tuple, devices: int, static: tuple, floats: tuple[str, ...]
+    method: Method, code: tuple, devices: int, sampling: Sampling, static: tuple, floats: tuple[str, ...]
 ) -> frozenset[str] | None:
     """Return the operations that a method calls; `None` if it fails, which is reported when the run is built.
 
@@ -113,7 +118,7 @@ def _trace_operations(
     sizes, runs = [_TRIAL_SIZE], []
 
     def run(size: int, traced: dict[str, Any]) -> None:
-        runs.append(run_dry(method, (devices, size), None, dict(static) | traced)[0].used)
+        runs.append(run_dry(method, (devices, size), sampling, None, dict(static) | traced).used)
 
     for size in sizes:  # the list grows
         try:

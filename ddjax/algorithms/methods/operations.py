@@ -1,21 +1,25 @@
 """The operations with which a method computes gradients and sends messages, and the counts that they keep."""
 
+import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import get_opaque_trace_state
 
+from ddjax.algorithms.methods.oracle import Answer, Oracle, Query
 from ddjax.errors import InputError, check_number
+from ddjax.learning.gradients import is_example
 from ddjax.learning.penalties import soft_threshold
 from ddjax.mixing.base import compress_messages
-from ddjax.mixing.compression import Compressor, number_bytes
-from ddjax.types import PyTree
+from ddjax.mixing.compression import COMPRESSORS, Compressor
+from ddjax.stacked import expand_like
+from ddjax.types import PyTree, working_dtype
 
-COMPRESSED = "compressed "  # prefix of the kind of a compressed message
-COUNTS = ("minibatch_gradients", "full_gradients", "communications")
+COMPRESSED = "compressed "  # prefix of the kind of a message that the run's compressor has compressed
+Kind = tuple[str, str]  # the direction of a message, which is a field of `Traffic`, and its description
+Scope = tuple[tuple, ...]  # the nested branches and loops in which an operation stands
 
 
 class Ledger(NamedTuple):
@@ -23,88 +27,223 @@ class Ledger(NamedTuple):
 
     Attributes:
       key: the key for the next random draw.
-      counts: number of each of the `COUNTS`, per device.
-      messages: `(direction, kind)` → number of messages on each link.
+      draws: number of minibatches drawn.
+      gradients: `[N]` number of gradients.
+      examples: `[N]` number of examples in these gradients.
+      communications: number of communications.
+      messages: for each `Kind`, the number of messages on each link.
       loss: `[N]` private losses, summed over the gradients.
       params: stacked parameters, of which only the running statistics are used.
     """
 
     key: jax.Array
-    counts: dict[str, Any]
-    messages: dict[tuple[str, str], Any]
-    loss: Any
+    draws: jax.Array
+    gradients: jax.Array
+    examples: jax.Array
+    communications: jax.Array
+    messages: dict[Kind, jax.Array]
+    loss: jax.Array
     params: PyTree
+
+
+class Plan(NamedTuple):
+    """What the operations of a round must know in advance.
+
+    Attributes:
+      implicit: for each scope, the messages from the server that the method needs, but does not send.
+      dtypes: for each branch and loop, by its scope and its number there, the dtypes of its results.
+    """
+
+    implicit: dict[Scope, list[Kind]]
+    dtypes: dict[tuple[Scope, int], list[Any]]
+
+
+def open_ledger(key: jax.Array, devices: int, messages: dict[Kind, jax.Array], params: PyTree) -> Ledger:
+    """Return the ledger at the beginning of a round."""
+    zero, zeros = jnp.int32(0), jnp.zeros(devices, jnp.int32)
+    return Ledger(key, zero, zeros, zeros, zero, messages, jnp.zeros(devices), params)
 
 
 class Operations:
     """What the `N` devices of a `ddjax.method` can do; this is the method's argument `net`.
 
     Row `n` of an array `[N, P]` belongs to device `n`, and an array `[P]` belongs to the server. The operations count
-    gradients, examples, communications and bytes. Anything that you compute across rows yourself, such as `x.mean(0)`,
-    is not counted.
+    gradients, examples, communications and bytes. A message takes the bits of its dtype, rounded up to whole bytes; a
+    Boolean takes one bit. If the devices use a result of `upload` without `broadcast`, the smallest array that tells it
+    to them counts as a broadcast to all. Anything else that you compute across rows yourself, such as `x.mean(0)`, is
+    not counted.
+
+    A `mask` is a Boolean array `[N]`. Only its devices compute, send or receive, and only their costs count.
+
+    `examples` is an integer array `[N]` or `[N, B]`, which numbers each device's own examples from 0. A number that a
+    device does not have is padding, which is left out. A device with nothing but padding has no gradient and no costs.
     """
 
     def __init__(
         self,
         ledger: Ledger,
         shape: tuple[int, ...],
-        differentiate: Callable[..., tuple[jax.Array, Any, PyTree]],
-        multiply: Callable[[jax.Array], jax.Array],
+        differentiate: Oracle,
+        multiply: Callable[[Any, Any], tuple[Callable, jax.Array]],
         compressor: Compressor | None,
         l1_penalty: Any,
+        *,
+        participants: Any = slice(None),
+        plan: Plan | None = None,
     ):
-        self._ledger, self._shape, self._differentiate, self._multiply = ledger, shape, differentiate, multiply
-        self._compressor, self._l1_penalty = compressor, l1_penalty
-        self._compressed: list[jax.Array] = []
+        self._ledger, self._shape, self._oracle, self._select_links = ledger, shape, differentiate, multiply
+        self._compressor, self._l1_penalty, self._plan = compressor, l1_penalty, plan or Plan({}, {})
+        self._ids, self._participants = participants, jnp.zeros(shape[0], bool).at[participants].set(True)
+        self._compressed: list[tuple[jax.Array, Compressor | None, str | None]] = []
+        self._scope: Scope = ()
+        self._sites = 0  # branches and loops so far in this scope
+        self._condition: Any = None  # under which the enclosing branches are taken
 
-    def grad(self, x: jax.Array, *points: jax.Array) -> Any:
-        """Return the gradients `[N, P]` of the devices' losses at `x` `[N, P]`, on a new minibatch of each device.
+    @property
+    def participants(self) -> jax.Array:
+        """Mask `[N]` of the devices that the setting `participation` draws for this round, as it does in `fedavg`."""
+        return self._participants
 
-        The gradients include `weight_decay`, `nonconvex_penalty` and `gradient_noise`. With further `points`, the
-        result is a tuple with the gradients at all points, on the same minibatch and with the same noise.
+    @property
+    def num_examples(self) -> jax.Array:
+        """Number of examples of each device, `[N]`."""
+        return self._oracle.counts
+
+    @property
+    def max_examples(self) -> int:
+        """Length of a table that has a place for each example of any device; this number also marks padding."""
+        return self._oracle.sampling.max_examples
+
+    @property
+    def batch_size(self) -> int:
+        """The setting `batch_size`, in which 0 stands for all examples."""
+        return self._oracle.sampling.batch_size
+
+    @property
+    def deterministic(self) -> bool:
+        """Whether `grad` has no randomness: no minibatch, `gradient_noise`, augmentation or dropout."""
+        return self._oracle.sampling.deterministic
+
+    def grad(self, x: jax.Array, *points: jax.Array, examples: Any = None, mask: Any = None) -> Any:
+        """Return the gradients `[N, P]` of the devices' losses at `x` `[N, P]`, on `examples` or on a new minibatch.
+
+        The gradients include `weight_decay`, `nonconvex_penalty` and `gradient_noise`, and are zero outside the `mask`.
+        With further `points`, the result is a tuple with the gradients at all points, on the same minibatch and with
+        the same noise.
         """
-        return self._take_gradients((x, *points), full=False)
+        gradients = tuple(answer.gradients[:, 0] for answer in self._query((x, *points), examples, mask))
+        return gradients if points else gradients[0]
 
-    def full_grad(self, x: jax.Array) -> jax.Array:
+    def full_grad(self, x: jax.Array, *, mask: Any = None) -> jax.Array:
         """Return the gradients as `grad` does, but on all examples of each device, whatever the `batch_size`."""
-        return self._take_gradients((x,), full=True)
+        return self._query((x,), None, mask, full=True)[0].gradients[:, 0]
+
+    def example_grads(self, x: jax.Array, *, examples: Any = None, mask: Any = None) -> jax.Array:
+        """Return the gradient of each of the `examples`, `[N, B, P]`, or of all examples, `[N, max_examples, P]`.
+
+        They count as one gradient evaluation per device, and are zero for padding.
+        """
+        every = jnp.broadcast_to(jnp.arange(self.max_examples), (self._shape[0], self.max_examples))
+        return self._query((x,), every if examples is None else examples, mask, each=True)[0].gradients
+
+    def value_and_grad(self, x: jax.Array, *, examples: Any = None, mask: Any = None) -> tuple[jax.Array, jax.Array]:
+        """Return the losses `[N]` with their smooth penalties, and the result of `grad`, on the same minibatch."""
+        (answer,) = self._query((x,), examples, mask)
+        return answer.values[:, 0], answer.gradients[:, 0]
+
+    def loss(self, x: jax.Array, *, examples: Any = None, mask: Any = None) -> jax.Array:
+        """Return the losses `[N]` with their smooth penalties, on `examples` or on all; no cost counts such values."""
+        ledger, (answer,) = self._ledger, self._query((x,), examples, mask, full=True)
+        self._ledger = ledger
+        return answer.values[:, 0]
+
+    def sample(self, batch_size: int | None = None) -> jax.Array:
+        """Draw a minibatch as `grad` does, with replacement, and return its `examples` `[N, B]`.
+
+        By default, `B` is the setting `batch_size`. With 0, the result lists all examples.
+        """
+        return self._draw(batch_size, epoch=False)[0]
+
+    def shuffle(self, batch_size: int | None = None) -> jax.Array:
+        """Shuffle each device's examples anew, and return the `S` minibatches of that epoch, `[S, N, B]`.
+
+        Each example occurs once, and padding fills the last minibatches. `batch_size` is as in `sample`.
+        """
+        return self._draw(batch_size, epoch=True)
 
     def prox(self, x: jax.Array, step_size: Any) -> jax.Array:
         """Apply the proximal operator of `step_size · l1_penalty · ‖x‖₁`; without that penalty, return `x`."""
         return soft_threshold(x, step_size * self._l1_penalty)
 
-    def mix(self, x: jax.Array, *arrays: jax.Array) -> Any:
+    def mix(self, x: jax.Array, *arrays: jax.Array, mask: Any = None, senders: Any = None) -> Any:
         """Send `x` `[N, …]` to the neighbours, and return `W x` for the mixing matrix `W` of this round.
 
         Further `arrays` travel in the same communication, and the result is then a tuple.
+
+        With a `mask`, only links between its devices are used, and the weight of any other link goes to the diagonal of
+        `W`. This keeps a symmetric `W` doubly stochastic. With the mask `senders`, all devices still receive, but the
+        rows of the others count as zero, as when a device skips the update of its public copy.
         """
-        return self._send("peer", (x, *arrays), self._multiply)
+        mask, senders = self._read_mask(mask), self._read_mask(senders)
+        multiply, links = self._select_links(mask, senders)
+        self._count_communication(True if mask is None and senders is None else links.any())
+        return self._send("peer", (x, *arrays), links, lambda x: multiply(_fill(senders, _to_float(x), 0)))
 
-    def upload(self, x: jax.Array, *arrays: jax.Array) -> Any:
-        """Send `x` `[N, …]` to the server, and return its mean over the devices; `arrays` are as in `mix`."""
-        return self._send("up", (x, *arrays), lambda x: x.mean(0))
+    def upload(self, x: jax.Array, *arrays: jax.Array, mask: Any = None, fill: float | None = None) -> Any:
+        """Send `x` `[N, …]` to the server, and return its mean over the senders; `arrays` are as in `mix`.
 
-    def broadcast(self, x: jax.Array, *arrays: jax.Array) -> Any:
-        """Send the server's `x` `[…]` to all devices, and return `[N, …]`; this adds bytes, but no communication."""
-        return self._send("down", (x, *arrays), lambda x: jnp.broadcast_to(x, (self._shape[0], *jnp.shape(x))))
-
-    def average(self, x: jax.Array, *arrays: jax.Array) -> Any:
-        """Upload `x` `[N, …]`, and broadcast its mean; `arrays` are as in `mix`."""
-        return self.broadcast(*self.upload(x, *arrays)) if arrays else self.broadcast(self.upload(x))
-
-    def compress(self, x: jax.Array) -> jax.Array:
-        """Apply the run's `compressor` to each row of `x` `[N, P]` with its own randomness, or to the server's `[P]`.
-
-        Pass the result unchanged to `mix`, `upload`, `broadcast` or `average`, which count its compressed size.
+        The mean is zero if the `mask` is empty. With `fill`, the mean is over all `N` devices, and those outside the
+        `mask` count with this value; `fill=0` thus gives the change of a mean to which only some devices add.
         """
+        mask = self._read_mask(mask)
+
+        def receive(x: jax.Array) -> jax.Array:
+            x = _fill(mask, _to_float(x), 0 if fill is None else fill)
+            return x.mean(0) if mask is None or fill is not None else x.sum(0) / jnp.maximum(mask.sum(), 1)
+
+        self._count_communication(True if mask is None else mask.any())
+        return self._send("up", (x, *arrays), mask, receive)
+
+    def broadcast(self, x: jax.Array, *arrays: jax.Array, mask: Any = None) -> Any:
+        """Send the server's `x` `[…]` to the devices, and return `[N, …]`; this adds bytes, but no communication.
+
+        The rows outside the `mask` are zero, and `arrays` are as in `mix`.
+        """
+        mask, size = self._read_mask(mask), self._shape[0]
+        return self._send("down", (x, *arrays), mask, lambda x: _fill(mask, jnp.broadcast_to(x, (size, *x.shape)), 0))
+
+    def average(self, x: jax.Array, *arrays: jax.Array, mask: Any = None) -> Any:
+        """Upload `x` `[N, …]`, and broadcast its mean; devices outside the `mask` keep their rows.
+
+        `arrays` are as in `mix`.
+        """
+        means = self.upload(x, *arrays, mask=mask)
+        copies = self.broadcast(*means, mask=mask) if arrays else (self.broadcast(means, mask=mask),)
+        results = tuple(_fill(self._read_mask(mask), *pair) for pair in zip(copies, (x, *arrays), strict=True))
+        return results if arrays else results[0]
+
+    def compress(self, x: jax.Array, compressor: str | None = None) -> jax.Array:
+        """Compress each row of `x` `[N, P]` with its own randomness, or the server's `[P]`.
+
+        By default, the setting `compressor` applies. A text such as `top_k:0.1`, which may be a parameter of the
+        method, selects another compressor, and an empty text selects none. Pass the result unchanged to `mix`,
+        `upload`, `broadcast` or `average`, which count its compressed size.
+        """
+        if not isinstance(compressor, str | None):
+            raise InputError('net.compress takes one array, and a compressor as a text such as "top_k:0.1"')
+        chosen = (
+            self._compressor if compressor is None else COMPRESSORS.parse(compressor).build() if compressor else None
+        )
         rows, key = jnp.atleast_2d(x), self.key()
-        decoded = compress_messages(self._compressor, key, rows) if self._compressor else rows
-        self._compressed.append(decoded.reshape(x.shape).copy())
-        return self._compressed[-1]
+        if chosen:
+            chosen.message_bytes((rows[0].size,))  # which refuses an unsuitable size
+        decoded = compress_messages(chosen, key, _to_float(rows)) if chosen else rows
+        self._compressed.append((decoded.reshape(x.shape).copy(), chosen, compressor))
+        return self._compressed[-1][0]
 
     @property
     def omega(self) -> float:
-        """`ω` of an unbiased compressor `C`, with `E‖C(x) − x‖² ≤ ω ‖x‖²`; any other compressor raises `InputError`."""
+        """`ω` of an unbiased `compressor` `C`, with `E‖C(x) − x‖² ≤ ω ‖x‖²`; any other one raises `InputError`."""
         if not self._compressor:
             return 0.0
         if not (variance := getattr(self._compressor, "variance", None)):
@@ -114,7 +253,7 @@ class Operations:
     def key(self) -> jax.Array:
         """Return a new key for `jax.random`."""
         key, result = jax.random.split(self._ledger.key)
-        self._ledger = self._ledger._replace(key=key)
+        self._update(key=key)
         return result
 
     def coin(self, probability: Any) -> jax.Array:
@@ -124,43 +263,142 @@ class Operations:
 
     def cond(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
         """Call one of two functions, which must return arrays of the same shapes; only that function is counted."""
-        self._ledger, result = jax.lax.cond(condition, self._carry(if_true), self._carry(if_false), self._ledger)
+        site, outer, holds = self._add_site(), self._condition, jnp.asarray(condition, bool)
+
+        def branch(side: bool, function: Callable[[], Any]) -> Any:
+            self._condition = (holds == side) if outer is None else outer & (holds == side)
+            with self._enter("branch", site, side):
+                result = function()
+            return self._promote(site, result)
+
+        result = self._branch(condition, lambda: branch(True, if_true), lambda: branch(False, if_false))
+        self._condition = outer
         return result
 
     def repeat(self, times: Any, function: Callable[[Any], Any], x: Any) -> Any:
         """Apply `function` to `x` repeatedly; a float `times`, which a study can tune or compute, is rounded up."""
-        step, times = self._carry(function), times if isinstance(times, int) else jnp.ceil(times).astype(int)
-        self._ledger, x = jax.lax.fori_loop(0, times, lambda _, carried: step(*carried), (self._ledger, x))
+        times = times if isinstance(times, int) else jnp.ceil(times).astype(int)
+        return self._loop(times, lambda _, x: function(x), x)
+
+    def for_each(self, items: jax.Array, function: Callable[[Any, jax.Array], Any], x: Any) -> Any:
+        """Compute `x = function(x, item)` for each item along the first axis, such as the minibatches of `shuffle`."""
+        return self._loop(len(items), lambda number, x: function(x, jnp.asarray(items)[number]), x)
+
+    def _branch(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
+        self._ledger, result = jax.lax.cond(condition, self._carry(if_true), self._carry(if_false), self._ledger)
+        return result
+
+    def _loop(self, times: Any, function: Callable[[Any, Any], Any], x: Any) -> Any:
+        site = self._add_site()
+
+        def step(number: jax.Array, carried: tuple[Ledger, Any]) -> tuple[Ledger, Any]:
+            self._ledger = carried[0]
+            with self._enter("loop", site):
+                result = function(number, carried[1])
+            return self._ledger, self._promote(site, result)
+
+        self._ledger, x = jax.lax.fori_loop(0, times, step, (self._ledger, self._promote(site, x)))
         return x
 
-    def _carry(self, function: Callable) -> Callable:
-        def call(ledger: Ledger, *arguments: Any) -> tuple[Ledger, Any]:
+    def _promote(self, site: int, x: PyTree) -> PyTree:
+        """Convert the integers of a branch or a loop if they meet floats there, which JAX would refuse."""
+        leaves, structure = jax.tree.flatten(x)
+        if len(dtypes := self._plan.dtypes.get((self._scope, site), ())) != len(leaves):
+            return x
+        return jax.tree.unflatten(structure, map(jnp.asarray, leaves, dtypes))
+
+    def _carry(self, function: Callable[[], Any]) -> Callable:
+        def call(ledger: Ledger) -> tuple[Ledger, Any]:
             self._ledger = ledger
-            result = function(*arguments)
+            result = function()
             return self._ledger, result
 
         return call
 
-    def _count(self, name: str, number: int) -> None:
-        counts = self._ledger.counts
-        self._ledger = self._ledger._replace(counts=counts | {name: counts[name] + number})
+    def _add_site(self) -> int:
+        self._sites += 1
+        return self._sites
 
-    def _take_gradients(self, points: tuple[jax.Array, ...], full: bool) -> Any:
+    @contextlib.contextmanager
+    def _enter(self, *label: Any) -> Iterator[None]:
+        """Enter a scope, and count the server's arrays that reach the devices in it without `broadcast`."""
+        outer, self._scope, self._sites = (self._scope, self._sites), (*self._scope, label), 0
+        for kind in self._plan.implicit.get(self._scope, ()):
+            self._count_messages(kind, None)
+        yield
+        self._scope, self._sites = outer
+
+    def _update(self, **changes: Any) -> None:
+        self._ledger = self._ledger._replace(**changes)
+
+    def _count_communication(self, happens: Any) -> None:
+        self._update(communications=self._ledger.communications + happens)
+
+    def _count_messages(self, kind: Kind, links: Any) -> None:
+        messages = self._ledger.messages
+        self._update(messages=messages | {kind: messages[kind] + (1 if links is None else links)})
+
+    def _read_mask(self, mask: Any) -> Any:
+        """Check a mask, and return `None` if it is known to have all devices."""
+        if mask is None or (mask is self._participants and isinstance(self._ids, slice)):
+            return None
+        if (mask := jnp.asarray(mask)).shape != self._shape[:1] or mask.dtype != bool:
+            raise InputError(f"a mask must be a Boolean array [{self._shape[0]}], but got {mask.dtype} {[*mask.shape]}")
+        return mask
+
+    def _draw(self, batch_size: int | None, epoch: bool) -> jax.Array:
+        if batch_size is not None and not (isinstance(batch_size, int) and batch_size >= 0):
+            raise InputError("the size of a minibatch must be a Python integer, and not negative")
+        self._update(draws=(draw := self._ledger.draws) + 1)
+        return self._oracle.draw(draw, self.batch_size if batch_size is None else batch_size, epoch)
+
+    def _query(
+        self, points: tuple[jax.Array, ...], examples: Any, mask: Any, full: bool = False, each: bool = False
+    ) -> list[Answer]:
         if wrong := [x for x in points if jnp.shape(x) != self._shape]:
             raise InputError(
                 f"a gradient needs a point for each device, {[*self._shape]}, but got {[*jnp.shape(wrong[0])]}; "
                 "net.broadcast sends the server's point to the devices"
             )
-        ledger = self._ledger
-        draw = ledger.counts["minibatch_gradients"] + ledger.counts["full_gradients"]
-        gradients, losses, params = zip(
-            *(self._differentiate(x, ledger.params, draw, full) for x in points), strict=True
+        ledger, (size, _), ids = self._ledger, self._shape, self._ids if mask is self._participants else slice(None)
+        mask, positions = self._read_mask(mask), None
+        if examples is None:
+            used = self.num_examples if full or not self.batch_size else jnp.full(size, self.batch_size)
+            used, needed = _fill(mask, used, 0), None if mask is None else mask[:, None]
+        else:
+            examples = jnp.asarray(examples)
+            if examples.ndim not in (1, 2) or len(examples) != size or not jnp.issubdtype(examples.dtype, jnp.integer):
+                raise InputError(
+                    f"examples must be integers [{size}] or [{size}, B], as from net.sample, but got {examples.dtype} "
+                    f"{[*examples.shape]}"
+                )
+            positions = examples.reshape((size, -1, 1) if each else (size, 1, -1))
+            valid = _fill(mask, is_example(positions, self.num_examples[:, None, None]), False)
+            used, needed = valid.sum((1, 2)), valid.any(2)
+        query = Query(ledger.draws, full, positions, needed, ids)
+        answers = [self._answer(jnp.asarray(x, working_dtype()), query) for x in points]
+        loss = answers[0].losses.sum(1) / (jnp.maximum(used, 1) if each else 1)
+        self._update(
+            draws=ledger.draws + len(points),
+            gradients=ledger.gradients + len(points) * (used > 0).astype(jnp.int32),
+            examples=ledger.examples + len(points) * used.astype(jnp.int32),
+            loss=ledger.loss + len(points) * loss,
+            params=answers[0].params,
         )
-        self._ledger = ledger._replace(loss=ledger.loss + len(points) * losses[0], params=params[0])
-        self._count("full_gradients" if full else "minibatch_gradients", len(points))
-        return gradients if len(points) > 1 else gradients[0]
+        return answers
 
-    def _send(self, direction: str, arrays: tuple[jax.Array, ...], deliver: Callable) -> Any:
+    def _answer(self, x: jax.Array, query: Query) -> Answer:
+        oracle, params = self._oracle, self._ledger.params
+        if self._condition is None:
+            return oracle(x, params, query)
+        # A batch of runs computes both sides of a branch, so a gradient checks whether any of the runs needs it.
+        is_needed = _holds_in_any_run(self._condition)
+        return jax.lax.cond(
+            is_needed, lambda: oracle(x, params, query), lambda: Oracle.__call__(oracle, x, params, query)
+        )
+
+    def _send(self, direction: str, arrays: tuple[Any, ...], links: Any, deliver: Callable) -> Any:
+        results = []
         for x in arrays:
             shape, from_server = jnp.shape(x), direction == "down"
             if from_server and shape == self._shape:
@@ -168,69 +406,43 @@ class Operations:
             if not from_server and shape[:1] != self._shape[:1]:
                 raise InputError(f"a message needs a row for each of the {self._shape[0]} devices, but got {[*shape]}")
             size = math.prod(shape[not from_server :])
-            kind, length = "vector" if size == self._shape[1] else f"array of size {size}", size * number_bytes()
-            if self._compressor and any(x is array for array in self._compressed):
-                kind, length = COMPRESSED + kind, self._compressor.message_bytes((size,))
-            self._record_message(x, (direction, kind), length)
-        self._count("communications", direction != "down")
-        return tuple(map(deliver, arrays)) if len(arrays) > 1 else deliver(arrays[0])
+            compressor, name = next((item[1:] for item in self._compressed if item[0] is x), (None, None))
+            text, length = describe_message(size, jnp.asarray(x).dtype, self._shape[1])
+            if compressor:
+                text = f"{text}, compressed by {name}" if name else COMPRESSED + text
+                length = compressor.message_bytes((size,))
+            results.append(self._deliver(x, (direction, text), length, links, deliver))
+        return tuple(results) if len(arrays) > 1 else results[0]
 
-    def _record_message(self, x: jax.Array, kind: tuple[str, str], length: int) -> None:
-        messages = self._ledger.messages
-        self._ledger = self._ledger._replace(messages=messages | {kind: messages[kind] + 1})
+    def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> jax.Array:
+        self._count_messages(kind, links)
+        return deliver(jnp.asarray(x))
 
 
-class DryRun(Operations):
-    """Operations that visit every branch of a method once, to find its kinds of messages and its mistakes.
+def describe_message(size: int, dtype: Any, parameters: int) -> tuple[str, int]:
+    """Return the description and the bytes of an uncompressed array, in a run whose model has `parameters` numbers."""
+    text = "vector" if size == parameters else f"array of size {size}"
+    if jnp.issubdtype(dtype, jnp.floating) or jnp.issubdtype(dtype, jnp.integer):
+        bits = (jnp.finfo if jnp.issubdtype(dtype, jnp.floating) else jnp.iinfo)(dtype).bits
+    else:
+        bits = 1 if jnp.issubdtype(dtype, bool) else 8 * dtype.itemsize
+    return text + f" as {dtype}" * (dtype != working_dtype()), math.ceil(size * bits / 8)
 
-    Attributes:
-      sizes: `(direction, kind)` → bytes of one message.
-      used: which of the operations `compress`, `mix` and `prox` were called.
-    """
 
-    def __init__(self, x: jax.Array, compressor: Compressor | None):
-        ledger = Ledger(jax.random.key(0), dict.fromkeys(COUNTS, jnp.int32(0)), {}, 0, ())
-        super().__init__(ledger, x.shape, lambda x, *_: (x + 1, 0, ()), jnp.copy, compressor, 0.0)
-        self.sizes: dict[tuple[str, str], int] = {}
-        self.used: set[str] = set()
-        self._sent: list[jax.Array] = []
-        self._trace = get_opaque_trace_state()
+def _to_float(x: jax.Array) -> jax.Array:
+    return x if jnp.iscomplexobj(x) else x.astype(working_dtype())
 
-    def key(self) -> jax.Array:
-        """Check where the call is made."""
-        self._count("communications", 0)
-        return super().key()
 
-    def _count(self, name: str, number: int) -> None:
-        if get_opaque_trace_state() != self._trace:
-            raise InputError(
-                "an operation of net cannot be counted inside jax.lax or jax.vmap; use net.cond or net.repeat"
-            )
+def _fill(mask: Any, x: jax.Array, value: Any) -> jax.Array:
+    """Replace the rows outside a mask, which may be `None`."""
+    return x if mask is None else jnp.where(expand_like(mask, x), x, jnp.asarray(value, x.dtype))
 
-    def prox(self, x: jax.Array, step_size: Any) -> jax.Array:
-        """Note the call."""
-        self.used.add("prox")
-        return super().prox(x, step_size)
 
-    def cond(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
-        """Call both functions."""
-        if_false()
-        return jax.tree.map(jnp.copy, if_true())
+@jax.custom_batching.custom_vmap
+def _holds_in_any_run(condition: jax.Array) -> jax.Array:
+    return condition
 
-    def repeat(self, times: Any, function: Callable[[Any], Any], x: Any) -> Any:
-        """Call the function once."""
-        return jax.tree.map(jnp.copy, function(jax.tree.map(jnp.copy, x)))
 
-    def finish(self) -> None:
-        """Raise `InputError` if a compressed array was not sent."""
-        self.used |= {"compress"} if self._compressed else set()
-        if not {*map(id, self._compressed)} <= {*map(id, self._sent)}:
-            raise InputError(
-                "a result of net.compress is never sent, so its bits cannot be counted; pass it unchanged to net.mix, "
-                "net.upload, net.broadcast or net.average, and let the receivers add it to what they know"
-            )
-
-    def _record_message(self, x: jax.Array, kind: tuple[str, str], length: int) -> None:
-        self.sizes[kind] = length
-        self.used |= {"mix"} if kind[0] == "peer" else set()
-        self._sent.append(x)
+@_holds_in_any_run.def_vmap
+def _reduce_over_runs(size: int, is_batched: Any, conditions: jax.Array) -> tuple[jax.Array, bool]:
+    return _holds_in_any_run(conditions.any(0)), False

@@ -137,6 +137,29 @@ _CORRECTIONS[3] = [
         "if its optimizer has a schedule inside a wrapper such as MultiSteps, or for the weight decay, that schedule "
         "counted the wrong steps",
     ),
+    (
+        lambda runs: _uses_own_code([run for run in runs if run["revision"] == 2], "algorithm", ALGORITHMS),
+        "if its algorithm is a ddjax.method, its bytes ignored dtypes, and what the server sent without net.broadcast",
+    ),
+]
+_CORRECTIONS[3] += [
+    (
+        lambda runs: any(run["algorithm"] == "l_svrg" and not run["coin_probability"] for run in runs),
+        "the default --coin_probability of l_svrg was 0.1, and is now b/m for minibatches of b out of m examples",
+    ),
+    (
+        lambda runs: any(
+            run["algorithm"] == "marina" and run["batch_size"] and not run["coin_probability"] for run in runs
+        ),
+        "the default --coin_probability of marina was 1/(1 + ω), and is now at most b/(m + b) for minibatches of b out "
+        "of m examples",
+    ),
+    (
+        lambda runs: any(
+            run["algorithm"] == "marina" and not (run["batch_size"] or run["gradient_noise"]) for run in runs
+        ),
+        "marina counted two full gradients for a difference instead of one",
+    ),
 ]
 
 
@@ -169,7 +192,7 @@ def _list_faults(configs: Iterable[Mapping[str, Any]]) -> list[str]:
             config.get("revision", 0),
             defaults
             | upgrade_flags(config.get("flags", {}))
-            | {"has_code": bool(config.get("include") or config.get("objects"))},
+            | {"has_code": bool(config.get("include") or config.get("objects")), "revision": config.get("revision")},
         )
         for config in configs
     ]

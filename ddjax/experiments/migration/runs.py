@@ -214,7 +214,17 @@ def find_stored_array(name: str) -> list[str]:
     return [
         re.sub(r"(optimizer\[0\])", r"\1.sum_of_squares", name, count=1),  # the server's adagrad was that of Optax
         name.replace(".optimizer", ".optimizer[1]", 1),  # the weight decay came first in the optimizer
+        re.sub(r"(messages\..*) as \w+", r"\1", name),  # the messages of a method had no dtype
     ]
+
+
+def is_optional_array(experiment: Experiment, name: str) -> bool:
+    """Return whether an array of a method's checkpoint differs between commit ca758137 and this version.
+
+    Only studies read the counts, and they have no checkpoints. MARINA computes the gradients that it lacks.
+    """
+    changed = r"\.state\.counts|messages\." + "|last_gradient" * (experiment.settings.algorithm == "marina")
+    return "method" in experiment.resolved.entry.traits and bool(re.search(changed, name))
 
 
 def upgrade_state(experiment: Experiment, state: Any) -> Any:

@@ -55,6 +55,7 @@ _DESTABILIZING = (
     *("server_learning_rate", "server_step_size", "proximal_weight", "extra_loss_weight"),
 )
 _OF_METHODS = {"compressor": ", methods that call net.compress", "l1_penalty": ", methods that call net.prox"}
+_OF_METHODS["participation"] = ", methods that use net.participants"
 _DEFAULT_CLOCK = "phones:1"
 IGNORED_NO_REFERENCE = "--reference_dataset=none is ignored, because the algorithm or a setting needs a reference set"
 _NAMING: tuple[Registry, ...] = (ALGORITHMS, DATASETS, *_CHOOSING.values())

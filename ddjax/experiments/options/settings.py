@@ -411,8 +411,9 @@ class Settings:
     )
     coin_probability: float = _weight(
         0.0,
-        "p: probability of a communication in scaffnew, and of full gradients in marina and l_svrg. 0 means 0.1, or in "
-        "marina 1/(1 + ω) for a compressor with the variance ω.",
+        "p: probability of a communication in scaffnew, and of full gradients in marina and l_svrg. 0 means 0.1 in "
+        "scaffnew, and b/m in l_svrg, for minibatches of b out of m examples. In marina, 0 means the participation "
+        "divided by 1 + ω for a compressor with the variance ω, but at most b/(m + b).",
         kw_only=True,
         maximum=1,
     )

@@ -43,7 +43,8 @@ class Study:
     Attributes:
       runs: one row per run, with the varied settings, the `step_size` and the constants of the objective. A setting `p`
         that was tuned or given as a formula has the column `p_value`. With a target, there are also the costs such as
-        `rounds_to_target` (NaN if it was missed), and a `note`.
+        `rounds_to_target` (NaN if it was missed), and a `note`. A tuned run minimizes the cost in `tuned_for`, which
+        is the study's `cost` at the time of that run; its other costs may not be the lowest possible.
       curves: one row per run and measured round, from round 0, with the varied settings, all errors and all costs. Its
         errors are as computed, whereas tables, figures and fits leave out values at the level of rounding errors.
     """
@@ -104,7 +105,12 @@ class Study:
         place = ", averaged over the devices' own models" * (self._settings.measure_at == "devices")
         if not (target := self._settings.target_error):
             return f"errors after the last round{place}"
-        return f"{COSTS[self._check_cost(cost)]} to a {_ERRORS[self._settings.error]} of {target:g}{place}"
+        cost = self._check_cost(cost)
+        others = " or ".join(
+            COSTS[name] for name in COSTS if name != cost and name in {*self.runs.get("tuned_for", ())}
+        )
+        tuning = f", in runs that were tuned for {others} instead" * bool(others)
+        return f"{COSTS[cost]} to a {_ERRORS[self._settings.error]} of {target:g}{place}{tuning}"
 
     def latex(self, cost: str = "") -> str:
         """Return `table` as LaTeX, for the package booktabs."""

@@ -8,6 +8,7 @@ import jax
 import numpy as np
 from jax.extend.core import jaxprs_in_params
 
+from ddjax.algorithms.methods.algorithm import count_examples
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.learning.population import FIRST_GRADIENT, FURTHER_GRADIENT
@@ -40,17 +41,18 @@ class CostMeter:
         traffic = accounting.count_bytes(self._messages, simulation.message_bytes, simulation.problem.network)
         unscored = Evaluation(round, "", np.zeros(0), 0.0, 0.0, 0.0, 0.0, int(self._steps.sum()), traffic, 0.0)
         self._last = add_simulated_time(simulation, state, unscored, self._last, totals)
-        batch, full = population.batch_size or sizes, 0
-        if "method" in self._experiment.resolved.entry.traits:
-            full, exchanges = int(state.counts["full_gradients"]), int(state.counts["communications"])
-        elif population.local_epochs:  # the last minibatch of an epoch is smaller
+        batch = population.batch_size or sizes
+        if population.local_epochs:  # the last minibatch of an epoch is smaller
             batch = sizes / np.ceil(sizes / batch)
+        examples = (self._steps * batch).sum()
+        if "method" in self._experiment.resolved.entry.traits:
+            examples, exchanges = count_examples(state), int(state.counts["communications"])
         pooled = self._experiment.settings.devices // population.size
         return {
             "gradient_evaluations": int(self._gradients_per_step * pooled * self._steps.sum()),
             "bytes": traffic.total + self._reference,
             "seconds": next(iter(self._last.seconds.values()), math.nan),
-            "examples": int(np.rint(self._gradients_per_step * ((self._steps - full) * batch + full * sizes).sum())),
+            "examples": int(np.rint(self._gradients_per_step * examples)),
             "communications": exchanges,
             "bits_up": 8 * sum(traffic.sent),
             "bits_down": 8 * (traffic.server + self._reference),

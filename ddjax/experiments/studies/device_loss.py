@@ -1,5 +1,7 @@
 """A user's own loss per device, presented to ddjax as a model and a dataset."""
 
+import functools
+import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -17,19 +19,23 @@ from ddjax.models import MODELS, ModelEntry
 from ddjax.registry import BoundSpec, NamedObject
 
 LOSS, CONVEX_LOSS = "device_loss", "convex_device_loss"  # names of the model
+_MOST_EXAMPLES = 2**24  # which float32 can number
 
 
 class DeviceLoss(NamedTuple):
     """Your own objective for `ddjax.convergence`: device `n` has the loss `function(params, data[n])`.
 
-    Gradients are exact; the setting `gradient_noise` makes them stochastic.
+    Gradients are exact, unless you set `gradient_noise` or, for a finite sum, `batch_size`.
 
     Attributes:
       function: JAX function `(params, data of one device) → scalar`.
-      data: a list with one pytree of arrays per device. All devices must have the same shapes.
+      data: a list with one pytree of arrays per device. All devices must have the same shapes, except for their
+        numbers of examples in a finite sum.
       start: initial parameters, as a pytree of floating-point arrays.
       convex: whether you vouch that the loss is smooth and convex. Only then does a study compute the optimum.
       device_starts: whether `start` is a list with the initial parameters of each device, as for average consensus.
+      finite_sum: whether the first axis of all arrays in `data` lists examples, and `function` is a mean over them,
+        plus any term without data. Algorithms can then draw minibatches, and methods can choose examples.
 
     Examples:
       >>> import numpy as np
@@ -43,10 +49,11 @@ class DeviceLoss(NamedTuple):
     start: Any
     convex: bool = False
     device_starts: bool = False
+    finite_sum: bool = False
 
 
 class _LossModule(nnx.Module):
-    """Module whose input is the number of a device, and whose output is the loss of that device."""
+    """Module whose input is the number of a row of the data, a device or an example, and whose output is its loss."""
 
     def __init__(self, starts: np.ndarray, compute: Callable[[jax.Array, jax.Array], jax.Array]):
         self.parameters, self.compute = nnx.Param(jnp.asarray(starts.mean(0))), compute
@@ -61,12 +68,7 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
     """Return the keywords that stand for a loss; raise `InputError` if its data or its result are unsuitable."""
     if not (isinstance(loss, DeviceLoss) and isinstance(loss.data, list) and loss.data):
         raise InputError("loss takes ddjax.DeviceLoss(function, data, start), where data is a list over devices")
-    try:
-        data = jax.tree.map(lambda *leaves: np.stack(leaves), *loss.data)
-    except ValueError:
-        raise InputError(
-            "the data of all devices must have the same structure and shapes; pad them, with a mask"
-        ) from None
+    data, devices = _stack_rows(loss)
     if any(map(np.iscomplexobj, jax.tree.leaves(loss.start))):
         raise InputError("the parameters must be real; give the real and the imaginary part of complex ones separately")
     starts = jax.tree.map(lambda leaf: np.asarray(leaf, float), loss.start if loss.device_starts else [loss.start])
@@ -76,22 +78,73 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
     rows = np.array([np.concatenate([leaf.ravel() for leaf in jax.tree.leaves(start)]) for start in starts])
     start, flat = starts[0], rows[0]
 
-    def compute(flat: jax.Array, device: jax.Array) -> jax.Array:
+    def evaluate(flat: jax.Array, part: Any) -> jax.Array:
         _, unflatten = ravel_pytree(jax.tree.map(lambda leaf: leaf.astype(flat.dtype), start))
-        return loss.function(unflatten(flat), jax.tree.map(lambda leaf: jnp.asarray(leaf)[device], data))
+        return loss.function(unflatten(flat), part())
+
+    @functools.cache
+    def convert_data(is_double: bool) -> Any:  # JAX remembers the dtype with which it has first seen a NumPy array
+        return jax.tree.map(lambda leaf: leaf.astype(jax.dtypes.canonicalize_dtype(leaf.dtype), copy=False), data)
+
+    def compute(flat: jax.Array, row: jax.Array) -> jax.Array:
+        arrays = convert_data(jax.enable_x64.value)
+        return evaluate(flat, lambda: jax.tree.map(lambda leaf: jnp.asarray(leaf)[row], arrays))
 
     with jax.enable_x64(True), explain_mistakes():
-        program, result = jax.make_jaxpr(compute, return_shape=True)(flat, 0)
+        program, result = jax.make_jaxpr(lambda *inputs: compute(*inputs), return_shape=True)(flat, 0)
     if getattr(result, "shape", None) != ():
         raise InputError(f"the loss must return a scalar, got {jax.tree.map(lambda leaf: [*leaf.shape], result)}")
     if jnp.issubdtype(result.dtype, jnp.complexfloating):
         raise InputError("the loss must return a real number, but it is complex")
-    name, devices = CONVEX_LOSS if loss.convex else LOSS, np.arange(len(loss.data))
+    if loss.finite_sum:
+        _check_mean(lambda flat: evaluate(flat, lambda: loss.data[0]), compute, flat, np.flatnonzero(devices == 0))
+    name = CONVEX_LOSS if loss.convex else LOSS
     entry = ModelEntry(name, lambda *arguments: _LossModule(rows, compute), activates=False, scales=False)
     digest = digest_code((loss.function, str(program), rows.ravel(), [*map(np.asarray, program.consts)]))
-    x = devices[:, None].astype(float)
+    # The digests of stored studies do not cover the last field.
+    contents, x = (
+        fingerprint_contents(loss if loss.finite_sum else loss[:-1]),
+        np.arange(len(devices), dtype=float)[:, None],
+    )
     return {
-        "models": BoundSpec(name, [NamedObject(MODELS, entry, digest, contents=fingerprint_contents(loss))]),
+        "models": BoundSpec(name, [NamedObject(MODELS, entry, digest, contents=contents)]),
         "dataset": Dataset(x, x, x, x, 1, devices, scaled=True),
-        **{"devices": len(x), "partition": "natural", "reference_dataset": "none", "batch_size": 0},
+        **{"devices": len(loss.data), "partition": "natural", "reference_dataset": "none"},
+        **({} if loss.finite_sum else {"batch_size": 0}),
     }
+
+
+def _stack_rows(loss: DeviceLoss) -> tuple[Any, np.ndarray]:
+    """Stack the data of the devices, or the minibatches of their single examples; also return each row's device."""
+    counts = [1] * len(loss.data)
+    if loss.finite_sum:
+        lengths = [{np.shape(leaf)[:1] for leaf in jax.tree.leaves(part)} for part in loss.data]
+        counts = [math.prod(*shapes) if len(shapes) == 1 and () not in shapes else 0 for shapes in lengths]
+        if not all(counts):
+            raise InputError(
+                f"with finite_sum, all arrays of device {counts.index(0)} must list the same examples, at least one, "
+                "along their first axis"
+            )
+        if sum(counts) > _MOST_EXAMPLES:
+            raise InputError(f"a finite sum can have at most {_MOST_EXAMPLES:,} examples")
+    stack = (lambda leaves: np.concatenate(leaves)[:, None]) if loss.finite_sum else np.stack
+    try:
+        return jax.tree.map(lambda *leaves: stack(leaves), *loss.data), np.repeat(np.arange(len(counts)), counts)
+    except ValueError:
+        raise InputError(
+            "the data of all devices must have the same structure and shapes; pad them, with a mask, or set "
+            "finite_sum if only the numbers of examples differ"
+        ) from None
+
+
+@jax.enable_x64(True)
+def _check_mean(whole: Callable, of_example: Callable, start: np.ndarray, rows: np.ndarray) -> None:
+    """Raise `InputError` unless a device's loss is the mean over its examples `rows`, at a point near the start."""
+    point = start + 0.01 * np.random.default_rng(0).random(len(start))
+    with explain_mistakes():
+        total, parts = jax.jit(lambda x: (whole(x), jax.vmap(of_example, (None, 0))(x, rows)))(point)
+    if abs(float(total) - (mean := np.mean(np.asarray(parts)))) > 1e-4 * np.abs(parts).mean():
+        raise InputError(
+            f"with finite_sum, the loss must be a mean over the examples, but it is {total:.4g} on all examples of "
+            f"device 0, and {mean:.4g} on average over single ones"
+        )

@@ -4,14 +4,15 @@ import jax
 
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.experiment import build
+from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.studies.measure import with_objective
 from ddjax.experiments.studies.objectives import solve_objective
 from ddjax.experiments.studies.rules import Rule
-from ddjax.experiments.studies.settings import StudySettings
+from ddjax.experiments.studies.settings import StudySettings, has_one_model
 from ddjax.experiments.sweeps.plan import SweepRun
+from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.simulation import Simulation
 
 
@@ -38,6 +39,25 @@ def apply_rules(
             experiment = build(with_objective(settings, study), mesh, like)
             solved, like = solve_objective(experiment, study), experiment.simulation
         gap = experiment.topology.spectral_gap if "topology" in experiment.resolved.used else None
-        constants = {"devices": settings.devices, "spectral_gap": gap, **(solved.constants if solved else {})}
+        constants = {
+            "devices": settings.devices,
+            "spectral_gap": gap,
+            **_describe_messages(experiment),
+            **(solved.constants if solved else {}),
+        }
         values |= {name: rule.evaluate(constants) for name, rule in formulas.items()}
     return run._replace(settings=replace_settings(run.settings, values)) if values else run, like
+
+
+def _describe_messages(experiment: Experiment) -> dict[str, float]:
+    """Return the number of trainable parameters, and the compressor's variance at this size, if they are known."""
+    (entry, settings, used), population = experiment.resolved, experiment.population
+    if len(population.groups) > 1:
+        return {}
+    size = sum(leaf.size for leaf in jax.tree.leaves(population.groups[0].learner.trained(population.parameters)))
+    constants = {"dimension": size // population.size}
+    default = MIXERS.parse(settings.mixing).entry.usual.get(entry.mixes, {}).get("compressor", "")
+    if (spec := settings.compressor * ("compressor" in used) or default) in ("", "identity"):
+        return constants | {"omega": 0.0}
+    variance = has_one_model(entry) and getattr(COMPRESSORS.parse(spec).build(), "variance", None)
+    return constants | ({"omega": variance(constants["dimension"])} if variance else {})

@@ -1,5 +1,6 @@
 """A run of a convergence study as the job of a sweep's worker, and the files in which its results are stored."""
 
+import itertools
 import json
 import math
 import time
@@ -29,6 +30,7 @@ from ddjax.experiments.sweeps.cells import Outcome, Report
 from ddjax.experiments.sweeps.estimates import Estimate
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.simulation import Simulation
+from ddjax.simulation.simulation import open_core
 
 
 class StudyJob(NamedTuple):
@@ -53,10 +55,14 @@ class StudyJob(NamedTuple):
         return run._replace(settings=with_objective(run.settings, self.study)), like
 
     def divide(self, runs: Sequence[SweepRun], estimate: Estimate, total: int) -> list[RunBatch]:
-        """Put runs together that differ only in given numbers of the algorithm; a search fills a batch by itself."""
+        """Put runs together that differ only in given numbers of the algorithm; a search fills a batch by itself.
+
+        The seeds of a `DeviceLoss` also share their data, and so their matrix multiplications.
+        """
         groups: dict[str, list[SweepRun]] = {}
         for run in runs:
-            shared = [run.values[name] for name, field in run.fields.items() if not is_tunable(field)]
+            free = ("seed",) if run.settings.models in (LOSS, CONVEX_LOSS) else ()
+            shared = [run.values[name] for name, field in run.fields.items() if not (is_tunable(field) or name in free)]
             groups.setdefault(
                 run.name if find_ranges(run, self.study) else repr([run.settings.rounds, shared]), []
             ).append(run)
@@ -92,9 +98,16 @@ class StudyJob(NamedTuple):
             run, like = self._prepare(run, mesh, like)
             runs.append(run)
             experiments.append(build(run.settings, mesh, like))
-            like = experiments[0].simulation
+            like = experiments[-1].simulation
         start = time.perf_counter()
-        measured = measure_runs(runs, experiments, self.study, batch.width, lambda round: report(Report(round)))
+        measured: list[Measured] = []
+        # The graphs of two seeds may have different numbers of links, and so different programs.
+        for _, group in itertools.groupby(
+            zip(runs, experiments, strict=True), lambda pair: id(open_core(pair[1].simulation))
+        ):
+            cells, built = zip(*group, strict=True)
+            width = batch.width if len(cells) == len(runs) else len(cells)
+            measured += measure_runs(cells, built, self.study, width, lambda round: report(Report(round)))
         store = partial(self._format_files, (start - began) / len(runs), (time.perf_counter() - start) / len(runs))
         return [*map(store, runs, experiments, measured)], experiments[0].simulation
 

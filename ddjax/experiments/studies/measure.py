@@ -122,7 +122,8 @@ def assemble_curve(
         for name, value in runs[0].facts.items()
         if name != "result"
     }
-    facts |= {"derived": derived, "results": [run.facts["result"] for run in runs]}
+    tuning = {"tuned_for": "rounds"} if find_ranges(cells[0], study) else {}  # as always until commit ca758137
+    facts |= {"derived": derived, "results": [tuning | run.facts["result"] for run in runs]}
     if None in facts["spectral_gap"]:
         facts["spectral_gap"] = []
     cells = [_insert_results(cell, run.facts["result"]) for cell, run in zip(cells, runs, strict=True)]
@@ -154,13 +155,13 @@ def measure_runs(
     width: int = 1,
     progress: Callable[[int], None] = lambda round: None,
 ) -> list[Measured]:
-    """Measure runs that differ only in hyperparameters, or tune and measure a single run; `width` train at a time."""
+    """Measure runs that share a program and an objective, or tune and measure a single run; `width` train at a time."""
     cell, experiment = cells[0], experiments[0]
     settings, solved = cell.settings, solve_objective(experiment, study)
     points, constants = _list_points(settings, study), solved.constants if solved else {}
     measure = _compile_measure(cell, experiment, solved, study.measure_at)
     initial = measure(experiment.simulation.init(jax.random.key(settings.seed)), {})[0].get(study.error, math.nan)
-    start = partial(Trials, experiment, study, solved, initial, progress)
+    start = partial(Trials, study, solved, initial, progress)
     ranges = find_ranges(cell, study, constants.get("smoothness") or 1.0)
     keys = {field.name: key for key, field in select_parameters(settings).items()}
     bounds = {keys.get(name, name): pair for name, pair in ranges.items()}
@@ -168,7 +169,7 @@ def measure_runs(
     copies = width if work < _SHORT else 1
 
     def record(changes: list[dict[str, float]], width: int) -> list[_Trace]:
-        trials, rows = start(changes + changes[:1] * (width - len(changes))), []
+        trials, rows = start(experiments, changes + changes[-1:] * (width - len(changes))), []
         for current in trials.trace_costs(points.tolist(), len(changes)):
             rows.append([
                 jax.tree.map(partial(np.multiply, math.nan if diverged else 1.0), (costs, *measure(state, change)))
@@ -178,11 +179,12 @@ def measure_runs(
         parts = zip(changes, current, trials.read_scores(), columns, strict=False)
         return [_Trace(change, state, since, *values) for change, (state, _), (since, _), values in parts]
 
-    def count_costs(trace: _Trace) -> dict[str, float]:
+    def count_costs(experiment: Experiment, trace: _Trace) -> dict[str, float]:
         if math.isinf(trace.since):
             return dict.fromkeys(COSTS, math.nan)
         costs = _extrapolate_costs(points, trace.costs, since := int(trace.since))
-        return {"rounds": since, **(costs or [*start([trace.changes] * copies).trace_costs([0, since], 1)][1][0][1])}
+        costs = costs or [*start([experiment], [trace.changes] * copies).trace_costs([0, since], 1)][1][0][1]
+        return {"rounds": since, **costs}
 
     def conclude(cell: SweepRun, experiment: Experiment, trace: _Trace, note: str) -> Measured:
         facts: dict[str, Any] = _describe_graph(experiment, study) | {"endpoints": []}
@@ -191,8 +193,9 @@ def measure_runs(
         result |= {
             f"{name}_value": values[keys.get(name, name)] for name in find_rules(cell) if name != "learning_rate"
         }
+        result |= {"tuned_for": study.cost} if ranges else {}
         if study.target_error:
-            result |= {f"{name}_to_target": value for name, value in count_costs(trace).items()}
+            result |= {f"{name}_to_target": value for name, value in count_costs(experiment, trace).items()}
             note = "; ".join(filter(None, [note, _compare_with_devices(trace, study, measure)]))
         note = "; ".join(
             filter(None, [note, describe_other_weights(experiment, study), _describe_local_smoothness(cell)])
@@ -217,9 +220,9 @@ def measure_runs(
     # With noise or a schedule, an error may rise or fall again after it has settled.
     is_noisy = settings.batch_size or settings.gradient_noise
     for stops_early in (False,) if is_noisy or settings.learning_rate_schedule != "constant" else (True, False):
-        best, scores = search_hyperparameters(start, bounds, settings.rounds, width, stops_early)
+        best, scores = search_hyperparameters(partial(start, experiments), bounds, settings.rounds, width, stops_early)
         (trace,) = record([dict(zip(bounds, best, strict=True))], copies)
-        if trace.since == scores[best][0]:
+        if trace.since == scores[best].since:
             break
     return [conclude(cell, experiment, trace, describe_search(best, scores, [*ranges]))]
 

@@ -160,6 +160,8 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     resolution = {error: scale * relative ** (1 if "distance" in error else 2) for error, scale in scales.items()}
     if not reason:
         resolution["suboptimality"] += 8 * float(np.finfo(working_dtype()).eps) * abs(minimum)
+    if constants.get("heterogeneity", math.inf) < resolution["gradient_norm_sq"]:
+        constants = constants | {"heterogeneity": 0.0}
     if 0 < study.target_error < resolution.get(study.error, 0):
         raise InputError(
             f"--target_error={study.target_error:g} lies below {resolution[study.error]:.1e}, where rounding in "

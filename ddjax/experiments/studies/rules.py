@@ -20,7 +20,7 @@ from ddjax.experiments.options.fields import Deferred, Field, Role
 from ddjax.experiments.options.grids import split_formulas
 from ddjax.experiments.sweeps.plan import LISTED, SweepRun
 
-# Name in a formula → the column of `Study.runs`.
+# Name in a formula → the name of the constant.
 SYMBOLS = {
     "L": "smoothness",
     "mu": "strong_convexity",
@@ -28,7 +28,16 @@ SYMBOLS = {
     "mu_global": "global_strong_convexity",
     "gap": "spectral_gap",
     "N": "devices",
+    "P": "dimension",
+    "omega": "omega",
 }
+# What a constant needs to be known, if not a convex problem.
+_NEEDS = {
+    "gap": "an algorithm with a graph",
+    "P": "devices with one architecture",
+    "omega": "an algorithm that sends parameters or gradients uncompressed, or with an unbiased compressor",
+}
+_KEEP_DEFAULTS = ("P", "omega")  # programs for commit ca758137 may give a function their own values of these
 _FUNCTIONS = {"sqrt": math.sqrt, "log": math.log, "min": min, "max": max}
 _ARITHMETIC = ast.Expression, ast.BinOp, ast.UnaryOp, ast.Call, ast.Load, ast.Add, ast.Sub, ast.Mult, ast.Div, ast.Pow
 
@@ -51,7 +60,7 @@ class Rule(Deferred):
     def evaluate(self, constants: Mapping[str, Any]) -> float:
         """Compute a formula; raise `InputError` if a constant is unknown, or the result is not a positive number."""
         if unknown := [name for name in self.symbols if constants.get(SYMBOLS[name]) is None]:
-            need = "an algorithm with a graph" if unknown[0] == "gap" else "a linear model or a convex DeviceLoss"
+            need = _NEEDS.get(unknown[0], "a linear model or a convex DeviceLoss")
             raise InputError(f"the formula {self} has {unknown[0]}, which is known only for {need}")
         values, result = {name: float(constants[SYMBOLS[name]]) for name in self.symbols}, math.nan
         with explain_mistakes(), contextlib.suppress(ArithmeticError, ValueError, TypeError):
@@ -100,6 +109,7 @@ def _read_rule(name: str, value: Any) -> Any:
         required = [item.name for item in parameters if item.default is item.empty]
         if {*required} <= SYMBOLS.keys():
             symbols = [item.name for item in parameters if item.name in SYMBOLS]
+            symbols = [name for name in symbols if name in required or name not in _KEEP_DEFAULTS]
             rule = Rule(_describe_function(value, symbols))
             rule.symbols, rule.function, rule.digest = symbols, value, fingerprint_contents(value)
             return rule

@@ -1,8 +1,9 @@
-"""Search for the hyperparameters with which a run's error stays below a target from the earliest round."""
+"""Search for the hyperparameters with which a run's error reaches a target, and stays there, at the least cost."""
 
 import itertools
 import math
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -18,7 +19,17 @@ _BATCH_BYTES = 2**32
 _RESOLUTION = 1.1  # ratio of neighbouring values at which a search ends
 
 Point = tuple[float, ...]  # a value of each tuned setting
-Scores = dict[Point, tuple[float, float]]  # as in `Trials.read_scores`
+
+
+class Score(NamedTuple):
+    """Result of a trial: the cost up to the round `since`, and the results of `Trials.read_scores`."""
+
+    cost: float
+    since: float
+    error: float
+
+
+Scores = dict[Point, Score]
 
 
 def choose_width(experiment: Experiment, requested: int) -> int:
@@ -40,7 +51,8 @@ def search_hyperparameters(
 ) -> tuple[Point, Scores]:
     """Try a geometric grid, and then finer grids between the neighbours of the best point.
 
-    If no point reaches the target, the best is the one with the smallest final error.
+    The best point has the lowest cost, and among equal costs the fewest rounds. If no point reaches the target, the best
+    is the one with the smallest final error.
 
     Args:
       start: function that starts trials with the given hyperparameters.
@@ -61,14 +73,15 @@ def search_hyperparameters(
         grid = [point for point in itertools.product(*axes) if point not in scores]
         for first in range(0, len(grid), width):
             points = [grid[number % len(grid)] for number in range(first, first + width)]
-            record = min((since for since, _ in scores.values()), default=math.inf)
+            record = min((score[:2] for score in scores.values()), default=(math.inf, math.inf))
             trials = start([dict(zip(ranges, point, strict=True)) for point in points])
             scores |= zip(points, _score_trials(trials, rounds, record, stops_early), strict=True)
         # Among equally fast step sizes, the smallest is the safest.
         best = min(
-            sorted(scores), key=lambda point: (scores[point][0], math.isinf(scores[point][0]) and scores[point][1])
+            sorted(scores),
+            key=lambda point: (*scores[point][:2], math.isinf(scores[point].since) and scores[point].error),
         )
-        if max(ratios) <= _RESOLUTION or math.isinf(scores[best][1]):
+        if max(ratios) <= _RESOLUTION or math.isinf(scores[best].error):
             return best, scores
         ratios = [ratio ** (1 / 3) for ratio in ratios]
         axes = [
@@ -77,16 +90,31 @@ def search_hyperparameters(
         ]
 
 
-def _score_trials(trials: Trials, rounds: int, record: float, stops_early: bool) -> list[tuple[float, float]]:
-    """Train until the last round, or until no trial can equal the `record` of earlier trials; return the scores."""
+def _score_trials(trials: Trials, rounds: int, record: tuple[float, ...], stops_early: bool) -> list[Score]:
+    """Train until the last round, or until no trial can equal the `record` of cost and rounds; return the scores.
+
+    A cost is interpolated between the rounds at which the training pauses.
+    """
+    pauses, spent, scores = [0], [trials.read_costs()], list[Score]()
     while trials.round < rounds:
-        _, before = np.transpose(trials.read_scores())
+        before = [error for _, error in trials.read_scores()]
         trials.advance(min(rounds, trials.round + 10 + trials.round // 20))
-        since, errors = np.transpose(trials.read_scores())
-        at_rest = trials.round > 100 and np.allclose(errors, before, rtol=1e-6, atol=0)
-        if min(trials.round, *since) > record or (stops_early and (at_rest or trials.round > 1.1 * since.min() + 20)):
+        pauses.append(trials.round)
+        spent.append(trials.read_costs())
+        scores = [
+            Score(float(np.interp(since, pauses, costs, right=math.inf)), since, error)
+            for (since, error), costs in zip(trials.read_scores(), np.transpose(spent), strict=True)
+        ]
+        settled = [score[:2] for score in scores if stops_early and trials.round > 1.1 * score.since + 20]
+        bounds = [
+            min(score[:2], (cost, trials.round))
+            for score, cost in zip(scores, spent[-1], strict=True)
+            if math.isfinite(score.error) and score[:2] not in settled
+        ]
+        at_rest = trials.round > 100 and np.allclose([score.error for score in scores], before, rtol=1e-6, atol=0)
+        if all(bound > min([record, *settled]) for bound in bounds) or (stops_early and at_rest):
             break
-    return trials.read_scores()
+    return scores
 
 
 def describe_search(best: Point, scores: Scores, names: Sequence[str] = ("learning_rate",)) -> str:
@@ -95,12 +123,15 @@ def describe_search(best: Point, scores: Scores, names: Sequence[str] = ("learni
         (name.replace("learning_rate", "step size"), min(axis), max(axis))
         for name, *axis in zip(names, *scores, strict=True)
     ]
-    if math.isinf(scores[best][0]):
-        end = "all diverge" if math.isinf(error := scores[best][1]) else f"the best ends with an error of {error:.2g}"
+    if math.isinf(scores[best].since):
+        end = (
+            "all diverge" if math.isinf(error := scores[best].error) else f"the best ends with an error of {error:.2g}"
+        )
         tried = " with any ".join(f"{name} from {low:.3g} to {high:.3g}" for name, low, high in ends)
         return f"no {tried} reaches the target; {end}"
     for number, (name, *edges) in enumerate(ends):
         for edge, value in zip(("lower", "upper"), edges, strict=True):
-            if any(point[number] == value and since == scores[best][0] > 0 for point, (since, _) in scores.items()):
+            ties = [point for point, score in scores.items() if score[:2] == scores[best][:2] and score.since > 0]
+            if any(point[number] == value for point in ties):
                 return f"the best {name} lies at the {edge} edge of the search"
-    return "the start is already below the target" if scores[best][0] == 0 else ""
+    return "the start is already below the target" if scores[best].since == 0 else ""

@@ -98,14 +98,14 @@ def count_rounds_between_checks(experiment: Experiment) -> int:
 
 
 class Trials:
-    """Copies of one run with other hyperparameters, which are trained as a batch.
+    """Runs with one objective, or copies of one run with other hyperparameters, which are trained as a batch.
 
     Args:
-      experiment: the run.
       study: settings of the study.
       solved: the objective of the run, if it has one.
       initial_error: the error before the first round, if the study has a target.
       progress: function that receives the number of finished rounds about every half second.
+      experiments: the run of each trial; the last one also stands for any further trials.
       changes: for each trial, name → value of the hyperparameters that differ from those of the run.
 
     Attributes:
@@ -114,16 +114,24 @@ class Trials:
 
     def __init__(
         self,
-        experiment: Experiment,
         study: StudySettings,
         solved: SolvedObjective | None,
         initial_error: float,
         progress: Callable[[int], None],
+        experiments: Sequence[Experiment],
         changes: Sequence[dict[str, float]],
     ):
-        first, key, rounds = experiment.simulation, jax.random.key(experiment.settings.seed), experiment.settings.rounds
-        runs = [vary_hyperparameters(first, first.hyperparameters | change) for change in changes]
-        states, observer = [run.init(key) for run in runs], None
+        experiment, self._experiments = (
+            experiments[0],
+            [*experiments, *experiments[-1:] * (len(changes) - len(experiments))],
+        )
+        first, rounds, observer = experiment.simulation, experiment.settings.rounds, None
+        keys = [jax.random.key(run.settings.seed) for run in self._experiments]
+        runs = [
+            vary_hyperparameters(run.simulation, run.simulation.hyperparameters | change)
+            for run, change in zip(self._experiments, changes, strict=True)
+        ]
+        states = [run.init(key) for run, key in zip(runs, keys, strict=True)]
         totals: Any = jax.device_get(first.zeros())
         error, target = initial_error if study.target_error else 0.0, study.target_error
         if solved and target:
@@ -137,9 +145,9 @@ class Trials:
         totals = totals._replace(
             watch=_Monitor(totals.watch, np.int32(0), first_error, scale, np.int32(0 if error < target else -1))
         )
-        self._experiment, self._progress, self._batch = experiment, progress, Batch(runs, [key] * len(runs), observer)
+        self._progress, self._batch = progress, Batch(runs, keys, observer)
         self._states, self._totals = self._batch.stack(states), stack_totals([totals] * len(runs))
-        self.round, self._pace = 0, 1
+        self.round, self._pace, self._cost, self._meters = 0, 1, study.cost, list[CostMeter]()
 
     @property
     def diverged(self) -> np.ndarray:
@@ -165,16 +173,25 @@ class Trials:
             self._progress(stop)
         self.round = until
 
+    def read_costs(self) -> list[float]:
+        """Return each trial's total of the study's `cost`; the first call must be made before any round."""
+        if self._cost == "rounds":
+            return [self.round] * len(self.diverged)
+        return [costs[self._cost] for _, costs in self._count_costs(len(self.diverged))]
+
     def trace_costs(self, rounds: Sequence[int], count: int) -> Iterator[list[tuple[Any, dict[str, float]]]]:
         """Yield the state and the costs so far of the first `count` trials after each of the `rounds`, from 0."""
-        meters = [CostMeter(self._experiment) for _ in range(count)]
         for round in rounds:
             self.advance(round)
-            totals = [jax.tree.map(operator.itemgetter(trial), self._totals) for trial in range(len(self.diverged))]
-            states = [self._batch.take(self._states, trial) for trial in range(count)]
-            renew = self._experiment.simulation.renew
-            self._totals = stack_totals([renew(sums)._replace(failed=sums.failed) for sums in totals])
-            yield [
-                (state, meter.add(round, state, sums, int(sums.watch.exchanges)))
-                for state, meter, sums in zip(states, meters, totals, strict=False)
-            ]
+            yield self._count_costs(count)
+
+    def _count_costs(self, count: int) -> list[tuple[Any, dict[str, float]]]:
+        self._meters = self._meters or [*map(CostMeter, self._experiments[:count])]
+        totals = [jax.tree.map(operator.itemgetter(trial), self._totals) for trial in range(len(self.diverged))]
+        states = [self._batch.take(self._states, trial) for trial in range(count)]
+        renew = self._experiments[0].simulation.renew
+        self._totals = stack_totals([renew(sums)._replace(failed=sums.failed) for sums in totals])
+        return [
+            (state, meter.add(self.round, state, sums, int(sums.watch.exchanges)))
+            for state, meter, sums in zip(states, self._meters, totals, strict=False)
+        ]

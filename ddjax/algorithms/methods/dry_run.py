@@ -1,0 +1,106 @@
+"""A trace of a method without a model, which finds its kinds of messages, its settings and its mistakes."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import get_opaque_trace_state
+
+from ddjax.algorithms.methods.implicit import Dataflow
+from ddjax.algorithms.methods.operations import Kind, Operations, open_ledger
+from ddjax.algorithms.methods.oracle import Answer, Oracle, Query, Sampling
+from ddjax.errors import InputError
+from ddjax.mixing.compression import Compressor
+
+
+class DryRun(Operations):
+    """Operations that visit every branch and every loop of a method once.
+
+    Attributes:
+      sizes: bytes of one message of each kind.
+      used: which of the operations that have settings were called.
+      flow: marks of what the server receives, and of what the devices need.
+    """
+
+    def __init__(self, shape: tuple[int, int], sampling: Sampling, compressor: Compressor | None):
+        key, ones = jax.random.key(0), jnp.ones(shape[0], jnp.int32)
+        ledger, oracle = open_ledger(key, shape[0], {}, ()), Oracle(sampling, sampling.max_examples * ones, key)
+        super().__init__(ledger, shape, oracle, lambda mask, senders: (jnp.copy, ones), compressor, 0.0)
+        self.sizes: dict[Kind, int] = {}
+        self.used: set[str] = set()
+        self.flow, self._sent, self._trace = Dataflow(shape), list[jax.Array](), get_opaque_trace_state()
+
+    @property
+    def participants(self) -> jax.Array:
+        """Note the call."""
+        self.used.add("participants")
+        return super().participants
+
+    def prox(self, x: jax.Array, step_size: Any) -> jax.Array:
+        """Note the call."""
+        self.used.add("prox")
+        return super().prox(x, step_size)
+
+    def compress(self, x: jax.Array, compressor: str | None = None) -> jax.Array:
+        """Note whether the run's compressor is used."""
+        self.used |= {"compress"} if compressor is None else set()
+        return super().compress(x, compressor)
+
+    def finish(self) -> None:
+        """Raise `InputError` if a compressed array was not sent."""
+        if not {id(x) for x, *_ in self._compressed} <= {*map(id, self._sent)}:
+            raise InputError(
+                "a result of net.compress is never sent, so its bits cannot be counted; pass it unchanged to net.mix, "
+                "net.upload, net.broadcast or net.average, and let the receivers add it to what they know"
+            )
+
+    def _branch(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
+        site, results = self._sites, (if_true(), if_false())
+        if len({tuple(map(jnp.shape, jax.tree.leaves(result))) for result in results}) > 1:
+            shapes = " and ".join(str(jax.tree.map(lambda x: [*jnp.shape(x)], result)) for result in results)
+            raise InputError(f"both functions of net.cond must return the same shapes, but they return {shapes}")
+        return self._merge(site, condition, *results)
+
+    def _loop(self, times: Any, function: Callable[[Any, Any], Any], x: Any) -> Any:
+        with self._enter("loop", site := self._add_site()):
+            result = function(jnp.int32(0), x := jax.tree.map(jnp.copy, x))
+            self.flow.feed_back(result, x)
+        return self._merge(site, times > 0, result, x)
+
+    def _merge(self, site: int, condition: Any, first: Any, second: Any) -> Any:
+        result = jax.tree.map(lambda *pair: jnp.where(condition, *pair), first, second)
+        self._plan.dtypes[self._scope, site] = [leaf.dtype for leaf in jax.tree.leaves(result)]
+        return result
+
+    @contextlib.contextmanager
+    def _enter(self, *label: Any) -> Iterator[None]:
+        with super()._enter(*label):
+            self.flow.mark_scope(self._scope)
+            yield
+        self.flow.mark_scope(self._scope)
+
+    def _update(self, **changes: Any) -> None:
+        if get_opaque_trace_state() != self._trace:
+            raise InputError(
+                "an operation of net cannot be counted inside jax.lax or jax.vmap; use net.cond or net.repeat"
+            )
+        super()._update(**changes)
+
+    def _read_mask(self, mask: Any) -> Any:
+        self.flow.mark("needed", mask := super()._read_mask(mask))
+        return mask
+
+    def _answer(self, x: jax.Array, query: Query) -> Answer:
+        self.flow.mark("needed", (x, query.positions))
+        return jax.tree.map(lambda zeros: zeros + 1, self._oracle(x, (), query))
+
+    def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> jax.Array:
+        self._update()
+        self._sent.append(x)
+        self.sizes[kind], result = length, jnp.copy(deliver(jnp.asarray(x)))
+        self.used |= {"mix"} if kind[0] == "peer" else set()
+        self.flow.mark("sent" if kind[0] == "down" else "needed", jnp.asarray(x))
+        self.flow.mark("uploaded", result if kind[0] == "up" else None)
+        return result
