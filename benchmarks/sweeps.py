@@ -96,6 +96,17 @@ def compare_study(name: str) -> None:
     print_times(name, times)
 
 
+def compare_methods(name: str) -> None:
+    """Print the times of both variants of `compressed_by_hand.py`, with an empty cache."""
+    script = str(Path(__file__).with_name("compressed_by_hand.py"))
+    times: dict[str, list[float]] = {"numpy": [], "ddjax": []}
+    for _ in range(REPEATS):
+        with tempfile.TemporaryDirectory() as folder:
+            for variant, seconds in times.items():
+                seconds.append(time_process([script, STUDIES["a9a"][0], variant], folder))
+    print_times(name, times)
+
+
 def print_times(name: str, times: dict[str, list[float]]) -> None:
     """Print the times of each program, and the largest peak memory of any of them, as Linux reports it."""
     for kind, seconds in times.items():
@@ -104,7 +115,9 @@ def print_times(name: str, times: dict[str, list[float]]) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2 or sys.argv[1] not in SWEEPS | STUDIES:
-        print(f"name one of these: {', '.join(SWEEPS | STUDIES)}", file=sys.stderr)
+    comparisons = dict.fromkeys(SWEEPS, compare_sweep) | dict.fromkeys(STUDIES, compare_study)
+    comparisons["compressed"] = compare_methods
+    if len(sys.argv) != 2 or sys.argv[1] not in comparisons:
+        print(f"name one of these: {', '.join(comparisons)}", file=sys.stderr)
         sys.exit(2)
-    (compare_sweep if sys.argv[1] in SWEEPS else compare_study)(sys.argv[1])
+    comparisons[sys.argv[1]](sys.argv[1])

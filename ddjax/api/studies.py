@@ -22,13 +22,13 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     """Measure how fast algorithms minimize an objective, as the command `ddjax convergence` does.
 
     The keywords are those of `sweep`, with lists and Python objects, and the settings of a study. With `target_error`
-    and without `learning_rate`, each run searches the step size with which it reaches the target at the lowest `cost`, and
-    then stays there. By default, 16 devices with linear models use full-batch gradients. Files are written only if you
-    set `output_dir`; repeating the call then continues the study.
+    and without `learning_rate`, each run searches the step size with which it reaches the target at the lowest `cost`,
+    and then stays there. By default, 16 devices with linear models use full-batch gradients. Files are written only if
+    you set `output_dir`; repeating the call then continues the study.
 
     The learning rate and an algorithm's other real-valued settings also take a range such as `"0.01:1"`, which is tuned
-    together with the step size, or a formula of `L`, `mu`, `L_global`, `mu_global`, `gap`, `N`, `P` and `omega`. A formula
-    is a text such as `"sqrt(mu/L)"`, or a function whose parameters have these names.
+    together with the step size, or a formula of `L`, `mu`, `L_global`, `mu_global`, `gap`, `N`, `P` and `omega`. A
+    formula is a text such as `"sqrt(mu/L)"`, or a function whose parameters have these names.
 
     Args:
       loss: your own loss for each device, which replaces `dataset`, `models` and `devices`.

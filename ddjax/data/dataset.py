@@ -100,6 +100,11 @@ class Dataset(NamedTuple):
         """Whether the target of an example is the token that follows it (see `tokens.with_next_tokens`)."""
         return "next_token" in self.source
 
+    @property
+    def keeps_order(self) -> bool:
+        """Whether each device lists its examples in the order of the dataset, instead of a random order."""
+        return "keeps_order" in self.source
+
 
 def unlabeled_dataset(x: np.ndarray, **attributes: Any) -> Dataset:
     """Make a dataset from unlabeled inputs `[M, …]`, for use as a reference set.

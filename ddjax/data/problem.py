@@ -259,6 +259,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     test = sample if options.evaluate_on != "validation" else np.arange(len(dataset.x_test))[evaluated]
     listed, lost_notes = select_listed(path, indices_in_file, original_rows[private]) if path else ([], ())
     parts, *new = partition_examples(dataset, y_train, private, network.devices, options, rng, listed)
+    parts = [*map(np.sort, parts)] if dataset.keeps_order else parts
     owners, by_owner = None, PARTITIONS.parse(options.partition).entry.by_owner
     if dataset.owners and by_owner:
         owners = describe_owners(dataset, parts, (new[0], new[1]), options.whole_owners)

@@ -6,6 +6,7 @@ write a function that returns a `Compressor`, and add an entry to `COMPRESSORS`.
 algorithms follow from `declare_contractive` and `declare_unbiased`.
 """
 
+import dataclasses
 import functools
 import math
 from collections.abc import Callable
@@ -345,14 +346,26 @@ def _parse_count_or_fraction(text: str) -> float:
     return value
 
 
-COMPRESSORS.add(Entry("identity", functools.wraps(identity)(lambda: declare_unbiased(identity(), lambda size: 0.0))))
-COMPRESSORS.add(Entry("float16", _pass_derivatives(float16)))
-COMPRESSORS.add(Entry("uint8", _pass_derivatives(uint8)))
-COMPRESSORS.add(Entry("bits", round_to_bits, (Argument("BITS", integer_in_range(1, 16)),)))
-COMPRESSORS.add(Entry("sign", _mark_contractive(sign)))
-COMPRESSORS.add(Entry("top_classes", _mark_contractive(top_classes), (Argument("K", integer_in_range(1)),)))
-COMPRESSORS.add(Entry("top_k", _mark_contractive(top_k), (Argument("K", _parse_count_or_fraction),)))
-COMPRESSORS.add(Entry("random_k", _mark_contractive(random_k), (Argument("K", _parse_count_or_fraction),)))
-COMPRESSORS.add(Entry("qsgd", _mark_contractive(qsgd), (Argument("LEVELS", integer_in_range(1)),)))
-COMPRESSORS.add(Entry("unbiased_random_k", unbiased_random_k, COMPRESSORS["random_k"].arguments))
-COMPRESSORS.add(Entry("unbiased_qsgd", unbiased_qsgd, COMPRESSORS["qsgd"].arguments))
+@dataclasses.dataclass(frozen=True)
+class _TitledEntry(Entry):
+    """Entry with the name that legends show, in which `{}` stands for the argument."""
+
+    title: str = ""
+
+
+def _register(name: str, title: str, build: Callable[..., Compressor], *arguments: Argument) -> None:
+    COMPRESSORS.add(_TitledEntry(name, build, arguments, title=title))
+
+
+_K, _LEVELS = Argument("K", _parse_count_or_fraction), Argument("LEVELS", integer_in_range(1))
+_register("identity", "uncompressed", functools.wraps(identity)(lambda: declare_unbiased(identity(), lambda size: 0.0)))
+_register("float16", "float16", _pass_derivatives(float16))
+_register("uint8", "uint8", _pass_derivatives(uint8))
+_register("bits", "{}-bit quantization", round_to_bits, Argument("BITS", integer_in_range(1, 16)))
+_register("sign", "scaled sign", _mark_contractive(sign))
+_register("top_classes", "top-{} classes", _mark_contractive(top_classes), Argument("K", integer_in_range(1)))
+_register("top_k", "Top-{}", _mark_contractive(top_k), _K)
+_register("random_k", "biased Rand-{}", _mark_contractive(random_k), _K)
+_register("qsgd", "biased QSGD (s = {})", _mark_contractive(qsgd), _LEVELS)
+_register("unbiased_random_k", "Rand-{}", unbiased_random_k, _K)
+_register("unbiased_qsgd", "QSGD (s = {})", unbiased_qsgd, _LEVELS)

@@ -112,13 +112,14 @@ TOP, L1 = {"compressor": declare_unbiased(top_k(2), lambda size: 3)}, {"l1_penal
 )
 def test_a_baseline_equals_its_loop_and_its_bits_are_counted(loop, settings, dense, sparse):
     curves = study(loss=LOSS, algorithm=loop.__name__, **settings).curves
-    coins = np.diff(curves.gradient_evaluations.clip(N)) == N if loop is marina else np.diff(curves.bits_down) > 0
+    coins = np.diff(curves.bits_up.clip(N * 64 * P)) == N * 64 * P if loop is marina else np.diff(curves.bits_down) > 0
     x = np.array([*itertools.islice(loop(np.zeros((N, P)), coins), ROUNDS)])
     mean = x.mean(1, keepdims=True)
     values = (CURVATURES * (mean - CENTERS) ** 2 / 2 + settings.get("l1_penalty", 0) * abs(mean)).sum(2).mean(1)
     np.testing.assert_allclose(curves.objective[1:], values, rtol=1e-12)
     np.testing.assert_allclose(curves.consensus_error[1:], x.var(1).sum(1), atol=1e-12)
     assert curves.bits_up.iloc[-1] == N * (64 * P * dense(coins.sum()) + 2 * 72 * sparse(coins.sum()))
+    assert curves.gradient_evaluations.iloc[-1] == N * (ROUNDS + (loop in (ef21, marina, beer)))
     assert loop not in (scaffnew, marina) or 0 < coins.sum() < ROUNDS
 
 
@@ -218,7 +219,12 @@ def test_methods_keep_their_own_defaults_in_a_sweep():
         (lambda s, net: {} if net.coin(0.5) else {"x": s.x}, {}, "write net.cond"),
         (lambda s, net: {"x": net.coin(1.5) * s.x}, {}, "probability of net.coin"),
         (lambda s, net: {"y": s.x}, {}, "no such variable"),
-        (lambda s, net: {"x": net.upload(s.x)}, {}, "must keep the shape"),
+        (lambda s, net: {"x": net.upload(s.x)[:2]}, {}, "must keep the shape"),
+        (lambda s, net: {"x": net.average(s.x, mask=jnp.ones(N))}, {}, "must be a Boolean array"),
+        (lambda s, net: {"x": net.grad(s.x, examples=jnp.zeros(N))}, {}, "examples must be integers"),
+        (lambda s, net: {"x": net.cond(s.x[:, 0] > 0, lambda: s.x, lambda: -s.x)}, {}, "use a mask"),
+        (lambda s, net: {"x": net.cond(net.coin(0.5), lambda: s.x, lambda: s.x[0])}, {}, "same shapes"),
+        (lambda s, net: {"x": net.mix(net.compress(s.x, "sign"))}, {"compressor": "sign"}, "not used by"),
         (lambda s, net: {"x": net.grad(s.x[0])}, {}, "a point for each device"),
         (lambda s, net: s.x, {}, "must return the variables"),
         (lambda s, net: setattr(s, "x", 2 * s.x) or {}, {}, "has no effect"),

@@ -15,7 +15,7 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import build
 from ddjax.experiments.studies.objectives import extract_model
-from ddjax.experiments.studies.search import describe_search
+from ddjax.experiments.studies.search import Score, describe_search
 from ddjax.experiments.studies.settings import has_one_model
 
 study = partial(ddjax.convergence, verbose=False, points=4)
@@ -96,7 +96,7 @@ def test_a_study_continues_on_dask_but_not_with_another_target(tuned, folder, tm
     [((9, 5, 7), ""), ((9, 5, 5), "upper edge"), ((4, 5, 7), "lower edge"), ([np.inf] * 3, "no step")],
 )
 def test_a_search_reports_edges_and_misses(rounds, note):
-    scores = {(rate,): (since, 0.0) for rate, since in zip((1, 2, 4), rounds, strict=True)}
+    scores = {(rate,): Score(since, since, 0.0) for rate, since in zip((1, 2, 4), rounds, strict=True)}
     text = describe_search(min(scores, key=scores.get), scores)
     assert note in text
     assert bool(note) == bool(text)

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.fedavg import draw_clients
 from ddjax.algorithms.methods.dry_run import DryRun
-from ddjax.algorithms.methods.operations import Kind, Operations, Plan, open_ledger
+from ddjax.algorithms.methods.operations import Kind, Ledger, Operations, Plan, open_ledger
 from ddjax.algorithms.methods.oracle import ModelOracle, Sampling, describe_sampling, insert_parameters
 from ddjax.backend.eager import is_eager, mute_debugging
 from ddjax.backend.mistakes import explain_mistakes, locate_function
@@ -181,10 +181,13 @@ def build_method(
             participants=draw_clients(keys.mix, size, count_from_fraction(_participation, size)),
             plan=outline.plan,
         )
-        variables = state.variables
+        variables, ledger = state.variables, net._ledger
+
+        def start() -> tuple[dict[str, jax.Array], Ledger]:
+            return _cast(method.start(x, net), state.variables), net._ledger
+
         if callable(method.state):  # within the first round, so that its gradients and messages are counted
-            start = functools.partial(method.start, x, net)
-            variables = net._branch(state.round == 0, lambda: _cast(start(), state.variables), lambda: state.variables)
+            variables, net._ledger = jax.lax.cond(state.round == 0, start, lambda: (variables, ledger))
         variables, ledger = method.step(variables | {"x": x}, state.round, net, parameters), net._ledger
         x = jnp.broadcast_to(variables.pop("x"), x.shape).astype(x.dtype)
         high, low = state.counts["examples"].T
@@ -236,7 +239,7 @@ def run_dry(
     def run() -> tuple[dict[str, jax.Array], ...]:
         runs.append(net := DryRun(shape, sampling, compressor))
         first = method.start(x := jnp.zeros(shape), net)
-        first = {name: value.astype(_widen(dtypes.get(name, value), value)) for name, value in first.items()}
+        first = {name: value.astype(dtypes.get(name, _widen(value, value))) for name, value in first.items()}
         last = method.step(first | {"x": x}, jnp.int32(0), net, parameters)
         net.flow.mark("needed", last["x"] if last["x"].shape == shape else None)
         net.finish()
@@ -262,9 +265,9 @@ def _trace(function: Callable[[], Any]) -> tuple[Any, Any]:
         return None, tree_shapes(function())
 
 
-def _widen(*arrays: Any) -> Any:
-    """Return the dtype of a variable that can hold these arrays."""
-    dtype = jnp.result_type(*arrays)
+def _widen(first: Any, last: Any) -> Any:
+    """Return the dtype of a variable that can hold both arrays."""
+    dtype = first.dtype if first.dtype == last.dtype else jnp.result_type(first, last)  # which refuses keys
     return working_dtype() if jnp.issubdtype(dtype, jnp.inexact) else dtype
 
 

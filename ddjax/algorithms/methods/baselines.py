@@ -75,9 +75,9 @@ def diana(s: Any, net: Operations, step_size: float, memory_step_size: float) ->
 
 
 def _start_marina(x: jax.Array, net: Operations) -> dict:
-    gradients = net.full_grad(x)
-    memory = {"last_gradient": gradients, "has_last_gradient": jnp.ones(len(x), bool)}
-    return {"g": net.upload(gradients), **(memory if net.deterministic else {})}
+    if not net.deterministic:
+        return {"g": net.upload(net.full_grad(x))}
+    return {"g": 0 * x[0], "last_gradient": 0 * x, "has_last_gradient": jnp.zeros(len(x), bool)}
 
 
 @_register("MARINA", "compress participants", _start_marina, compressor="unbiased_random_k:0.1")
@@ -90,20 +90,24 @@ def marina(s: Any, net: Operations, step_size: float, coin_probability: float) -
 
     By default, the probability of full gradients is `r/N / (1 + ω)`, and at most `b/(m + b)` for the mean `m`.
     """
-    x, active, b = s.x - step_size * net.broadcast(s.g), net.participants, net.batch_size
-    default = jnp.minimum(active.sum() / len(x) / (1 + net.omega), b / (net.num_examples.mean() + b) if b else 1)
+    active, b = net.participants, net.batch_size
+    default = jnp.minimum(active.sum() / len(active) / (1 + net.omega), b / (net.num_examples.mean() + b) if b else 1)
     coin = net.coin(jnp.where(coin_probability > 0, coin_probability, default))
-
-    def correct(new: jax.Array, old: jax.Array) -> jax.Array:
-        return s.g + net.upload(net.compress(new - old), mask=active)
-
     if not net.deterministic:
-        g = net.cond(coin, lambda: net.upload(net.full_grad(x)), lambda: correct(*net.grad(x, s.x, mask=active)))
-        return {"x": x, "g": g}
-    new, lacking = net.full_grad(x, mask=active | coin), active & ~coin & ~s.has_last_gradient
-    old = s.last_gradient + net.cond(lacking.any(), lambda: net.full_grad(s.x, mask=lacking), lambda: jnp.zeros_like(x))
-    g = net.cond(coin, lambda: net.upload(new), lambda: correct(new, old))
-    return {"x": x, "g": g, "last_gradient": new, "has_last_gradient": active | coin}
+        x = s.x - step_size * net.broadcast(s.g)
+
+        def correct() -> jax.Array:
+            new, old = net.grad(x, s.x, mask=active)
+            return s.g + net.upload(net.compress(new - old), mask=active)
+
+        return {"x": x, "g": net.cond(coin, lambda: net.upload(net.full_grad(x)), correct)}
+    first, heads, tails = jnp.full(len(active), s.round == 0), jnp.full(len(active), coin), active & ~coin
+    lacking = first | (tails & ~s.has_last_gradient)  # their `last_gradient` is zero
+    old = net.cond(lacking.any(), lambda: s.last_gradient + net.full_grad(s.x, mask=lacking), lambda: s.last_gradient)
+    g = s.g + net.upload(old, mask=first)
+    new = net.full_grad(x := s.x - step_size * net.broadcast(g), mask=heads | tails)
+    g = jnp.where(coin, net.upload(new, mask=heads), g + net.upload(net.compress(new - old), mask=tails))
+    return {"x": x, "g": g, "last_gradient": new, "has_last_gradient": heads | tails}
 
 
 def _start_beer(x: jax.Array, net: Operations) -> dict:

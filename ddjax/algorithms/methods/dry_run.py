@@ -13,6 +13,7 @@ from ddjax.algorithms.methods.operations import Kind, Operations, open_ledger
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query, Sampling
 from ddjax.errors import InputError
 from ddjax.mixing.compression import Compressor
+from ddjax.stacked import tree_shapes
 
 
 class DryRun(Operations):
@@ -56,8 +57,14 @@ class DryRun(Operations):
                 "net.upload, net.broadcast or net.average, and let the receivers add it to what they know"
             )
 
-    def _branch(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
-        site, results = self._sites, (if_true(), if_false())
+    def cond(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
+        """Call both functions."""
+        if jnp.ndim(condition):
+            raise InputError("net.cond takes one condition for all devices; for one per device, use a mask")
+        site, results = self._add_site(), []
+        for side, function in (True, if_true), (False, if_false):
+            with self._enter("branch", site, side):
+                results.append(function())
         if len({tuple(map(jnp.shape, jax.tree.leaves(result))) for result in results}) > 1:
             shapes = " and ".join(str(jax.tree.map(lambda x: [*jnp.shape(x)], result)) for result in results)
             raise InputError(f"both functions of net.cond must return the same shapes, but they return {shapes}")
@@ -71,7 +78,7 @@ class DryRun(Operations):
 
     def _merge(self, site: int, condition: Any, first: Any, second: Any) -> Any:
         result = jax.tree.map(lambda *pair: jnp.where(condition, *pair), first, second)
-        self._plan.dtypes[self._scope, site] = [leaf.dtype for leaf in jax.tree.leaves(result)]
+        self._plan.results[self._scope, site] = tree_shapes(result)
         return result
 
     @contextlib.contextmanager

@@ -1,6 +1,7 @@
 """The operations with which a method computes gradients and sends messages, and the counts that they keep."""
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -51,11 +52,11 @@ class Plan(NamedTuple):
 
     Attributes:
       implicit: for each scope, the messages from the server that the method needs, but does not send.
-      dtypes: for each branch and loop, by its scope and its number there, the dtypes of its results.
+      results: for each branch and loop, by its scope and its number there, the shapes and dtypes of its results.
     """
 
     implicit: dict[Scope, list[Kind]]
-    dtypes: dict[tuple[Scope, int], list[Any]]
+    results: dict[tuple[Scope, int], PyTree]
 
 
 def open_ledger(key: jax.Array, devices: int, messages: dict[Kind, jax.Array], params: PyTree) -> Ledger:
@@ -97,7 +98,6 @@ class Operations:
         self._compressed: list[tuple[jax.Array, Compressor | None, str | None]] = []
         self._scope: Scope = ()
         self._sites = 0  # branches and loops so far in this scope
-        self._condition: Any = None  # under which the enclosing branches are taken
 
     @property
     def participants(self) -> jax.Array:
@@ -263,16 +263,16 @@ class Operations:
 
     def cond(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
         """Call one of two functions, which must return arrays of the same shapes; only that function is counted."""
-        site, outer, holds = self._add_site(), self._condition, jnp.asarray(condition, bool)
+        site, before, holds = self._add_site(), self._ledger, jnp.asarray(condition, bool)
+        zeros = jax.tree.map(jnp.zeros_like, self._plan.results[self._scope, site])
 
-        def branch(side: bool, function: Callable[[], Any]) -> Any:
-            self._condition = (holds == side) if outer is None else outer & (holds == side)
-            with self._enter("branch", site, side):
-                result = function()
-            return self._promote(site, result)
+        def compute(side: bool, function: Callable[[], Any]) -> tuple[Ledger, Any]:
+            call = functools.partial(self._call, before, ("branch", site, side), function)
+            return jax.lax.cond(_holds_in_any_run(holds == side), call, lambda: (before, zeros))
 
-        result = self._branch(condition, lambda: branch(True, if_true), lambda: branch(False, if_false))
-        self._condition = outer
+        # If the runs of a batch had their own conditions, `lax.cond` would compute both sides, on copies of the data.
+        sides = compute(True, if_true), compute(False, if_false)
+        self._ledger, result = jax.tree.map(functools.partial(jnp.where, holds), *sides)
         return result
 
     def repeat(self, times: Any, function: Callable[[Any], Any], x: Any) -> Any:
@@ -284,36 +284,25 @@ class Operations:
         """Compute `x = function(x, item)` for each item along the first axis, such as the minibatches of `shuffle`."""
         return self._loop(len(items), lambda number, x: function(x, jnp.asarray(items)[number]), x)
 
-    def _branch(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
-        self._ledger, result = jax.lax.cond(condition, self._carry(if_true), self._carry(if_false), self._ledger)
-        return result
-
     def _loop(self, times: Any, function: Callable[[Any, Any], Any], x: Any) -> Any:
         site = self._add_site()
 
         def step(number: jax.Array, carried: tuple[Ledger, Any]) -> tuple[Ledger, Any]:
-            self._ledger = carried[0]
-            with self._enter("loop", site):
-                result = function(number, carried[1])
-            return self._ledger, self._promote(site, result)
+            return self._call(carried[0], ("loop", site), lambda: function(number, carried[1]))
 
         self._ledger, x = jax.lax.fori_loop(0, times, step, (self._ledger, self._promote(site, x)))
         return x
 
+    def _call(self, ledger: Ledger, label: tuple, function: Callable[[], Any]) -> tuple[Ledger, Any]:
+        """Call a side of a branch or the body of a loop, whose `label` has the kind and the number of that site."""
+        self._ledger = ledger
+        with self._enter(*label):
+            result = function()
+        return self._ledger, self._promote(label[1], result)
+
     def _promote(self, site: int, x: PyTree) -> PyTree:
         """Convert the integers of a branch or a loop if they meet floats there, which JAX would refuse."""
-        leaves, structure = jax.tree.flatten(x)
-        if len(dtypes := self._plan.dtypes.get((self._scope, site), ())) != len(leaves):
-            return x
-        return jax.tree.unflatten(structure, map(jnp.asarray, leaves, dtypes))
-
-    def _carry(self, function: Callable[[], Any]) -> Callable:
-        def call(ledger: Ledger) -> tuple[Ledger, Any]:
-            self._ledger = ledger
-            result = function()
-            return self._ledger, result
-
-        return call
+        return jax.tree.map(lambda x, like: jnp.asarray(x, like.dtype), x, self._plan.results[self._scope, site])
 
     def _add_site(self) -> int:
         self._sites += 1
@@ -388,14 +377,7 @@ class Operations:
         return answers
 
     def _answer(self, x: jax.Array, query: Query) -> Answer:
-        oracle, params = self._oracle, self._ledger.params
-        if self._condition is None:
-            return oracle(x, params, query)
-        # A batch of runs computes both sides of a branch, so a gradient checks whether any of the runs needs it.
-        is_needed = _holds_in_any_run(self._condition)
-        return jax.lax.cond(
-            is_needed, lambda: oracle(x, params, query), lambda: Oracle.__call__(oracle, x, params, query)
-        )
+        return self._oracle(x, self._ledger.params, query)
 
     def _send(self, direction: str, arrays: tuple[Any, ...], links: Any, deliver: Callable) -> Any:
         results = []

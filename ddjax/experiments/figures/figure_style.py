@@ -147,9 +147,14 @@ def shorten_label(name: str, length: int = 24) -> str:
 
 
 def set_log_ticks(axis: Axis) -> None:
-    """Give a logarithmic axis a few ticks with short labels, whatever its range."""
+    """Give a logarithmic axis a few ticks with short labels in one notation, whatever its range."""
     low, high = axis.get_view_interval()
     narrow = ticker.MaxNLocator(4) if high < 4 * low else ticker.LogLocator(subs=(1, 2, 5))
     axis.set_major_locator(narrow if high < 100 * low else ticker.LogLocator())
-    axis.set_major_formatter("{x:g}")
+    axis.set_major_formatter("{x:g}" if low > 1e-4 and high < 1e5 else lambda x, _: _format_power(x))
     axis.set_minor_formatter(ticker.NullFormatter())
+
+
+def _format_power(x: float) -> str:
+    mantissa, exponent = f"{x:e}".split("e")
+    return rf"${float(mantissa):g}\times10^{{{int(exponent)}}}$".replace(r"$1\times", "$")

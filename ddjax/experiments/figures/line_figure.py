@@ -24,7 +24,7 @@ from ddjax.experiments.figures.figure_style import (
     escape_mathtext,
     set_log_ticks,
 )
-from ddjax.experiments.formatting.titles import label_title
+from ddjax.experiments.formatting.titles import legend_title
 
 _DASHES = ("none", "6 3", "7 3 2 3", "2 3", "7 2 2 2 2 2", "12 3", "12 3 2 3", "2 6")  # `STYLES`, for SVG
 _WIDTHS = {"column": 3.25, "page": 6.75}  # inches, as in the template of ICML
@@ -34,6 +34,7 @@ _RC: dict[Any, Any] = {
     "font.size": 8,
     "axes.labelsize": 8.5,
     "axes.titlesize": 8.5,
+    "axes.formatter.use_mathtext": True,
     "legend.fontsize": 8,
     "lines.linewidth": 1.2,
     "lines.markersize": 3.5,
@@ -184,7 +185,7 @@ def _draw_panels(
 def _add_legend(fig: Figure, handles: Mapping[str, Line2D]) -> None:
     """Add a legend below the panels, in as many columns as fit, and make the figure higher by its height."""
     inches, height = fig.get_size_inches()
-    entries = [escape_mathtext(textwrap.fill(label_title(name), int(13 * inches))) for name in handles]
+    entries = [escape_mathtext(textwrap.fill(legend_title(name), int(13 * inches))) for name in handles]
     look: dict[str, Any] = {"loc": "outside lower center", "frameon": False, "columnspacing": 1, "handlelength": 2.8}
     for columns in sorted({math.ceil(len(entries) / rows) for rows in range(1, len(entries) + 1)}, reverse=True):
         legend = fig.legend([*handles.values()], entries, ncols=columns, **look)
@@ -322,7 +323,7 @@ def _tick_labels(ticks: np.ndarray, logarithmic: bool) -> list[str]:
     positions = np.log(ticks) if logarithmic else ticks
     for tick, position in zip(ticks, positions, strict=True):
         fits = position - last >= 0.12 * np.ptp(positions)
-        labels.append(f"{tick:,g}" if fits else "")
+        labels.append(f"{tick:,{'g' if abs(tick) < 1e6 else '.0f'}}" if fits else "")
         last = position if fits else last
     return labels
 

@@ -1,9 +1,12 @@
 """Display names of algorithms, datasets and experimental conditions, as they are written in papers."""
 
+import contextlib
 from pathlib import PurePath
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.errors import InputError
+from ddjax.mixing import COMPRESSORS
 
 _DATASETS = {
     **{name.lower(): name for name in ("MNIST", "EMNIST", "FEMNIST", "SVHN", "Digits", "Shakespeare")},
@@ -42,6 +45,23 @@ def label_title(label: str) -> str:
     """Replace the algorithm's name in a curve label with its name in papers: `fedavg, ring` becomes `FedAvg, ring`."""
     algorithm, comma, rest = label.partition(", ")
     return algorithm_title(algorithm) + comma + rest if algorithm.partition(":")[0] in ALGORITHMS else label
+
+
+def legend_title(label: str) -> str:
+    """Write a label as in a paper: `diana, compressor=top_k:5, batch_size=8` is `DIANA, Top-5, batch size = 8`."""
+    return ", ".join(map(_title_part, label_title(label).split(", ")))
+
+
+def _title_part(text: str) -> str:
+    name, _, value = text.partition("=")
+    if not (value and name.isidentifier()):
+        return text
+    with contextlib.suppress(InputError):  # the value names no compressor
+        choice = COMPRESSORS.parse(value)
+        if title := getattr(choice.entry, "title", ""):
+            title = title.format(*(f"{100 * x:g}%" if x < 1 else f"{x:.0f}" for x in choice.arguments))
+            return title if name == "compressor" else value_title(name, title)
+    return value_title(name, value)
 
 
 def value_title(name: str, value: str, flag: str = "") -> str:

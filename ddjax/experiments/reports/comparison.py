@@ -11,7 +11,7 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.formatting.titles import algorithm_title, label_names_algorithm
+from ddjax.experiments.formatting.titles import label_names_algorithm
 from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, escapes_condition, is_immune, is_in_force
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, stored_name
 from ddjax.experiments.options.grids import LABEL
@@ -25,7 +25,7 @@ from ddjax.experiments.reports.labels import (
     values_as_run,
 )
 from ddjax.experiments.reports.measures import report_measures
-from ddjax.experiments.reports.read import VERSION, Sweep
+from ddjax.experiments.reports.read import TITLE, VERSION, Sweep, find_title
 from ddjax.experiments.reports.tables import Table, escape_latex
 from ddjax.experiments.sweeps.statistics import confidence_interval
 from ddjax.phrases import format_count
@@ -146,7 +146,7 @@ def compare_runs(
     if decimals is not None and not 0 <= decimals <= 12:
         raise InputError(f"decimals must lie between 0 and 12, got {decimals}")
     values, measured, quantity, sign = _measure_runs(sweep, metric, target)
-    runs = curves.cells[sweep.names].assign(status=curves.cells["status"], value=values)
+    runs = curves.cells.filter([*sweep.names, TITLE]).assign(status=curves.cells["status"], value=values)
     runs["lacking"] = (runs["status"] == "done") & ~runs.index.isin(measured)
     row_names, column_names = _choose_axes(
         sweep, curves, _parse_names(sweep, rows), None if columns is None else _parse_names(sweep, columns)
@@ -358,7 +358,7 @@ def _describe_conditions(sweep: Sweep, runs: pd.DataFrame, axes: list[str]) -> l
         values, ran = {*sweep.cells[name]}, values_as_run(runs, name)
         without = runs[(runs[name] == "") & (ran == str(getattr(Settings, name)))]
         algorithms = [
-            algorithm_title(algorithm)
+            find_title(runs, algorithm)
             for algorithm in without["algorithm"].unique()
             if algorithm not in {*runs.drop(without.index)["algorithm"]}
             and any(escapes_condition(algorithm, name, value) for value in values)

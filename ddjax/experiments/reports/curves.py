@@ -17,7 +17,7 @@ from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.reports.labels import describe_absence, privacy_in_force
-from ddjax.experiments.reports.read import VERSION, Sweep
+from ddjax.experiments.reports.read import TITLE, VERSION, Sweep
 from ddjax.experiments.sweeps.statistics import confidence_interval
 
 # Flags whose values appear in a label without the flag's name.
@@ -178,6 +178,9 @@ def _label_curves(first_runs: pd.DataFrame, naming: list[str]) -> list[str]:
         basenames = {value: re.sub(r"[^:+]*/", "", value) for value in first_runs[name]}  # without folders
         if len(set(basenames.values())) == len(basenames):
             first_runs[name] = first_runs[name].map(basenames)
+    names = first_runs["algorithm"]
+    titles = first_runs.get(TITLE, names).where(names != "").fillna(names)
+    first_runs["algorithm"] = titles if titles.nunique() == names.nunique() else names
     labels = []
     for _, run in first_runs.iterrows():
         differences = [

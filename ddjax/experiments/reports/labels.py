@@ -10,6 +10,7 @@ from ddjax.experiments.formatting.titles import value_title
 from ddjax.experiments.options.conditions import ABSENT, PRIVACY, is_in_force
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.reports.read import find_title
 from ddjax.mixing import MIXERS
 
 LEVELS = {"epsilon": "example-level", "client_epsilon": "client-level"}
@@ -31,6 +32,8 @@ def setting_title(runs: pd.DataFrame, name: str, value: str) -> str:
     """Format a value as `value_title` does, but so that it cannot be mistaken for another one among the `runs`."""
     if (name in PRIVACY and not is_in_force(name, value)) or (name in ("liars", "compressor") and not value):
         return describe_absence(runs, name)
+    if name == "algorithm":
+        return find_title(runs, value)
     title = value_title(name, value, ESTABLISHED_NAMES.get(name, ""))
     return f"{LEVELS[name]} {title}" if name in PRIVACY and len(privacy_in_force(runs)) > 1 else title
 

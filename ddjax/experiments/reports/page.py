@@ -9,7 +9,7 @@ from pathlib import Path
 import pandas as pd
 
 from ddjax.experiments.figures.line_figure import Drawing, Panel, legend_swatch
-from ddjax.experiments.formatting.titles import label_title
+from ddjax.experiments.formatting.titles import legend_title
 from ddjax.experiments.reports.comparison import Comparison
 from ddjax.experiments.reports.curves import Curves
 from ddjax.experiments.reports.panels import describe_seeds, format_count
@@ -60,7 +60,7 @@ def render_page(
         parts["failures"] = f"<h2>Diverged and failed runs</h2>{parts['failures']}"
     buttons = [
         f'<button type="button" data-toggles="{curve}" aria-pressed="true">{legend_swatch(look)}'
-        f"<span>{html.escape(label_title(label))}</span></button>"
+        f"<span>{html.escape(legend_title(label))}</span></button>"
         for curve, (label, look) in enumerate(zip(curves.labels, curves.looks, strict=True))
     ]
     figures = []

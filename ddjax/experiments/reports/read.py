@@ -28,6 +28,7 @@ from ddjax.simulation.divergence import FACTOR
 
 # Name of a column like a flag's, which tells runs apart if files or Python objects of one name had different contents.
 VERSION = "input_version"
+TITLE = "algorithm title"  # name of a column with the stored titles of users' algorithms
 
 
 class Sweep(NamedTuple):
@@ -67,6 +68,12 @@ class Sweep(NamedTuple):
         """Label that names the data split used for evaluation and the metric, such as `test accuracy`."""
         splits = self.cells.get("evaluate_on", [])
         return figure_style.metric_label(self.metric, [split for split in splits if split] or ["test"])
+
+
+def find_title(runs: pd.DataFrame, algorithm: str) -> str:
+    """Return the title that the `runs` of an algorithm have stored, or else that of its registry entry."""
+    stored = runs.loc[runs["algorithm"] == algorithm, TITLE].dropna() if TITLE in runs else ()
+    return next(iter(stored), None) or algorithm_title(algorithm)
 
 
 @contextlib.contextmanager
@@ -151,6 +158,12 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
     if upgraded:
         flags = pd.DataFrame.from_dict(upgraded, orient="index")
         runs, names = flags.combine_first(runs), list(dict.fromkeys([*flags, *names]))
+    with _explain_read_errors(folder / "cells"):
+        if "configs" in texts:
+            configs = json.loads(texts["configs"])
+        else:  # a table without a folder has the name of one that may belong to another sweep
+            configs = summarize_configs(str(folder), read_configs(folder) if folder.is_absolute() or not texts else {})
+    runs = runs.copy().assign(**{TITLE: runs["algorithm"].map(configs.get("titles", {}))})
     picked: frozenset[str] = frozenset()
     trials = []
     if "selection.csv" in texts if texts else (folder / "selection.csv").exists():
@@ -158,12 +171,7 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
             choices = _read_table(path, texts, "bytes_budget", "validation", "trials")
             runs, picked = _keep_selected_runs(runs, choices)
             rows = choices[choices["algorithm"].isin(runs["algorithm"])].to_dict("records")
-            trials = [(row.get(LABEL) or algorithm_title(row["algorithm"]), int(row["trials"])) for row in rows]
-    with _explain_read_errors(folder / "cells"):
-        if "configs" in texts:
-            configs = json.loads(texts["configs"])
-        else:  # a table without a folder has the name of one that may belong to another sweep
-            configs = summarize_configs(str(folder), read_configs(folder) if folder.is_absolute() or not texts else {})
+            trials = [(row.get(LABEL) or find_title(runs, row["algorithm"]), int(row["trials"])) for row in rows]
     # A failed run has no `config.json`, but all runs of a sweep read the same version of an input.
     common = {key: digest for inputs in configs["inputs"].values() for key, digest in inputs.items()}
     runs = _blank_zero_epsilons(runs.copy()).assign(  # the copy has few blocks

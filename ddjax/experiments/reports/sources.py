@@ -31,7 +31,8 @@ def summarize_configs(folder: str, configs: Mapping[str, Mapping[str, Any]]) -> 
 
     Returns:
       The `warnings` about corrected faults and, by the name of a run, its `revisions` and its `inputs`. The inputs map
-      each file, dataset in memory or piece of the user's code to a digest.
+      each file, dataset in memory or piece of the user's code to a digest. `titles` has the titles of users'
+      algorithms.
     """
     inputs = {}
     for name, config in configs.items():
@@ -41,7 +42,9 @@ def summarize_configs(folder: str, configs: Mapping[str, Mapping[str, Any]]) -> 
             key = component.rpartition(" ")[2]
             inputs[name][key] = fingerprint + inputs[name].get(key, "")
     revisions = {name: config.get("revision", 0) for name, config in configs.items()}
-    return {"warnings": describe_corrections(folder, configs.values()), "revisions": revisions, "inputs": inputs}
+    titles = {config["flags"]["algorithm"]: config["title"] for config in configs.values() if "title" in config}
+    warnings = describe_corrections(folder, configs.values())
+    return {"warnings": warnings, "revisions": revisions, "inputs": inputs, "titles": titles}
 
 
 def attach_sweep_files(results: pd.DataFrame, folder: Path, permanent: bool) -> pd.DataFrame:

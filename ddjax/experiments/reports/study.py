@@ -12,7 +12,7 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.figures.figure_style import Figure, choose_looks
 from ddjax.experiments.figures.line_figure import Line, Panel, draw_figure, figure_bytes, format_mean
-from ddjax.experiments.formatting.titles import label_title
+from ddjax.experiments.formatting.titles import label_title, legend_title
 from ddjax.experiments.reports.tables import Table
 from ddjax.experiments.storage.files import write_atomically
 from ddjax.experiments.studies import page
@@ -206,7 +206,7 @@ class Study:
                 names += [label] * (label not in names)
                 empty = Panel("", (COSTS[cost], _ERRORS[error]), [], "", "y" if is_linear else "xy")
                 line = Line(names.index(label), means[0], np.exp(means[1]), means[1] * np.nan)
-                drawn.setdefault(head, (empty, names))[0].lines.append(line)
+                drawn.setdefault(legend_title(head), (empty, names))[0].lines.append(line)
         if not drawn:
             raise InputError(f"no run of this study has a positive {error}; it may need a known optimum")
         figure = draw_figure(drawn, _choose_looks(names), width)

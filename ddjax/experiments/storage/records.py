@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.events import Activity
 from ddjax.backend.sharding import to_host
 from ddjax.experiments.construction import execution
@@ -19,6 +20,7 @@ from ddjax.experiments.construction.inputs import device_groups, group_labels
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.descriptions import privacy
 from ddjax.experiments.formatting.scores import drop_nan, mean_and_worst, score_statistics
+from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import code_fingerprints, object_digests
@@ -43,8 +45,10 @@ def build_config(experiment: Experiment) -> dict:
         owners["devices"], owners["new_devices"] = (
             [*texts[:_NAMED], *["…"] * (len(texts) > _NAMED)] for texts in (owners["devices"], owners["new_devices"])
         )
+    title = "" if ALGORITHMS.is_builtin(experiment.resolved.entry.name) else algorithm_title(settings.algorithm)
     return {
         "flags": settings.values(),
+        **({"title": title} if title not in ("", settings.algorithm) else {}),  # a report never imports the user's code
         "picked": automatic_settings(experiment),
         **({"convolution": convolution} if (convolution := _find_convolution(experiment)) else {}),
         "include": include_digests(settings.include),

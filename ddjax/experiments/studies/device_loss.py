@@ -1,6 +1,5 @@
 """A user's own loss per device, presented to ddjax as a model and a dataset."""
 
-import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -35,7 +34,8 @@ class DeviceLoss(NamedTuple):
       convex: whether you vouch that the loss is smooth and convex. Only then does a study compute the optimum.
       device_starts: whether `start` is a list with the initial parameters of each device, as for average consensus.
       finite_sum: whether the first axis of all arrays in `data` lists examples, and `function` is a mean over them,
-        plus any term without data. Algorithms can then draw minibatches, and methods can choose examples.
+        plus any term without data. Algorithms can then draw minibatches, and methods can choose examples by their
+        places on that axis.
 
     Examples:
       >>> import numpy as np
@@ -82,13 +82,13 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
         _, unflatten = ravel_pytree(jax.tree.map(lambda leaf: leaf.astype(flat.dtype), start))
         return loss.function(unflatten(flat), part())
 
-    @functools.cache
-    def convert_data(is_double: bool) -> Any:  # JAX remembers the dtype with which it has first seen a NumPy array
-        return jax.tree.map(lambda leaf: leaf.astype(jax.dtypes.canonicalize_dtype(leaf.dtype), copy=False), data)
+    # JAX remembers the dtype with which it has first seen a NumPy array, so each precision gets its own arrays.
+    converted: dict[bool, Any] = {}
 
     def compute(flat: jax.Array, row: jax.Array) -> jax.Array:
-        arrays = convert_data(jax.enable_x64.value)
-        return evaluate(flat, lambda: jax.tree.map(lambda leaf: jnp.asarray(leaf)[row], arrays))
+        if (is_double := jax.enable_x64.value) not in converted:
+            converted[is_double] = jax.tree.map(lambda x: np.asarray(x, jax.dtypes.canonicalize_dtype(x.dtype)), data)
+        return evaluate(flat, lambda: jax.tree.map(lambda leaf: jnp.asarray(leaf)[row], converted[is_double]))
 
     with jax.enable_x64(True), explain_mistakes():
         program, result = jax.make_jaxpr(lambda *inputs: compute(*inputs), return_shape=True)(flat, 0)
@@ -108,7 +108,9 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
     )
     return {
         "models": BoundSpec(name, [NamedObject(MODELS, entry, digest, contents=contents)]),
-        "dataset": Dataset(x, x, x, x, 1, devices, scaled=True),
+        "dataset": Dataset(
+            x, x, x, x, 1, devices, scaled=True, source={"keeps_order": True} if loss.finite_sum else {}
+        ),
         **{"devices": len(loss.data), "partition": "natural", "reference_dataset": "none"},
         **({} if loss.finite_sum else {"batch_size": 0}),
     }

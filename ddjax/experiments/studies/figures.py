@@ -16,6 +16,7 @@ from ddjax.experiments.figures.figure_style import (
     escape_mathtext,
     ticker,
 )
+from ddjax.experiments.formatting.titles import legend_title
 from ddjax.experiments.studies.curves import Curve
 from ddjax.experiments.studies.fits import mask_rounding_noise
 from ddjax.experiments.studies.wording import QUANTITIES, format_fit, format_slope, group_by_x
@@ -70,7 +71,8 @@ def _draw_over_rounds(
         middle = np.exp(np.log(values).mean(0))
         fits = result["slopes"][name]
         scale, (first, last) = fits.get("scale", "log-log"), fits.get("window", result["window"])
-        label = f"{escape_mathtext(curve.label)}: slope {format_slope(result, name).split(' (')[0] or '?'}"
+        slope = format_slope(result, name).split(" (")[0] or "?"
+        label = f"{escape_mathtext(legend_title(curve.label))}: slope {slope}"
         axis.plot(x, middle, label=label, **look)
         axis.fill_between(x, values.min(0), values.max(0), color=look["color"], alpha=0.15, linewidth=0)
         if (fit := fits.get(scale)) and (in_window := (x >= first) & (x <= last)).any():
@@ -102,7 +104,7 @@ def _draw_device_gradients(curves: Sequence[Curve]) -> Figure:
                     curve.rounds[1:], line[1:], color=colormaps["viridis"](norm(neighbors)), linewidth=0.6, alpha=0.5
                 )
         axis.set(xscale="log", yscale="log", xlabel="round")
-        axis.set_title(escape_mathtext(curve.label).replace(", ", "\n"), fontsize="small")
+        axis.set_title(escape_mathtext(legend_title(curve.label)).replace(", ", "\n"), fontsize="small")
         axis.grid(alpha=0.3)
     for axis in grid.flat[len(curves) :]:
         axis.remove()
@@ -132,7 +134,7 @@ def _draw_dependence(x: str, groups: Sequence[dict[str, Any]]) -> Figure:
             mask = np.isfinite(values).all(0)
             line = fit["value"] * np.log(x_values[mask])
             line, order = np.exp(line + np.log(values[:, mask]).mean() - line.mean()), np.argsort(x_values[mask])
-            label = f"{escape_mathtext(group['label'])} {format_fit(fit)}".strip()
+            label = f"{escape_mathtext(legend_title(group['label']))} {format_fit(fit)}".strip()
             axis.plot(x_values[mask][order], line[order], color=color, linestyle=":", label=label)
         axis.set(xscale="log", yscale="log", xlabel=x)
         axis.set_title(QUANTITIES[name].split(",")[0], fontsize="small")

@@ -2,15 +2,18 @@
 
 import contextlib
 import math
+from collections.abc import Iterator
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+from threadpoolctl import threadpool_limits
 
 from ddjax.backend import sharding, strategies
 from ddjax.backend.memo import compute_once
+from ddjax.backend.muting import share_between_threads
 from ddjax.data import digest_arrays
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
@@ -154,7 +157,8 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     state = jax.device_get(simulation.init(jax.random.key(settings.seed)))
     arrays = jax.tree.map(_to_double, (extract_model(state), objective))
     key = _solve, _identify_model(experiment), digest_arrays(jax.tree.leaves(arrays))
-    with jax.default_device("cpu") if jax.default_backend() == "tpu" else contextlib.nullcontext():  # for float64
+    place = jax.default_device("cpu") if jax.default_backend() == "tpu" else contextlib.nullcontext()  # for float64
+    with place, _use_one_blas_thread():
         optimum, constants, scales = compute_once(key, lambda: _solve(experiment, learner, *arrays))
     relative, minimum = relative_resolution(settings.precision), constants.get("minimum", math.nan)
     resolution = {error: scale * relative ** (1 if "distance" in error else 2) for error, scale in scales.items()}
@@ -182,6 +186,13 @@ def _identify_model(experiment: Experiment) -> tuple:
     facts = experiment.facts
     data = facts["digest"].partition(",")[0] if is_sparse(experiment.problem, facts) else ""
     return _find_model(experiment), facts["task"], facts["outputs"], experiment.problem.x.dtype, data
+
+
+@share_between_threads
+def _use_one_blas_thread() -> Iterator[None]:
+    """Keep the threads of BLAS from spinning in the small calls of a solver, while other cores have their own runs."""
+    with threadpool_limits(1, "blas"):
+        yield
 
 
 @jax.enable_x64(True)

@@ -51,8 +51,8 @@ def search_hyperparameters(
 ) -> tuple[Point, Scores]:
     """Try a geometric grid, and then finer grids between the neighbours of the best point.
 
-    The best point has the lowest cost, and among equal costs the fewest rounds. If no point reaches the target, the best
-    is the one with the smallest final error.
+    The best point has the lowest cost, and among equal costs the fewest rounds. If no point reaches the target, the
+    best is the one with the smallest final error.
 
     Args:
       start: function that starts trials with the given hyperparameters.

@@ -82,7 +82,8 @@ class StudySettings:
     error: str = _study(ERRORS[0], f"Error of the target and of the main figure. One of {', '.join(ERRORS)}.")
     cost: str = _study(
         "rounds",
-        f"Cost that tuning minimizes, and that tables and figures show. One of {', '.join(COSTS)}; seconds needs --clock.",
+        "Cost that tuning minimizes, and that tables and figures show. "
+        f"One of {', '.join(COSTS)}; seconds needs --clock.",
     )
     step_sizes: str = _study(
         "",
