@@ -1,7 +1,7 @@
 """Time sweeps and studies beside the scripts `*_by_hand.py`, as whole processes that run alternately.
 
     taskset -c 0 python benchmarks/sweeps.py tuning   (or sizes or distillation)
-    taskset -c 0 python benchmarks/sweeps.py a9a      (or wide, sixteen or search)
+    taskset -c 0 python benchmarks/sweeps.py a9a      (or wide, sixteen, search or compressed)
 
 They need `fashion_mnist.npz` and `a9a` in the current folder. The output has CPU seconds, and their medians.
 """

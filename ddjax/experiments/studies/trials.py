@@ -123,7 +123,7 @@ class Trials:
     ):
         experiment, self._experiments = (
             experiments[0],
-            [*experiments, *experiments[-1:] * (len(changes) - len(experiments))],
+            [*experiments, *[experiments[-1]] * (len(changes) - len(experiments))],
         )
         first, rounds, observer = experiment.simulation, experiment.settings.rounds, None
         keys = [jax.random.key(run.settings.seed) for run in self._experiments]

@@ -1,0 +1,111 @@
+"""Studies and reports of methods: tuning for a cost, formulas, figures, and what commit ca758137 stored."""
+
+import tarfile
+from functools import partial
+from pathlib import Path
+
+import jax
+import numpy as np
+import pandas as pd
+import pytest
+
+import ddjax
+from ddjax.experiments.figures.figure_style import Figure, set_log_ticks
+from ddjax.experiments.formatting.titles import legend_title
+
+study = partial(ddjax.convergence, devices=4, verbose=False)
+
+
+@pytest.fixture
+def stored(tmp_path, monkeypatch):
+    with tarfile.open(Path(__file__).parents[1] / "released/methods.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    monkeypatch.chdir(tmp_path)
+
+
+def test_tuning_minimizes_the_cost_that_the_table_shows():
+    """On ½ ‖θ − θ*‖², `k` local steps of size ½ divide the suboptimality ½ by `4ᵏ`, so the target needs 11 steps."""
+
+    @ddjax.method
+    def local_descent(s, net, step_size, inner=1.0):
+        return {"x": net.average(net.repeat(inner, lambda x: x - step_size * net.grad(x), s.x))}
+
+    settings = {"algorithm": local_descent, "dataset": "quadratic:1:2:1:1", "learning_rate": 0.5, "rounds": 100}
+    settings |= {"target_error": 2e-7, "inner": "0.5:7"}
+    cheapest, fastest = (study(**settings, cost=cost) for cost in ("gradient_evaluations", "rounds"))
+    assert [*cheapest.runs.loc[0, ["gradient_evaluations_to_target", "rounds_to_target"]]] == [4 * 11, 11]
+    assert [*fastest.runs.loc[0, ["gradient_evaluations_to_target", "rounds_to_target"]]] == [4 * 12, 2]
+    assert "tuned for" not in repr(cheapest)
+    assert "tuned for rounds" in fastest.latex("gradient_evaluations")
+
+
+def test_a_formula_knows_the_dimension_and_the_variance_of_the_compressor():
+    rates = ["1/(P + omega)", lambda P, omega=2: 1 / (P * omega)]  # a default of its own stays
+    settings = {"algorithm": "diana", "dataset": "quadratic:1:12", "rounds": 20}
+    result = study(**settings, compressor="unbiased_random_k:3", learning_rate=rates)
+    assert [*result.runs.step_size] == pytest.approx([1 / (12 + 12 / 3 - 1), 1 / 24])
+    with pytest.raises(ddjax.InputError, match=r"omega, which is known only for .* unbiased"):
+        study(**settings | {"algorithm": "ef21"}, learning_rate="1/(1 + omega)")
+
+
+def test_equal_devices_stay_out_of_the_power_law_in_float32():
+    datasets = [f"quadratic:{heterogeneity}" for heterogeneity in (0, 1, 10)]
+    result = study(algorithm="dsgd", dataset=datasets, learning_rate=0.5, rounds=20, precision="float32")
+    assert [*result.runs.heterogeneity] == [0, pytest.approx(1), pytest.approx(10)]
+    assert result.exponents()["first"].tolist() == pytest.approx([1])
+
+
+def test_a_legend_reads_as_in_a_paper():
+    assert legend_title("diana, compressor=unbiased_random_k:5, batch_size=8") == "DIANA, Rand-5, batch size = 8"
+    assert legend_title("ef21, compressor=top_k:0.1, downlink=top_k:2") == "EF21, Top-10%, downlink = Top-2"
+    assert legend_title("mine, compressor=own:3") == "mine, compressor = own:3"
+
+
+def test_a_logarithmic_axis_has_one_notation():
+    axis = Figure().subplots()
+    axis.set(xscale="log", xlim=(5e3, 2e6))
+    set_log_ticks(axis.xaxis)
+    assert axis.xaxis.get_major_formatter().format_ticks([1e5, 1e6, 2e6]) == [
+        "$10^{5}$",
+        "$10^{6}$",
+        r"$2\times10^{6}$",
+    ]
+
+
+def test_a_report_keeps_the_title_of_a_method_that_it_does_not_import(tmp_path):
+    file = tmp_path / "titled.py"
+    file.write_text(
+        "import ddjax\n\n@ddjax.method(title='Plain GD')\ndef titled(s, net, step_size):\n"
+        "    return {'x': s.x - step_size * net.average(net.grad(s.x))}\n"
+    )
+    ddjax.train(algorithm="titled", include=file, models="linear", rounds=2, output_dir=tmp_path / "run")
+    config = tmp_path / "run/config.json"
+    config.write_text(config.read_text().replace('"titled"', '"unknown"'))  # a name that this process does not know
+    assert [*ddjax.report(tmp_path / "run").table().index] == ["Plain GD"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "settings", "warning"),
+    [("marina", {}, "two full gradients"), ("votes", {"include": "votes.py"}, "ignored dtypes")],
+)
+def test_a_stored_method_continues(stored, name, settings, warning):
+    settings = settings | {"dataset": "iris.csv", "target_column": "species", "models": "linear", "devices": 4}
+    settings |= {"eval_every": 10, "batch_size": 0, "learning_rate": 0.05, "rounds": 40, "verbose": False}
+    with pytest.warns(UserWarning, match=warning):
+        resumed = ddjax.train(algorithm=name, **settings, output_dir=name, resume=True)
+    fresh, last = ddjax.train(algorithm=name, **settings), pd.read_csv(f"{name}.csv").iloc[-1]
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-6), resumed.variables(0), fresh.variables(0))
+    assert resumed.summary["accuracy_mean"] == pytest.approx(last.accuracy_mean)
+    # The model has 15 parameters. The broadcasts of the first 20 rounds are not counted afterwards.
+    expected = last.bytes_sent_total if name == "marina" else 4 * 15 * (40 + 20 * 4)
+    assert resumed.summary["bytes_sent_total"] == expected
+
+
+def test_a_stored_study_says_what_has_changed(stored):
+    before = pd.read_csv("study/runs.csv")
+    settings = {"dataset": "quadratic:1:2", "target_error": 1e-4, "rounds": 100, "points": 5, "cost": "examples"}
+    with pytest.warns(UserWarning, match="coin_probability of l_svrg was 0.1"):
+        result = study(algorithm="l_svrg", **settings, output_dir="study")
+    assert result.runs.examples_to_target[0] == before.examples_to_target[0]
+    assert "tuned for rounds" in repr(result)
