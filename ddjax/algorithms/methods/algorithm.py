@@ -11,7 +11,7 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.fedavg import draw_clients
 from ddjax.algorithms.methods.dry_run import DryRun
-from ddjax.algorithms.methods.operations import Kind, Ledger, Operations, Plan, open_ledger
+from ddjax.algorithms.methods.operations import Kind, Ledger, Operations, Plan, open_ledger, promote_dtypes
 from ddjax.algorithms.methods.oracle import ModelOracle, Sampling, describe_sampling, insert_parameters
 from ddjax.backend.eager import is_eager, mute_debugging
 from ddjax.backend.mistakes import explain_mistakes, locate_function
@@ -267,7 +267,7 @@ def _trace(function: Callable[[], Any]) -> tuple[Any, Any]:
 
 def _widen(first: Any, last: Any) -> Any:
     """Return the dtype of a variable that can hold both arrays."""
-    dtype = first.dtype if first.dtype == last.dtype else jnp.result_type(first, last)  # which refuses keys
+    dtype = promote_dtypes(first, last)
     return working_dtype() if jnp.issubdtype(dtype, jnp.inexact) else dtype
 
 

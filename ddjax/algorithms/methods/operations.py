@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query
+from ddjax.backend.eager import is_eager
 from ddjax.errors import InputError, check_number
 from ddjax.learning.gradients import is_example
 from ddjax.learning.penalties import soft_threshold
@@ -264,14 +265,16 @@ class Operations:
     def cond(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
         """Call one of two functions, which must return arrays of the same shapes; only that function is counted."""
         site, before, holds = self._add_site(), self._ledger, jnp.asarray(condition, bool)
-        zeros = jax.tree.map(jnp.zeros_like, self._plan.results[self._scope, site])
-
-        def compute(side: bool, function: Callable[[], Any]) -> tuple[Ledger, Any]:
-            call = functools.partial(self._call, before, ("branch", site, side), function)
-            return jax.lax.cond(_holds_in_any_run(holds == side), call, lambda: (before, zeros))
-
+        calls = {
+            side: functools.partial(self._call, before, ("branch", site, side), function)
+            for side, function in ((True, if_true), (False, if_false))
+        }
+        if is_eager():
+            self._ledger, result = jax.lax.cond(holds, *calls.values())
+            return result
+        skipped = before, jax.tree.map(jnp.zeros_like, self._plan.results[self._scope, site])
         # If the runs of a batch had their own conditions, `lax.cond` would compute both sides, on copies of the data.
-        sides = compute(True, if_true), compute(False, if_false)
+        sides = [jax.lax.cond(_holds_in_any_run(holds == side), call, lambda: skipped) for side, call in calls.items()]
         self._ledger, result = jax.tree.map(functools.partial(jnp.where, holds), *sides)
         return result
 
@@ -302,7 +305,11 @@ class Operations:
 
     def _promote(self, site: int, x: PyTree) -> PyTree:
         """Convert the integers of a branch or a loop if they meet floats there, which JAX would refuse."""
-        return jax.tree.map(lambda x, like: jnp.asarray(x, like.dtype), x, self._plan.results[self._scope, site])
+        if is_eager():  # where Python may branch, so that the plan can lack this site
+            return x
+        return jax.tree.map(
+            lambda x, like: jnp.asarray(x, promote_dtypes(x, like)), x, self._plan.results[self._scope, site]
+        )
 
     def _add_site(self) -> int:
         self._sites += 1
@@ -409,6 +416,11 @@ def describe_message(size: int, dtype: Any, parameters: int) -> tuple[str, int]:
     else:
         bits = 1 if jnp.issubdtype(dtype, bool) else 8 * dtype.itemsize
     return text + f" as {dtype}" * (dtype != working_dtype()), math.ceil(size * bits / 8)
+
+
+def promote_dtypes(first: Any, second: Any) -> Any:
+    """Return the dtype that can hold two arrays, which may be random keys."""
+    return second.dtype if hasattr(first, "dtype") and first.dtype == second.dtype else jnp.result_type(first, second)
 
 
 def _to_float(x: jax.Array) -> jax.Array:
