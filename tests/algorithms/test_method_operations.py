@@ -236,9 +236,15 @@ def test_only_what_the_devices_need_counts_as_a_broadcast(function, numbers, dev
     assert [outline.sizes[kind] / 4 for kinds in outline.plan.implicit.values() for kind in kinds] == numbers
 
 
-def test_seeds_that_share_a_batch_equal_single_runs():
-    settings = {"algorithm": "marina", "compressor": "unbiased_random_k:2", "batch_size": 2, "seeds": 3}
-    together, alone = (study(**settings, runs_at_once=width).curves for width in (3, 1))
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"algorithm": "marina", "compressor": "unbiased_random_k:2"},
+        pytest.param({"algorithm": "dsgd", "topology": "erdos_renyi:0.7"}, marks=pytest.mark.slow),
+    ],
+)
+def test_seeds_that_share_a_batch_equal_single_runs(settings):
+    together, alone = (study(**settings, batch_size=2, seeds=3, runs_at_once=width).curves for width in (3, 1))
     assert together.query("round == @ROUNDS").objective.nunique() == 3
     for name in "objective", "examples", "bits_up":
         np.testing.assert_allclose(together[name], alone[name], rtol=1e-12)

@@ -26,7 +26,7 @@ from ddjax.types import Algorithm, Device, Info, Problem, Traffic, working_dtype
 
 # The operations that have a setting → its name.
 OPERATIONS = {"compress": "compressor", "mix": "topology", "prox": "l1_penalty", "participants": "participation"}
-IMPLICIT = " without net.broadcast"  # suffix of the kind of such a message
+_IMPLICIT = " without net.broadcast"  # suffix of the kind of such a message
 _ADVICE = {
     "TracerBool": "Python cannot branch on an array in compiled code; write net.cond(condition, lambda: a, lambda: b), "
     "which counts the costs of only one branch",
@@ -206,15 +206,9 @@ def build_method(
             used = inspect(problem).used
         for operation in sorted(used.difference(method.operations)):
             raise method.blame(f"whether a method calls net.{operation} must not depend on the model or the data")
-        for operation, value in {
-            "compress": compressor,
-            "prox": l1_penalty,
-            "participants": _participation < 1,
-        }.items():
-            if operation not in used and value:
-                raise InputError(
-                    f"--{OPERATIONS[operation]} has no effect, because {name} does not use net.{operation}"
-                )
+        given = {"compress": compressor, "prox": l1_penalty, "participants": _participation < 1}
+        for idle in (operation for operation, value in given.items() if operation not in used and value):
+            raise InputError(f"--{OPERATIONS[idle]} has no effect, because {name} does not use net.{idle}")
         if isinstance(problem.network, Faulty):
             raise InputError(f"{name} cannot simulate faults of devices or links")
         if "mix" in used:
@@ -252,8 +246,8 @@ def run_dry(
             break
     outline = Outline(first, frozenset(runs[-1].used), runs[-1].sizes, runs[-1]._plan)
     for scope, text, length in runs[-1].flow.find_broadcasts(program.jaxpr) if program else ():
-        outline.sizes["down", text + IMPLICIT] = length
-        outline.plan.implicit.setdefault(scope or (("round",),), []).append(("down", text + IMPLICIT))
+        outline.sizes["down", text + _IMPLICIT] = length
+        outline.plan.implicit.setdefault(scope or (("round",),), []).append(("down", text + _IMPLICIT))
     return outline
 
 

@@ -307,9 +307,8 @@ class Operations:
         """Convert the integers of a branch or a loop if they meet floats there, which JAX would refuse."""
         if is_eager():  # where Python may branch, so that the plan can lack this site
             return x
-        return jax.tree.map(
-            lambda x, like: jnp.asarray(x, promote_dtypes(x, like)), x, self._plan.results[self._scope, site]
-        )
+        shapes = self._plan.results[self._scope, site]
+        return jax.tree.map(lambda leaf, like: jnp.asarray(leaf, promote_dtypes(leaf, like)), x, shapes)
 
     def _add_site(self) -> int:
         self._sites += 1

@@ -102,9 +102,8 @@ class StudyJob(NamedTuple):
         start = time.perf_counter()
         measured: list[Measured] = []
         # The graphs of two seeds may have different numbers of links, and so different programs.
-        for _, group in itertools.groupby(
-            zip(runs, experiments, strict=True), lambda pair: id(open_core(pair[1].simulation))
-        ):
+        pairs = zip(runs, experiments, strict=True)
+        for _, group in itertools.groupby(pairs, lambda pair: id(open_core(pair[1].simulation))):
             cells, built = zip(*group, strict=True)
             width = batch.width if len(cells) == len(runs) else len(cells)
             measured += measure_runs(cells, built, self.study, width, lambda round: report(Report(round)))

@@ -124,14 +124,13 @@ def describe_search(best: Point, scores: Scores, names: Sequence[str] = ("learni
         for name, *axis in zip(names, *scores, strict=True)
     ]
     if math.isinf(scores[best].since):
-        end = (
-            "all diverge" if math.isinf(error := scores[best].error) else f"the best ends with an error of {error:.2g}"
-        )
+        error = scores[best].error
+        end = "all diverge" if math.isinf(error) else f"the best ends with an error of {error:.2g}"
         tried = " with any ".join(f"{name} from {low:.3g} to {high:.3g}" for name, low, high in ends)
         return f"no {tried} reaches the target; {end}"
+    ties = [point for point, score in scores.items() if score[:2] == scores[best][:2] and score.since > 0]
     for number, (name, *edges) in enumerate(ends):
         for edge, value in zip(("lower", "upper"), edges, strict=True):
-            ties = [point for point, score in scores.items() if score[:2] == scores[best][:2] and score.since > 0]
             if any(point[number] == value for point in ties):
                 return f"the best {name} lies at the {edge} edge of the search"
     return "the start is already below the target" if scores[best].since == 0 else ""

@@ -121,10 +121,8 @@ class Trials:
         experiments: Sequence[Experiment],
         changes: Sequence[dict[str, float]],
     ):
-        experiment, self._experiments = (
-            experiments[0],
-            [*experiments, *[experiments[-1]] * (len(changes) - len(experiments))],
-        )
+        experiment = experiments[0]
+        self._experiments = [*experiments, *[experiments[-1]] * (len(changes) - len(experiments))]
         first, rounds, observer = experiment.simulation, experiment.settings.rounds, None
         keys = [jax.random.key(run.settings.seed) for run in self._experiments]
         runs = [
