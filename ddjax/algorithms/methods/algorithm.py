@@ -210,7 +210,7 @@ def build_method(
         for idle in (operation for operation, value in given.items() if operation not in used and value):
             raise InputError(f"--{OPERATIONS[idle]} has no effect, because {name} does not use net.{idle}")
         if isinstance(problem.network, Faulty):
-            raise InputError(f"{name} cannot simulate faults of devices or links")
+            raise InputError(f"{name} needs all devices and all links in every round")
         if "mix" in used:
             check_network(problem.network, method.stochastic, fixed=name * method.fixed_graph)
 

@@ -76,8 +76,8 @@ class Dataflow:
             sent += [origins[x]] if x in origins else []
         for x in scopes.keys() - {*sent}:
             graph[x, 0][x, 1] = self._estimate_cost(x.aval, scopes[x], is_mean=(x, 0) in graph["server"])
-        known = _find_source_side(graph, "server", "devices")
-        for x in (x for x in scopes if (x, 0) in known and (x, 1) not in known and x not in sent):
+        reached = _find_source_side(graph, "server", "devices")
+        for x in (x for x in scopes if (x, 0) in reached and (x, 1) not in reached and x not in sent):
             yield scopes[x], *self._describe(x.aval)
 
     def _is_copy(self, original: Any, part: Any) -> bool:
