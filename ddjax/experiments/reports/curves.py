@@ -178,9 +178,10 @@ def _label_curves(first_runs: pd.DataFrame, naming: list[str]) -> list[str]:
         basenames = {value: re.sub(r"[^:+]*/", "", value) for value in first_runs[name]}  # without folders
         if len(set(basenames.values())) == len(basenames):
             first_runs[name] = first_runs[name].map(basenames)
-    names = first_runs["algorithm"]
-    titles = first_runs.get(TITLE, names).where(names != "").fillna(names)
-    first_runs["algorithm"] = titles if titles.nunique() == names.nunique() else names
+    stored = zip(first_runs["algorithm"], first_runs.get(TITLE, ()), strict=False)
+    titles = {name: title for name, title in stored if name and isinstance(title, str)}
+    if len({*titles.values()}) == len(titles):
+        first_runs["algorithm"] = [titles.get(name, name) for name in first_runs["algorithm"]]
     labels = []
     for _, run in first_runs.iterrows():
         differences = [
