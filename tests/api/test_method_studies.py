@@ -109,3 +109,11 @@ def test_a_stored_study_says_what_has_changed(stored):
         result = study(algorithm="l_svrg", **settings, output_dir="study")
     assert result.runs.examples_to_target[0] == before.examples_to_target[0]
     assert "tuned for rounds" in repr(result)
+
+
+def test_a_stored_sweep_keeps_ef21_with_all_devices_and_gains_partial_participation(stored):
+    settings = {"dataset": "iris.csv", "target_column": "species", "models": "linear", "devices": 4, "rounds": 4}
+    results = ddjax.sweep(algorithm=["ef21", "fedavg"], participation=0.5, **settings, sweep_dir="sweep", verbose=False)
+    # The model has 15 parameters, of which Top-k sends two with their indices.
+    expected = [4 * 60 + 4 * devices * (60 + 10) for devices in (2, 4)]
+    assert sorted(results.query("algorithm == 'ef21' and round == 4").bytes_sent_total) == expected

@@ -145,7 +145,7 @@ class Operations:
         They count as one gradient evaluation per device, and are zero for padding.
         """
         every = jnp.broadcast_to(jnp.arange(self.max_examples), (self._shape[0], self.max_examples))
-        return self._query((x,), every if examples is None else examples, mask, each=True)[0].gradients
+        return self._query((x,), every if examples is None else examples, mask, per_example=True)[0].gradients
 
     def value_and_grad(self, x: jax.Array, *, examples: Any = None, mask: Any = None) -> tuple[jax.Array, jax.Array]:
         """Return the losses `[N]` with their smooth penalties, and the result of `grad`, on the same minibatch."""
@@ -348,7 +348,7 @@ class Operations:
         return self._oracle.draw(draw, self.batch_size if batch_size is None else batch_size, epoch)
 
     def _query(
-        self, points: tuple[jax.Array, ...], examples: Any, mask: Any, full: bool = False, each: bool = False
+        self, points: tuple[jax.Array, ...], examples: Any, mask: Any, full: bool = False, per_example: bool = False
     ) -> list[Answer]:
         if wrong := [x for x in points if jnp.shape(x) != self._shape]:
             raise InputError(
@@ -367,12 +367,12 @@ class Operations:
                     f"examples must be integers [{size}] or [{size}, B], as from net.sample, but got {examples.dtype} "
                     f"{[*examples.shape]}"
                 )
-            positions = examples.reshape((size, -1, 1) if each else (size, 1, -1))
+            positions = examples.reshape((size, -1, 1) if per_example else (size, 1, -1))
             valid = _fill(mask, is_example(positions, self.num_examples[:, None, None]), False)
             used, needed = valid.sum((1, 2)), valid.any(2)
         query = Query(ledger.draws, full, positions, needed, ids)
         answers = [self._answer(jnp.asarray(x, working_dtype()), query) for x in points]
-        loss = answers[0].losses.sum(1) / (jnp.maximum(used, 1) if each else 1)
+        loss = answers[0].losses.sum(1) / (jnp.maximum(used, 1) if per_example else 1)
         self._update(
             draws=ledger.draws + len(points),
             gradients=ledger.gradients + len(points) * (used > 0).astype(jnp.int32),

@@ -82,6 +82,9 @@ def match_stored_runs(
     names, ignores_code = {run.name for run in runs}, not has_same_python(_read_json(path / "sweep.json"))
     for name in (name for name in saved if name not in names):
         stored, is_finished = saved[name], (path / "cells" / name).is_dir()
+        if any(_lacks_participation(stored, run, ignores_code) for run in runs):
+            earlier[name] = stored
+            continue
         for number, run in enumerate(runs if is_finished or ignores_code else ()):
             if split_copy(run.name)[1] != split_copy(name)[1]:
                 continue
@@ -98,6 +101,14 @@ def match_stored_runs(
                 runs[number] = run._replace(name=name)
                 break
     return runs, earlier
+
+
+def _lacks_participation(stored: Mapping[str, Any], run: SweepRun, ignores_code: bool) -> bool:
+    """Return whether commit ca758137 stored this run of `ef21` or `marina` with all devices, as they then required."""
+    names = {"participation", "client_fraction"}
+    if run.settings.algorithm not in ("ef21", "marina") or stored.get("participation") is not None:
+        return False
+    return any(run.values[name] < 1 for name in names) and _list_differences(stored, run, ignores_code) <= names
 
 
 def _list_differences(stored: Mapping[str, Any], run: SweepRun, ignores_code: bool) -> set[str]:

@@ -106,10 +106,8 @@ class Study:
         if not (target := self._settings.target_error):
             return f"errors after the last round{place}"
         cost = self._check_cost(cost)
-        others = " or ".join(
-            COSTS[name] for name in COSTS if name != cost and name in {*self.runs.get("tuned_for", ())}
-        )
-        tuning = f", in runs that were tuned for {others} instead" * bool(others)
+        goals = [COSTS[name] for name in COSTS if name != cost and name in {*self.runs.get("tuned_for", ())}]
+        tuning = f", in runs that were tuned for {' or '.join(goals)} instead" * bool(goals)
         return f"{COSTS[cost]} to a {_ERRORS[self._settings.error]} of {target:g}{place}{tuning}"
 
     def latex(self, cost: str = "") -> str:

@@ -140,11 +140,11 @@ def _stack_rows(loss: DeviceLoss) -> tuple[Any, np.ndarray]:
 
 
 @jax.enable_x64(True)
-def _check_mean(whole: Callable, of_example: Callable, start: np.ndarray, rows: np.ndarray) -> None:
+def _check_mean(of_device: Callable, of_example: Callable, start: np.ndarray, rows: np.ndarray) -> None:
     """Raise `InputError` unless a device's loss is the mean over its examples `rows`, at a point near the start."""
     point = start + 0.01 * np.random.default_rng(0).random(len(start))
     with explain_mistakes():
-        total, parts = jax.jit(lambda x: (whole(x), jax.vmap(of_example, (None, 0))(x, rows)))(point)
+        total, parts = jax.jit(lambda x: (of_device(x), jax.vmap(of_example, (None, 0))(x, rows)))(point)
     if abs(float(total) - (mean := np.mean(np.asarray(parts)))) > 1e-4 * np.abs(parts).mean():
         raise InputError(
             f"with finite_sum, the loss must be a mean over the examples, but it is {total:.4g} on all examples of "
