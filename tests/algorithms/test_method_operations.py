@@ -244,10 +244,16 @@ def test_only_what_the_devices_need_counts_as_a_broadcast(function, numbers, dev
     ],
 )
 def test_seeds_that_share_a_batch_equal_single_runs(settings):
-    together, alone = (study(**settings, batch_size=2, seeds=3, runs_at_once=width).curves for width in (3, 1))
+    together, alone = (study(**settings, batch_size=2, seed=[0, 1, 3], runs_at_once=width).curves for width in (3, 1))
     assert together.query("round == @ROUNDS").objective.nunique() == 3
     for name in "objective", "examples", "bits_up":
         np.testing.assert_allclose(together[name], alone[name], rtol=1e-12)
+
+
+def test_a_seed_without_a_connected_graph_leaves_the_others_of_its_batch(tmp_path):
+    with pytest.raises(ddjax.InputError, match="not connected"):
+        study(algorithm="dsgd", topology="erdos_renyi:0.7", seeds=3, output_dir=tmp_path)
+    assert [len([*tmp_path.glob(pattern)]) for pattern in ("cells/*/summary.json", "failed/*.json")] == [2, 1]
 
 
 def test_float64_data_cause_no_warning_in_float32():

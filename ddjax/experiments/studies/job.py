@@ -5,7 +5,6 @@ import json
 import math
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,7 +25,7 @@ from ddjax.experiments.studies.rules import find_rules, is_tunable
 from ddjax.experiments.studies.search import choose_width
 from ddjax.experiments.studies.settings import COSTS, StudySettings, find_ranges
 from ddjax.experiments.sweeps.batches import RunBatch
-from ddjax.experiments.sweeps.cells import Outcome, Report
+from ddjax.experiments.sweeps.cells import Outcome, Report, failed_outcome
 from ddjax.experiments.sweeps.estimates import Estimate
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.simulation import Simulation
@@ -91,24 +90,30 @@ class StudyJob(NamedTuple):
 
     def execute(
         self, batch: RunBatch, mesh: jax.sharding.Mesh, like: Simulation | None, report: Callable[[Report], None]
-    ) -> tuple[list[Outcome], Simulation]:
+    ) -> tuple[list[Outcome], Simulation | None]:
         """Tune and measure runs; return their files, and a simulation for the next batch."""
-        began, runs, experiments = time.perf_counter(), [], []
+        began, runs, experiments, outcomes = time.perf_counter(), [], [], dict[str, Outcome]()
         for run in batch.runs:
-            run, like = self._prepare(run, mesh, like)
-            runs.append(run)
-            experiments.append(build(run.settings, mesh, like))
-            like = experiments[-1].simulation
+            try:
+                run, like = self._prepare(run, mesh, like)
+                experiments.append(build(run.settings, mesh, like))
+            except InputError as error:  # such as a graph that only this seed leaves unconnected
+                outcomes[run.name] = failed_outcome(error)
+            else:
+                runs.append(run)
+                like = experiments[-1].simulation
         start = time.perf_counter()
         measured: list[Measured] = []
         # The graphs of two seeds may have different numbers of links, and so different programs.
         pairs = zip(runs, experiments, strict=True)
         for _, group in itertools.groupby(pairs, lambda pair: id(open_core(pair[1].simulation))):
             cells, built = zip(*group, strict=True)
-            width = batch.width if len(cells) == len(runs) else len(cells)
+            width = batch.width if len(cells) == len(batch.runs) else len(cells)
             measured += measure_runs(cells, built, self.study, width, lambda round: report(Report(round)))
-        store = partial(self._format_files, (start - began) / len(runs), (time.perf_counter() - start) / len(runs))
-        return [*map(store, runs, experiments, measured)], experiments[0].simulation
+        seconds = [duration / max(len(runs), 1) for duration in (start - began, time.perf_counter() - start)]
+        for run, experiment, results in zip(runs, experiments, measured, strict=True):
+            outcomes[run.name] = self._format_files(seconds[0], seconds[1], run, experiment, results)
+        return [outcomes[run.name] for run in batch.runs], like
 
     def _format_files(
         self, preparing: float, seconds: float, run: SweepRun, experiment: Experiment, measured: Measured
