@@ -12,7 +12,7 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.figures.figure_style import Figure, choose_looks
 from ddjax.experiments.figures.line_figure import Line, Panel, draw_figure, figure_bytes, format_mean
-from ddjax.experiments.formatting.titles import label_title
+from ddjax.experiments.formatting.titles import label_title, legend_title
 from ddjax.experiments.reports.tables import Table
 from ddjax.experiments.storage.files import write_atomically
 from ddjax.experiments.studies import page
@@ -43,7 +43,8 @@ class Study:
     Attributes:
       runs: one row per run, with the varied settings, the `step_size` and the constants of the objective. A setting `p`
         that was tuned or given as a formula has the column `p_value`. With a target, there are also the costs such as
-        `rounds_to_target` (NaN if it was missed), and a `note`.
+        `rounds_to_target` (NaN if it was missed), and a `note`. A tuned run minimizes the cost in `tuned_for`, which
+        is the study's `cost` at the time of that run; its other costs may not be the lowest possible.
       curves: one row per run and measured round, from round 0, with the varied settings, all errors and all costs. Its
         errors are as computed, whereas tables, figures and fits leave out values at the level of rounding errors.
     """
@@ -104,7 +105,10 @@ class Study:
         place = ", averaged over the devices' own models" * (self._settings.measure_at == "devices")
         if not (target := self._settings.target_error):
             return f"errors after the last round{place}"
-        return f"{COSTS[self._check_cost(cost)]} to a {_ERRORS[self._settings.error]} of {target:g}{place}"
+        cost = self._check_cost(cost)
+        goals = [COSTS[name] for name in COSTS if name != cost and name in {*self.runs.get("tuned_for", ())}]
+        tuning = f", in runs that were tuned for {' or '.join(goals)} instead" * bool(goals)
+        return f"{COSTS[cost]} to a {_ERRORS[self._settings.error]} of {target:g}{place}{tuning}"
 
     def latex(self, cost: str = "") -> str:
         """Return `table` as LaTeX, for the package booktabs."""
@@ -200,7 +204,7 @@ class Study:
                 names += [label] * (label not in names)
                 empty = Panel("", (COSTS[cost], _ERRORS[error]), [], "", "y" if is_linear else "xy")
                 line = Line(names.index(label), means[0], np.exp(means[1]), means[1] * np.nan)
-                drawn.setdefault(head, (empty, names))[0].lines.append(line)
+                drawn.setdefault(legend_title(head), (empty, names))[0].lines.append(line)
         if not drawn:
             raise InputError(f"no run of this study has a positive {error}; it may need a known optimum")
         figure = draw_figure(drawn, _choose_looks(names), width)
