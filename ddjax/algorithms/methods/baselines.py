@@ -41,7 +41,8 @@ def extra(s: Any, net: Operations, step_size: float) -> dict:
 def scaffnew(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
     """Scaffnew, the federated ProxSkip (Mishchenko, Malinovsky, Stich, Richtárik, ICML 2022, algorithm 2).
 
-    A round is one local step, after which the server averages with the probability `coin_probability`.
+    A round is one local step, after which the server averages with the probability `coin_probability`. The paper's
+    choice depends on the problem, so it is not the default; in a study, give it as the formula `sqrt(mu/L)`.
     """
     local = s.x - step_size * (net.grad(s.x) - s.h)
     x = net.cond(net.coin(coin_probability), lambda: net.average(local), lambda: local)
@@ -143,7 +144,8 @@ def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> d
 def lead(s: Any, net: Operations, step_size: float, choco_step_size: float, memory_step_size: float) -> dict:
     """LEAD (Liu, Li, Wang, Tang, Yan, ICLR 2021, algorithm 1), without the plain gradient step that precedes its loop.
 
-    `d` is the dual variable, `h` is the public copy, and `h_gap` is `(W − I) h`.
+    `d` is the dual variable, `h` is the public copy, and `h_gap` is `(W − I) h`. The default compressor is ddjax's
+    unbiased rounding to 4 bits, not the paper's blockwise quantizer.
     """
     local = s.x - step_size * net.grad(s.x)
     change = net.compress(local - step_size * s.d - s.h)
