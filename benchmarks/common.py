@@ -53,7 +53,8 @@ def run_sweep(flagfile: str, *flags: str, name: str = "") -> pd.DataFrame:
 
 def name_rows(results: pd.DataFrame) -> pd.DataFrame:
     """Add the column `row`, with the label of each run's grid or else the title of its algorithm."""
-    return results.assign(row=results.grid_label.fillna(results.algorithm.map(algorithm_title)))
+    titles = results.algorithm.map(algorithm_title)
+    return results.assign(row=results.get("grid_label", titles).fillna(titles))
 
 
 def final_by_seed(results: pd.DataFrame, column: str = "accuracy_mean", by: str = "algorithm") -> pd.DataFrame:

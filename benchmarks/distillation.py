@@ -69,13 +69,8 @@ def train_cnns(**settings: Any) -> pd.DataFrame:
 def defaults_on_cnns() -> None:
     """Compare the defaults of the paper's distillation with local training on eight small CNNs."""
     names = "local", "distillation"
-    columns = [
-        format_cells(pd.concat(train_cnns(**data, algorithm=name) for name in names), names, "local")
-        for data in (IID, SKEWED)
-    ]
-    write_table(
-        "default cnns", ["algorithm", "IID", "α = 0.1"], zip(map(algorithm_title, names), *columns, strict=True)
-    )
+    cells = format_cells(pd.concat(train_cnns(**IID, algorithm=name) for name in names), names, "local")
+    write_table("default cnns", ["algorithm", "IID"], zip(map(algorithm_title, names), cells, strict=True))
 
 
 def without_reference() -> None:

@@ -19,7 +19,7 @@ ROUNDS, REPEATS = 10, 7
 
 def time_rounds(**settings: Any) -> Iterator[float]:
     """Yield the CPU seconds per round of one stretch of rounds after another."""
-    simulation, key = build(**JOB, **settings).simulation, jax.random.key(0)
+    simulation, key = build(**JOB | settings).simulation, jax.random.key(0)
     totals = simulation.begin(state := simulation.init(key))
     while True:
         start = time.process_time()
@@ -28,14 +28,15 @@ def time_rounds(**settings: Any) -> Iterator[float]:
 
 
 def compare(devices: int, examples: int, variants: dict[str, dict[str, Any]]) -> None:
-    """Print the median time of a round of each variant, and its ratio to FedAvg's."""
+    """Print the median time of a round of each variant, and its ratio to that of the first variant."""
     common = {"devices": devices, "examples_per_device": examples}
     timers = {name: time_rounds(**common, **settings) for name, settings in variants.items()}
     _, *repeats = ({name: next(timer) for name, timer in timers.items()} for _ in range(REPEATS + 1))
+    first = next(iter(variants))
     for name in variants:
         seconds = statistics.median(times[name] for times in repeats)
-        ratio = statistics.median(times[name] / times["fedavg"] for times in repeats)
-        print(f"{devices:>6,} devices  {name:<10} {1e3 * seconds:6.1f} ms  {ratio:.2f} times FedAvg", flush=True)
+        ratio = statistics.median(times[name] / times[first] for times in repeats)
+        print(f"{devices:>6,} devices  {name:<10} {1e3 * seconds:6.1f} ms  {ratio:.2f} times {first}", flush=True)
 
 
 if __name__ == "__main__":
@@ -44,3 +45,7 @@ if __name__ == "__main__":
     fedbuff = {"algorithm": "fedbuff", "concurrency": 20, "buffer_size": 10}
     compare(100, 320, sampled | {"fedbuff": fedbuff})
     compare(10_000, 32, {"fedavg": {"algorithm": "fedavg", "participation": 0.001}, "fedbuff": fedbuff})
+    students = {"algorithm": "student_distillation", "reference_dataset": "", "reference_size": 256, "local_steps": 4}
+    students |= {"models": "linear:75%+mlp_32:12.5%+mlp_32_32:12.5%", "reference_batch_size": 128, "mixing": "server"}
+    for devices in (128, 1024):
+        compare(devices, 50, {"students": students, "a tenth": students | {"participation": 0.1}})

@@ -26,8 +26,8 @@ def average_messages(
     """Average the `messages` `[N, b, K]` of the devices that take part; those of the others must be 0.
 
     Over a tree, the devices that are not sampled stay online, relay sums, and receive the mean. A server keeps the
-    means, and sends a device those that it has `missed` `[N]` when the device is next sampled and online. A round in
-    which no device takes part has no mean.
+    means, and sends a device those that it has `missed` `[N]` when the device is next sampled and online. If the link
+    fails, these means are lost, and the device neither trains nor answers. A round without answers has no mean.
 
     Returns:
       The mean `[b, K]`, the numbers of messages, and the new `missed`, which is `None` on a network without faults.
@@ -45,10 +45,10 @@ def average_messages(
         return *mix(messages * (network.devices / count_sampled(network)), FaultyRound(*links, reached)), missed
     senders = jnp.argsort(~reached)[: count_sampled(network)]
     mean, sent = mix(messages[senders], FaultyRound(*links, reached[senders]))
-    # `with_faults` drops the messages of absent devices, and marks those on failed links as lost.
-    ones, has_mean = jnp.ones_like(missed), reached.any()
-    down = dict.fromkeys(sent.down, ones * has_mean) | {MISSED + kind: missed for kind in sent.down}
-    return mean, Traffic(up=dict.fromkeys(sent.up, ones), down=down), jnp.where(reached, 0, missed + has_mean)
+    # `with_faults` drops the messages to absent devices, and marks those on failed links as lost.
+    answers = reached.astype(jnp.int32)
+    down = dict.fromkeys(sent.down, answers) | {MISSED + kind: missed for kind in sent.down}
+    return mean, Traffic(up=dict.fromkeys(sent.up, answers), down=down), jnp.where(reached, 0, missed + reached.any())
 
 
 def size_messages(mixer: Mixer, messages: jax.ShapeDtypeStruct, network: Network) -> Traffic:

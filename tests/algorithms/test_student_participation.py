@@ -72,6 +72,7 @@ def test_a_server_serves_devices_that_fetch_and_fit_the_means_that_they_missed(f
         present = sampled(key, faults["participation"]) & np.asarray(getattr(state, "on", True))
         reached = present & np.asarray(problem.network.arrivals(round_keys(key).graph, t)[1])
         x = with_bias(np.asarray(draw_reference(round_keys(key).reference, problem, 3), float))
+        lost = (len(history) - known)[present & ~reached].sum()
         residuals, received, messages = decay * residuals, np.zeros(DEVICES, int), []
         for n in np.flatnonzero(reached):
             received[n] = len(catch_up(n)) + 1
@@ -82,7 +83,8 @@ def test_a_server_serves_devices_that_fetch_and_fit_the_means_that_they_missed(f
         for n in np.flatnonzero(reached):
             residuals[n] -= catch_up(n)[0]
         traffic = count_bytes(info.messages, sizes, problem.network)
-        np.testing.assert_equal([traffic.sent, traffic.received], [MESSAGE * present, MESSAGE * received])
+        np.testing.assert_equal([traffic.sent, traffic.received], [MESSAGE * reached, MESSAGE * received])
+        assert traffic.server == MESSAGE * (received.sum() + lost)
         np.testing.assert_equal(info.steps, 2 * reached)
         counts.append(reached.sum())
     for n in range(DEVICES):

@@ -117,3 +117,12 @@ def test_a_stored_sweep_keeps_ef21_with_all_devices_and_gains_partial_participat
     # The model has 15 parameters, of which Top-k sends two with their indices.
     expected = [4 * 60 + 4 * devices * (60 + 10) for devices in (2, 4)]
     assert sorted(results.query("algorithm == 'ef21' and round == 4").bytes_sent_total) == expected
+
+
+def test_a_table_says_which_algorithm_ran_with_all_devices():
+    settings = {"dataset": "quadratic", "devices": 4, "learning_rate": 0.1, "rounds": 4, "verbose": False}
+    with pytest.warns(UserWarning, match="diana cannot apply"):
+        study = ddjax.convergence(algorithm=["ef21", "diana"], participation=0.5, **settings)
+    for text in (repr(study), study.latex()):
+        assert "DIANA ran with no partial participation" in text
+        assert "EF21 ran" not in text

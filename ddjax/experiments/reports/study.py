@@ -114,7 +114,8 @@ class Study:
         """Return `table` as LaTeX, for the package booktabs."""
         table = self.table(cost)
         rows = [[label, *((text, math.nan) for text in row)] for label, row in table.iterrows()]
-        return f"% {self._describe_table(cost)}\n" + Table(["algorithm", *table.columns], rows).latex()
+        comment = "; ".join([self._describe_table(cost), *self._table.exemptions])
+        return f"% {comment}\n" + Table(["algorithm", *table.columns], rows).latex()
 
     def _list_results(self, cost: str) -> tuple[str, np.ndarray]:
         """Return the name and each run's value of what a power law describes."""
@@ -210,10 +211,13 @@ class Study:
         figure = draw_figure(drawn, _choose_looks(names), width)
         for axis in figure.axes if self._settings.target_error and error == self._settings.error else ():
             axis.axhline(self._settings.target_error, color="#888888", linewidth=0.8)
+            place = {"transform": axis.get_yaxis_transform(), "ha": "right", "va": "bottom"}
+            axis.text(0.99, self._settings.target_error, "target", place, color="#666666", size="small")
         return figure
 
     def __repr__(self) -> str:
         lines = [f"{self._describe_table('')}:", self.table().to_string()]
+        lines += [f"note: {text}" for text in self._table.exemptions]
         lines += [f"exponents of the {self._list_results('')[0]}, with intervals over seeds:"] * bool(
             len(fits := self.exponents())
         )

@@ -35,7 +35,8 @@ SYMBOLS = {
 _NEEDS = {
     "gap": "an algorithm with a graph",
     "P": "devices with one architecture",
-    "omega": "an algorithm that sends parameters or gradients uncompressed, or with an unbiased compressor",
+    "omega": "an algorithm that sends parameters or gradients uncompressed, or with an unbiased compressor such as "
+    "unbiased_random_k",
 }
 _KEEP_DEFAULTS = ("P", "omega")  # programs for commit ca758137 may give a function their own values of these
 _FUNCTIONS = {"sqrt": math.sqrt, "log": math.log, "min": min, "max": max}

@@ -1,16 +1,18 @@
 """The runs of a study as a table, and the groups of them along which one condition, such as the graph, varies."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 
-from ddjax.experiments.formatting.titles import format_value, label_names_algorithm
+from ddjax.experiments.formatting.titles import algorithm_title, format_value, label_names_algorithm
+from ddjax.experiments.options.conditions import ABSENT, escapes_condition
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.studies.curves import Curve
 from ddjax.experiments.studies.objectives import CONSTANTS
 from ddjax.experiments.sweeps.plan import LISTED
+from ddjax.mixing.registry import FAULTS
 
 # Column of the table → its label, and the settings that vary it.
 CONDITIONS = {
@@ -45,6 +47,7 @@ class RunTable:
       varied: the algorithm, and the settings that differ between runs, except the seed.
       settings: for each run, these settings, the number of devices and the seed.
       runs: the table of these values and of each run's results.
+      exemptions: a sentence for each algorithm that ran without the partial participation or the faults of others.
     """
 
     def __init__(self, curves: Sequence[Curve]):
@@ -59,6 +62,7 @@ class RunTable:
             }
             for run in values
         ]
+        self.exemptions = [*dict.fromkeys(_describe_exemptions(values))]
         results = [result for curve in curves for result in curve.facts.get("results", [{}] * len(curve.cells))]
         self.runs = pd.DataFrame([row | result for row, result in zip(self.settings, results, strict=True)])
         if "heterogeneity" in self.runs:  # commit ca758137 stored the rounding errors of float32 for equal devices
@@ -113,6 +117,14 @@ class RunTable:
         """Return whether the mean of a constant over seeds differs between the columns of `rows` `[S, C]`."""
         means = self.runs.reindex(columns=[constant])[constant].to_numpy(float)[rows].mean(0)
         return bool(np.ptp(means) > _SAME * means.max())
+
+
+def _describe_exemptions(runs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    for name in FAULTS:
+        given = {run.get(name) for run in runs}
+        for run in runs:
+            if run.get(name) is None and any(escapes_condition(run["algorithm"], name, value) for value in given):
+                yield f"{algorithm_title(run['algorithm'])} ran with {ABSENT[name]}"
 
 
 def _format_setting(name: str, value: Any) -> str:
