@@ -121,9 +121,9 @@ class RunTable:
 
 def _describe_exemptions(runs: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     for name in FAULTS:
-        given = {run.get(name) for run in runs}
+        requested = {run.get(name) for run in runs}
         for run in runs:
-            if run.get(name) is None and any(escapes_condition(run["algorithm"], name, value) for value in given):
+            if run.get(name) is None and any(escapes_condition(run["algorithm"], name, value) for value in requested):
                 yield f"{algorithm_title(run['algorithm'])} ran with {ABSENT[name]}"
 
 
