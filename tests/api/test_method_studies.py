@@ -61,6 +61,13 @@ def test_a_legend_reads_as_in_a_paper():
     assert legend_title("mine, compressor=own:3") == "mine, compressor = own:3"
 
 
+def test_a_table_for_latex_names_compressors_as_papers_do():
+    result = study(
+        algorithm="ef21", dataset="quadratic", compressor=["top_k:1", "top_k:2"], learning_rate=0.1, rounds=2
+    )
+    assert "EF21, Top-2 &" in result.latex()
+
+
 def test_a_logarithmic_axis_has_one_notation():
     axis = Figure().subplots()
     axis.set(xscale="log", xlim=(5e3, 2e6))
