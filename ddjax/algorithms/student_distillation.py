@@ -28,7 +28,8 @@ from ddjax.stacked import fill_missing, select_devices
 from ddjax.types import Algorithm, Device, Info, Learner, Mixer, Problem, PyTree, Traffic
 
 _WIDENING = 8  # factor by which more devices compose their messages at a time than train at a time
-_RARELY = 0.1  # up to this participation, a residual decays so much between a device's rounds that it does not help
+_STATELESS = 0.25  # up to this participation, the students' momentum is as accurate as a residual on each device
+_MOMENTUM = 0.5  # 0.8 amplifies the noise of a dozen senders
 
 
 class State(NamedTuple):
@@ -39,14 +40,16 @@ class State(NamedTuple):
       devices: for each group of devices with one architecture, the students' parameters, which are equal within the
         group, and the teachers' optimizer states; both are stacked along a leading device axis.
       residuals: for each group, the stacked updates of the teachers that the students have not received yet. With a
-        participation of at most a tenth, each group has `None` instead.
+        participation of at most a quarter, each group has `None` instead.
       missed: `[N]` number of means that each device has yet to fetch; `None` on a network without faults.
+      momenta: for each group, the last step of its students, not stacked, if it has no residuals; otherwise `None`.
     """
 
     round: jax.Array
     devices: tuple[Device, ...]
     residuals: tuple[PyTree, ...]
     missed: Any = None
+    momenta: Any = None
 
 
 class _Teachers(NamedTuple):
@@ -87,8 +90,9 @@ def student_distillation(
     the reference set. The students of a group start equal and stay equal, so they are computed once.
 
     A device that does not take part in a round only multiplies its residual by `decay`. It still has to fit the mean:
-    at once over a tree, or, with a server, before it next takes part. If the participation is at most a tenth, devices
-    keep no residuals, so `decay` does not apply.
+    at once over a tree, or, with a server, before it next takes part. If the participation is at most a quarter,
+    devices keep no residuals, so `decay` does not apply. Instead, `v_n` also includes half of the previous `v_n`, as in
+    the heavy-ball method.
 
     Args:
       population: the devices; their architectures may differ.
@@ -125,11 +129,12 @@ def student_distillation(
     def init(key: jax.Array, problem: Problem) -> State:
         devices, network = population.init(key, common=True), problem.network
         trained = (group.learner.trained(stacked.params) for group, stacked in zip(groups, devices, strict=True))
-        residuals, missed = optax.tree.zeros_like(tuple(trained)), None
+        residuals, missed, momenta = optax.tree.zeros_like(tuple(trained)), None, None
         if isinstance(network, Faulty):
             missed = jnp.zeros(population.size, jnp.int32)
-            residuals = residuals if network.participation > _RARELY else (None,) * len(groups)
-        return State(jnp.zeros((), jnp.int32), devices, residuals, missed)
+            if network.participation <= _STATELESS:
+                residuals, momenta = (None,) * len(groups), _first(residuals)
+        return State(jnp.zeros((), jnp.int32), devices, residuals, missed, momenta)
 
     def teach(
         keys: RoundKeys, x: jax.Array, state: State, problem: Problem, reached: jax.Array | None, number: int
@@ -182,10 +187,13 @@ def student_distillation(
         taught = [teach(keys, x, state, problem, reached, number) for number in range(len(groups))]
         messages, loss, steps = map(jnp.concatenate, zip(*(teachers[2:] for teachers in taught), strict=True))
         mean, sent, missed = average_messages(mixer, keys, state.round, messages, problem.network, state.missed)
-        devices, residuals, distances = [], [], []
-        for (group, members), stacked, teachers in zip(population.members(), state.devices, taught, strict=True):
-            learner, before = group.learner, _first(stacked.params)
+        devices, residuals, distances, changes = [], [], [], []
+        for number, ((group, members), teachers) in enumerate(zip(population.members(), taught, strict=True)):
+            learner, before = group.learner, _first(state.devices[number].params)
             step, distance = fit(keys.reference, x, learner, before, mean)
+            if state.momenta:
+                step = optax.tree.add_scale(step, _MOMENTUM, state.momenta[number])
+            changes.append(step)
             student = fill_missing(optax.tree.add(learner.trained(before), step), before)
             student = calibrate_statistics(learner, student, keys.reference, problem, reference_batch_size)
             residual = None if teachers.residuals is None else optax.tree.sub(teachers.residuals, step)
@@ -196,7 +204,8 @@ def student_distillation(
             residuals.append(residual)
             distances.append(jnp.full(group.size, distance))
         info = Info(loss, jnp.concatenate(distances) * steps, steps, sent)
-        return State(state.round + 1, tuple(devices), tuple(residuals), missed), info
+        momenta = state.momenta and optax.tree.where(jnp.any(reached), tuple(changes), state.momenta)
+        return State(state.round + 1, tuple(devices), tuple(residuals), missed, momenta), info
 
     def predict(state: State, x: jax.Array) -> jax.Array:
         pairs = zip(groups, state.devices, strict=True)
@@ -213,7 +222,7 @@ def student_distillation(
         check_reference_batch(problem, "student_distillation", reference_batch_size)
         check_exact_mean(mixer, problem.network, "student_distillation")
 
-    return Algorithm(init, round, predict, message_bytes, check, {"shared": ("devices", "residuals", "missed")})
+    return Algorithm(init, round, predict, message_bytes, check, {"shared": State._fields[1:]})
 
 
 def _first(stacked: PyTree) -> PyTree:
@@ -231,7 +240,7 @@ def _compose_message(learner: Learner, shared: tuple, residual: PyTree, teacher:
 
 
 def _drop_idle_decay(entry: AlgorithmEntry, settings: Any) -> AlgorithmEntry:
-    if settings.participation > _RARELY:
+    if settings.participation > _STATELESS:
         return entry
     return dataclasses.replace(entry, parameters={name: x for name, x in entry.parameters.items() if name != "decay"})
 
@@ -259,7 +268,7 @@ ALGORITHMS.add(
             "pull": Parameter("Fraction of their disagreement that different students try to remove in a round.", 0, 1),
             "decay": Parameter(
                 "Fraction of a teacher's residual that is kept from round to round. With a --participation of "
-                "at most 0.1, there are no residuals.",
+                "at most 0.25, there are no residuals.",
                 0,
                 1,
             ),

@@ -53,18 +53,22 @@ def fit(model, x, mean):
 
 @pytest.mark.parametrize(
     ("faults", "decay"),
-    [({"participation": 0.1}, 0.0), ({"participation": 0.6, "churn": (2.0, 3.0), "message_loss": 0.3}, 0.9)],
+    [
+        ({"participation": 0.2, "churn": (2.0, 3.0), "message_loss": 0.3}, 0.0),
+        ({"participation": 0.6, "churn": (2.0, 3.0), "message_loss": 0.3}, 0.9),
+    ],
 )
 def test_a_server_serves_devices_that_fetch_and_fit_the_means_that_they_missed(faults, decay):
     problem, states, infos, sizes = simulate(ddjax.server(), **faults)
     models, step = models_of(states[0]), step_on(problem)
     residuals, history, known, counts = 0 * models, [], np.zeros(DEVICES, int), []
+    last, momentum = 0 * models, 0 if decay else 0.5
 
     def catch_up(n):
         changes = []
         for x, mean in history[known[n] :]:
-            changes.append(fit(models[n], x, mean))
-            models[n] += changes[-1]
+            changes.append(fit(models[n], x, mean) + momentum * last[n])
+            models[n], last[n] = models[n] + changes[-1], changes[-1]
         known[n] = len(history)
         return changes
 
@@ -91,7 +95,8 @@ def test_a_server_serves_devices_that_fetch_and_fit_the_means_that_they_missed(f
         catch_up(n)
     np.testing.assert_allclose(models_of(states[-1]), models, atol=2e-4)
     assert bool(jax.tree.leaves(states[-1].residuals)) == bool(decay)
-    assert not decay or (min(counts) == 0 and max(counts) > 2)
+    assert min(counts) == 0
+    assert max(counts) > 1 + bool(decay)
 
 
 def test_over_a_tree_all_devices_receive_the_mean_and_only_paths_from_sampled_devices_carry_sums():
@@ -134,7 +139,7 @@ def test_a_run_says_which_mixer_it_takes_and_whether_decay_applies():
         return effective.mixing, "decay" in used
 
     assert resolve() == resolve(mixing="tree", participation=0.5) == ("tree", True)
-    assert resolve(churn="3:1") == resolve(message_loss=0.1) == resolve(participation=0.2) == ("server", True)
-    assert resolve(participation=0.1) == ("server", False)
-    with pytest.raises(ddjax.InputError, match=r"decay has no effect .* at most 0\.1"):
+    assert resolve(churn="3:1") == resolve(message_loss=0.1) == resolve(participation=0.3) == ("server", True)
+    assert resolve(participation=0.25) == ("server", False)
+    with pytest.raises(ddjax.InputError, match=r"decay has no effect .* at most 0\.25"):
         build(algorithm="student_distillation", participation=0.1, decay=0.5)
