@@ -67,8 +67,8 @@ def train_cnns(**settings: Any) -> pd.DataFrame:
 
 
 def defaults_on_cnns() -> None:
-    """Compare the defaults of the paper's distillation with local training on eight small CNNs."""
-    names = "local", "distillation"
+    """Compare the defaults of the paper's distillation and of dual distillation with local training on small CNNs."""
+    names = "local", "distillation", "dual_distillation"
     cells = format_cells(pd.concat(train_cnns(**IID, algorithm=name) for name in names), names, "local")
     write_table("default cnns", ["algorithm", "IID"], zip(map(algorithm_title, names), cells, strict=True))
 
