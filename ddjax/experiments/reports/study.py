@@ -113,7 +113,9 @@ class Study:
     def latex(self, cost: str = "") -> str:
         """Return `table` as LaTeX, for the package booktabs."""
         table = self.table(cost)
-        rows = [[legend_title(label), *((text, math.nan) for text in row)] for label, row in table.iterrows()]
+        rows: list[list[Any]] = [
+            [legend_title(label), *((text, math.nan) for text in row)] for label, row in table.iterrows()
+        ]
         comment = "; ".join([self._describe_table(cost), *self._table.exemptions])
         return f"% {comment}\n" + Table(["algorithm", *table.columns], rows).latex()
 
