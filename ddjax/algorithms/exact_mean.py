@@ -45,7 +45,7 @@ def average_messages(
         return *mix(messages * (network.devices / count_sampled(network)), FaultyRound(*links, reached)), missed
     senders = jnp.argsort(~reached)[: count_sampled(network)]
     mean, sent = mix(messages[senders], FaultyRound(*links, reached[senders]))
-    # `with_faults` drops the messages to absent devices, and marks those on failed links as lost.
+    # `with_faults` drops the messages to non-participating devices, and marks those on failed links as lost.
     answers = reached.astype(jnp.int32)
     down = dict.fromkeys(sent.down, answers) | {MISSED + kind: missed for kind in sent.down}
     return mean, Traffic(up=dict.fromkeys(sent.up, answers), down=down), jnp.where(reached, 0, missed + reached.any())

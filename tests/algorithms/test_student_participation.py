@@ -1,4 +1,4 @@
-"""Student distillation with absent devices, beside a loop in which each device fetches and fits what it has missed."""
+"""Student distillation with partial participation, against a loop in which each device fits the means it missed."""
 
 import jax
 import jax.numpy as jnp

@@ -207,8 +207,8 @@ def build_method(
         for operation in sorted(used.difference(method.operations)):
             raise method.blame(f"whether a method calls net.{operation} must not depend on the model or the data")
         requested = {"compress": compressor, "prox": l1_penalty, "participants": _participation < 1}
-        for idle in (operation for operation, value in requested.items() if operation not in used and value):
-            raise InputError(f"--{OPERATIONS[idle]} has no effect, because {name} does not use net.{idle}")
+        if unused := [operation for operation, value in requested.items() if operation not in used and value]:
+            raise InputError(f"--{OPERATIONS[unused[0]]} has no effect, because {name} does not use net.{unused[0]}")
         if isinstance(problem.network, Faulty):
             raise InputError(f"{name} needs all devices and all links in every round")
         if "mix" in used:

@@ -7,7 +7,7 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.options.conditions import ABSENT, is_in_force
 from ddjax.models import MODELS, parse_models
 
-_IDLE = ("delta", "clipping_norm", "compressor")  # conditions that do not matter for the advice
+_IGNORED = ("delta", "clipping_norm", "compressor")  # conditions that do not matter for the advice
 
 
 def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
@@ -27,7 +27,7 @@ def suggest_variant(experiment: Experiment) -> str:
         settings.algorithm == "distillation"
         and experiment.facts["task"] == "classification"
         and all(name in ("linear", "mlp") and MODELS[name] is MODELS.own[name] for name in models)
-        and not any(is_in_force(name, getattr(settings, name)) for name in ABSENT if name not in _IDLE)
+        and not any(is_in_force(name, getattr(settings, name)) for name in ABSENT if name not in _IGNORED)
         and not (settings.proxy or settings.parameters_every or experiment.problem.known is not None)
     )
     return is_measured * (
