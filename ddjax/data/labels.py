@@ -231,7 +231,7 @@ def _suggest_remedy(y: np.ndarray) -> str:
 
 def _format_class_name(value: object) -> str:
     """Format a label as a class name; a whole floating-point number such as 3.0 becomes `3`."""
-    return str(int(value) if isinstance(value, np.floating) and value.is_integer() else value)
+    return str(int(value) if isinstance(value, np.floating) and float(value).is_integer() else value)
 
 
 def join_names(names: tuple[str, ...] | list[str], most: int = 6) -> str:

@@ -132,7 +132,7 @@ def pathological(
     classes, counts = np.unique(labels, return_counts=True)
     if classes_per_device > len(classes):
         raise InputError(f"{name} needs at least {classes_per_device} classes, but the examples have {len(classes)}")
-    if min(total, np.minimum(counts, devices).sum()) < slots:
+    if min(total, int(np.minimum(counts, devices).sum())) < slots:
         raise InputError(f"{name} has too few examples for {devices} devices; use fewer devices or fewer classes")
     # The classes take turns in filling the slots, each while it has examples.
     turns = np.concatenate([rng.permutation(np.flatnonzero(counts > turn)) for turn in range(devices)])

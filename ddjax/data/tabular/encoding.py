@@ -109,7 +109,7 @@ def encode_columns(
                 notes.append(
                     f"column {column.name!r}: {len(unknown)} of the {rows} "
                     f"{'has a text' if len(unknown) == 1 else 'have texts'} that no training row has (the first is "
-                    f"{_quote_cell(table, column.name, unknown[0])}); all inputs of the column are 0 there"
+                    f"{_quote_cell(table, column.name, int(unknown[0]))}); all inputs of the column are 0 there"
                 )
             inputs.append(codes == np.arange(len(column.categories))[:, None])
     return np.concatenate(inputs, dtype=float).T.copy(), notes

@@ -146,7 +146,7 @@ class Table(NamedTuple):
             return self
         masks = np.split(~empty, np.cumsum([len(part.lines) for part in self.parts])[:-1])
         parts = tuple(part._replace(lines=part.lines[mask]) for part, mask in zip(self.parts, masks, strict=True))
-        count = format_count(empty.sum(), "row")
+        count = format_count(int(empty.sum()), "row")
         note = f"left out {count} without any value (the first is {self.at(int(empty.argmax()))})"
         return self._replace(data=self.data.filter(~empty), parts=parts, notes=(*self.notes, note))
 

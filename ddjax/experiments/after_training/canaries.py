@@ -40,7 +40,7 @@ def canary_epsilon_bound(settings: Settings, simulation: Simulation, population:
     planted = np.arange(places.shape[1]) < numbers[:, None]
     rows = np.where(planted, np.take_along_axis(indices, places, 1), len(problem.y))  # others are out of range
     labels = np.where(planted, rng.integers(population.outputs_count(problem), size=rows.shape), -1)
-    members = rng.random(rows.shape) < 0.5
+    members = rng.random(planted.shape) < 0.5
 
     def weigh(problem: Problem, rows: jax.Array, labels: jax.Array, members: jax.Array, key: jax.Array) -> jax.Array:
         targets = jnp.where(members, labels, -1)  # no class has this label, so the example has no gradient

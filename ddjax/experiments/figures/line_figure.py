@@ -5,7 +5,7 @@ import io
 import math
 import re
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -301,19 +301,20 @@ def _limit_y_axis(axis: Axes, panel: Panel) -> bool:
     ends = [line.mean + sign * line.half for line in panel.lines for sign in (-1, 1)]
     reached = np.concatenate([least, most, *ends])
     reached = reached[np.isfinite(reached)].clip(*_possible_range(panel))
-    transform, inverse = (np.log, np.exp) if "y" in panel.logarithmic else (np.asarray, np.asarray)
+    transform: Callable[[float], Any] = np.log if "y" in panel.logarithmic else float
+    inverse: Callable[[float], Any] = np.exp if "y" in panel.logarithmic else float
     least = least[least > 0] if "y" in panel.logarithmic else least
     if not len(least):
         return False
-    low, high = float(transform(least.min())), float(transform(most.max()))
+    low, high = transform(least.min()), transform(most.max())
     slack = _MAX_STRETCH * (high - low)
     if slack == 0:
         return False
-    floor, ceiling = float(inverse(low - slack)), float(inverse(high + slack))
+    floor, ceiling = inverse(low - slack), inverse(high + slack)
     cut = reached.min() < floor or reached.max() > ceiling
-    low, high = float(transform(max(floor, reached.min()))), float(transform(min(ceiling, reached.max())))
+    low, high = transform(max(floor, reached.min())), transform(min(ceiling, reached.max()))
     margin = 0.05 * (high - low)
-    axis.set_ylim(float(inverse(low - margin)), float(inverse(high + margin)))
+    axis.set_ylim(inverse(low - margin), inverse(high + margin))
     return cut
 
 

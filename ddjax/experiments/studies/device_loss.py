@@ -129,9 +129,12 @@ def _stack_rows(loss: DeviceLoss) -> tuple[Any, np.ndarray]:
             )
         if sum(counts) > _MOST_EXAMPLES:
             raise InputError(f"a finite sum can have at most {_MOST_EXAMPLES:,} examples")
-    stack = (lambda leaves: np.concatenate(leaves)[:, None]) if loss.finite_sum else np.stack
+
+    def stack(*leaves: Any) -> np.ndarray:
+        return np.concatenate(leaves)[:, None] if loss.finite_sum else np.stack(leaves)
+
     try:
-        return jax.tree.map(lambda *leaves: stack(leaves), *loss.data), np.repeat(np.arange(len(counts)), counts)
+        return jax.tree.map(stack, *loss.data), np.repeat(np.arange(len(counts)), counts)
     except ValueError:
         raise InputError(
             "the data of all devices must have the same structure and shapes; pad them, with a mask, or set "
