@@ -306,15 +306,15 @@ def _limit_y_axis(axis: Axes, panel: Panel) -> bool:
     least = least[least > 0] if "y" in panel.logarithmic else least
     if not len(least):
         return False
-    low, high = transform(least.min()), transform(most.max())
+    low, high = float(transform(least.min())), float(transform(most.max()))
     slack = _MAX_STRETCH * (high - low)
     if slack == 0:
         return False
-    floor, ceiling = inverse(low - slack), inverse(high + slack)
+    floor, ceiling = float(inverse(low - slack)), float(inverse(high + slack))
     cut = reached.min() < floor or reached.max() > ceiling
-    low, high = transform(max(floor, reached.min())), transform(min(ceiling, reached.max()))
+    low, high = float(transform(max(floor, reached.min()))), float(transform(min(ceiling, reached.max())))
     margin = 0.05 * (high - low)
-    axis.set_ylim(inverse(low - margin), inverse(high + margin))
+    axis.set_ylim(float(inverse(low - margin)), float(inverse(high + margin)))
     return cut
 
 
