@@ -145,8 +145,8 @@ def lead(s: Any, net: Operations, step_size: float, choco_step_size: float, memo
     """LEAD (Liu, Li, Wang, Tang, Yan, ICLR 2021, algorithm 1), without the plain gradient step that precedes its loop.
 
     `d` is the dual variable, `h` is the public copy, and `h_gap` is `(W − I) h`. The default compressor is ddjax's
-    unbiased rounding to 4 bits, not the paper's blockwise quantizer. With the compressor `identity`, this is NIDS (Li,
-    Shi, Yan, IEEE Transactions on Signal Processing 2019), likewise without its first step.
+    unbiased rounding to 4 bits, not the paper's blockwise quantizer. With the compressor `identity`, the update is that
+    of NIDS (Li, Shi, Yan, IEEE Transactions on Signal Processing 2019).
     """
     local = s.x - step_size * net.grad(s.x)
     change = net.compress(local - step_size * s.d - s.h)
