@@ -55,6 +55,7 @@ from ddjax.algorithms.student_distillation import student_distillation
 from ddjax.data import load_dataset, make_problem, pool
 from ddjax.errors import DivergedError, InputError
 from ddjax.learning import Group, Population, supervised_learner
+from ddjax.learning.own_loss import Metric
 from ddjax.mixing.adaptive import adaptive
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.choco import choco
@@ -121,6 +122,7 @@ __all__ = [
     "Info",
     "InputError",
     "Learner",
+    "Metric",
     "Mixer",
     "MixerState",
     "Population",

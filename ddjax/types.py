@@ -37,7 +37,9 @@ class Problem(NamedTuple):
     """Data from which the devices learn; jitted functions take it as an argument instead of closing over it.
 
     There are `N` devices, `M` private examples in all, `R` reference examples and `T` test examples; an input has shape
-    `[…]`. All floating-point arrays have the `working_dtype`.
+    `[…]`. All floating-point arrays have the `working_dtype`, unless a user's loss keeps the inputs as they were given.
+    Inputs that are dictionaries of arrays, and targets that only a user's loss can read, are packed into rows of
+    uint32.
 
     Attributes:
       x: `[M, …]` private inputs of all devices, pooled.
@@ -186,6 +188,10 @@ class Learner(NamedTuple):
       starts: `() →` stacked parameters from which the devices start in place of those of `init`; usually `None`.
       penalty: `(params) → []`, the part of `objective` that `StepInfo.loss` leaves out, such as an L2 penalty.
       is_random: whether `gradient` depends on its key, as with dropout, augmentation or noise.
+      forward: `(params, x [B, …]) → (outputs, [B, K])`, what a user's loss gets from the model in evaluation mode, and
+        the soft decisions.
+      has_own_loss: whether the private loss is a user's function in place of `task.loss`.
+      scores: names of the user's loss and metrics that each evaluation measures.
     """
 
     init: Callable[[jax.Array], Device]
@@ -214,6 +220,9 @@ class Learner(NamedTuple):
     starts: Any = None
     penalty: Callable[[PyTree], Any] = lambda params: 0.0
     is_random: bool = False
+    forward: Any = None
+    has_own_loss: bool = False
+    scores: tuple[str, ...] = ()
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.

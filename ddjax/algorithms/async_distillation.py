@@ -9,7 +9,7 @@ import optax
 
 from ddjax.algorithms import events
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
-from ddjax.learning import Population, draw_without_replacement, infer_task, round_keys
+from ddjax.learning import Population, draw_without_replacement, round_keys
 from ddjax.learning.reference_phase import check_reference_batch
 from ddjax.mixing import Compressor
 from ddjax.mixing.base import compress_messages, compressed_bytes
@@ -98,7 +98,8 @@ def async_distillation(
 
     def init(key: jax.Array, problem: Problem) -> State:
         examples, outputs = problem.reference.shape[0], population.outputs_count(problem)
-        keys, start = round_keys(jax.random.fold_in(key, size)), infer_task(problem.y).start(outputs)
+        keys = round_keys(jax.random.fold_in(key, size))
+        start = population.groups[0].learner.task.start(outputs)
         return State(
             jnp.zeros((), jnp.int32),
             population.init(key, common=True),
@@ -118,7 +119,7 @@ def async_distillation(
             state.order[(first + job * reference_batch_size + jnp.arange(reference_batch_size)) % len(state.order)]
             for job in (0, 1)
         )
-        targets = jnp.clip(state.targets, *infer_task(problem.y).bounds)
+        targets = jnp.clip(state.targets, *population.groups[0].learner.task.bounds)
         devices, phase = students.train(
             keys.train, state.round, state.devices, problem, problem.reference, targets, active=ended, mask=rows
         )

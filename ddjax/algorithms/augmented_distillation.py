@@ -10,8 +10,9 @@ import optax
 from ddjax.algorithms.parameter_exchange import merge_traffic, parameter_exchange
 from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, check_number
-from ddjax.learning import CLASSIFICATION, Population, round_keys
+from ddjax.learning import Population, round_keys
 from ddjax.learning.reference_phase import check_reference_batch, compute_teacher_outputs
+from ddjax.learning.tasks import average_positions, map_positions
 from ddjax.learning.views import VIEWS, choose_views
 from ddjax.mixing.base import renew_rows
 from ddjax.mixing.checks import check_mixing
@@ -102,9 +103,13 @@ def augmented_distillation(
     exchange = parameter_exchange(population, parameter_mixer or mixer, parameters_every) if parameters_every else None
 
     def compare(outputs: jax.Array, targets: jax.Array) -> jax.Array:
-        if task is CLASSIFICATION:
-            return optax.losses.kl_divergence(jax.nn.log_softmax(outputs / (_SOFTENING * temperature)), targets)
-        return task.loss(outputs, targets) / 10
+        if task.has_logits:
+            log_s = map_positions(task, jax.nn.log_softmax, outputs / (_SOFTENING * temperature))
+            return average_positions(task, optax.losses.kl_divergence, log_s, targets)
+        return task.divergence("squared_euclidean")(outputs, targets) / 10
+
+    def normalize(z: jax.Array) -> jax.Array:
+        return z / jnp.maximum(z.sum(-1, keepdims=True), jnp.finfo(z.dtype).tiny)
 
     def as_student(learner: Learner) -> Learner:
         def gradient(key: jax.Array, params: PyTree, batch: Any, lesson: tuple, targets: jax.Array) -> tuple:
@@ -112,7 +117,7 @@ def augmented_distillation(
             private, info = learner.gradient(key, params, batch)
             public, loss = learner.follow(compare, params, x, targets, None, view_key)
             slope = rate * optax.tree.norm(learner.trained(public), squared=True) + jnp.finfo(loss.dtype).tiny
-            classes = targets.shape[-1] if task is CLASSIFICATION else 1
+            classes = (task.width or targets.shape[-1]) if task.has_logits else 1
             weight = distillation_weight * max(1, classes / 10) ** 0.5
             weight = jnp.where(rate > 0, jnp.clip(loss / slope, 0, weight), weight)
             total = optax.tree.add_scale(learner.trained(private), weight, learner.trained(public))
@@ -139,9 +144,8 @@ def augmented_distillation(
         s = task.decision(outputs, _SOFTENING * temperature)
         network = problem.network.at_round(keys.graph, state.round)
         targets, mixer_state, sent = mixer.mix(keys.mix, s, renew_rows(mixer, s, state.mixer), network)
-        if task is CLASSIFICATION:  # compression and robust rules need not leave probability vectors
-            targets = jnp.clip(targets, 0, 1)
-            targets /= jnp.maximum(targets.sum(-1, keepdims=True), jnp.finfo(targets.dtype).tiny)
+        if task.has_logits:  # compression and robust rules need not leave probability vectors
+            targets = map_positions(task, normalize, jnp.clip(targets, 0, 1))
         rate = jnp.asarray(learning_rate(state.round) if callable(learning_rate) else learning_rate)
         lesson: Any = x, keys.reference, rate
         devices, phase = students.train(keys.train, state.round, state.devices, problem, lesson, targets)

@@ -8,7 +8,12 @@ import jax.numpy as jnp
 from ddjax.algorithms.registry import ALGORITHMS, ATTACKABLE, AlgorithmEntry
 from ddjax.errors import check_number
 from ddjax.learning import CLASSIFICATION, Population, round_keys
-from ddjax.learning.reference_phase import check_reference_training, distill_on_reference, draw_reference
+from ddjax.learning.reference_phase import (
+    check_logit_training,
+    distill_on_reference,
+    draw_reference,
+)
+from ddjax.learning.tasks import average_positions, map_positions
 from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.registry import OVER_LINKS
 from ddjax.registry import Argument
@@ -61,14 +66,18 @@ def cmfd(
     check_number("sharing_rate", sharing_rate)
     mixer = mixer_from_rule(_mean_of_neighbors, name="cmfd", weights="links")
 
+    task = population.groups[0].learner.task
     loss = CLASSIFICATION.divergence(divergence)
+
+    def compare_position(outputs: jax.Array, targets: jax.Array) -> jax.Array:
+        if divergence == "squared_euclidean":
+            return jnp.square(jax.nn.softmax(outputs) - targets).mean(-1)
+        return loss(jax.nn.log_softmax(outputs), targets)
 
     def compare(outputs: jax.Array, targets: jax.Array) -> jax.Array:
         """Compute the loss of each example; with `by_degree`, the last column of `targets` holds its factor."""
         targets, factor = (targets[:, :-1], targets[:, -1]) if by_degree else (targets, 1)
-        if divergence == "squared_euclidean":
-            return factor * jnp.square(jax.nn.softmax(outputs) - targets).mean(-1)
-        return factor * loss(jax.nn.log_softmax(outputs), targets)
+        return factor * average_positions(task, compare_position, outputs, targets)
 
     def with_plain_steps(learner: Learner) -> Learner:
         def update(device: Device, gradient: PyTree) -> Device:
@@ -87,7 +96,8 @@ def cmfd(
         keys = round_keys(key)
         reference = draw_reference(keys.reference, problem, reference_batch_size)
         devices, phase = population.train(keys.train, state.round, state.devices, problem)
-        s = population.heard(keys.mix, state.round, jax.nn.softmax(population.outputs(devices, reference)), None)
+        s = map_positions(task, jax.nn.softmax, population.outputs(devices, reference))
+        s = population.heard(keys.mix, state.round, s, None)
         network = problem.network.at_round(keys.graph, state.round)
         targets, _, sent = mixer.mix(keys.mix, s, MixerState(), network)
         informed = targets.any((1, 2))
@@ -104,7 +114,7 @@ def cmfd(
 
     def check(problem: Problem) -> None:
         population.check(problem)
-        check_reference_training(problem, "cmfd", reference_batch_size)
+        check_logit_training(population, problem, "cmfd", reference_batch_size)
 
     return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
 

@@ -1,5 +1,6 @@
 """DS-FL: devices learn from the sharpened mean of their soft decisions on public examples."""
 
+import functools
 import math
 from typing import Any
 
@@ -10,11 +11,12 @@ from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry
 from ddjax.errors import check_number
 from ddjax.learning import MIN_TEMPERATURE, Population, round_keys
 from ddjax.learning.reference_phase import (
-    check_reference_training,
+    check_logit_training,
     distill_on_reference,
     draw_reference,
     soft_cross_entropy,
 )
+from ddjax.learning.tasks import average_positions, map_positions
 from ddjax.mixing.server import server_mean
 from ddjax.types import Algorithm, DevicesState, Info, Problem, Traffic, working_dtype
 
@@ -52,6 +54,8 @@ def ds_fl(
       {'sharpened mean': 1280}
     """
     check_number("sharpening_temperature", sharpening_temperature, MIN_TEMPERATURE)
+    task = population.groups[0].learner.task
+    softmax = functools.partial(map_positions, task, jax.nn.softmax)
 
     def init(key: jax.Array, problem: Problem) -> DevicesState:
         return DevicesState(jnp.zeros((), jnp.int32), population.init(key))
@@ -60,10 +64,10 @@ def ds_fl(
         keys = round_keys(key)
         reference = draw_reference(keys.reference, problem, reference_batch_size)
         devices, phase = population.train(keys.train, state.round, state.devices, problem)
-        s = jax.nn.softmax(population.outputs(devices, reference))
+        s = softmax(population.outputs(devices, reference))
         reached = problem.network.at_round(keys.graph, state.round).reached
         s = population.heard(keys.mix, state.round, s, reached)
-        targets = jnp.broadcast_to(jax.nn.softmax(server_mean(s, reached) / sharpening_temperature), s.shape)
+        targets = jnp.broadcast_to(softmax(server_mean(s, reached) / sharpening_temperature), s.shape)
         devices, distance = distill_on_reference(
             population,
             keys.mix,
@@ -72,7 +76,7 @@ def ds_fl(
             problem,
             reference,
             targets,
-            soft_cross_entropy,
+            functools.partial(average_positions, task, soft_cross_entropy),
             distillation_epochs,
             reached,
         )
@@ -86,14 +90,15 @@ def ds_fl(
 
     def check(problem: Problem) -> None:
         population.check(problem)
-        check_reference_training(problem, "ds_fl", reference_batch_size)
+        check_logit_training(population, problem, "ds_fl", reference_batch_size)
 
     return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
 
 
 def _warn_of_flat_targets(run: Any) -> str:
     """Warn if a certain soft decision keeps too little probability after sharpening."""
-    classes, temperature = run.facts["outputs"], run.settings.sharpening_temperature
+    classes = run.population.groups[0].learner.task.width or run.facts["outputs"]
+    temperature = run.settings.sharpening_temperature
     if (classes - 1) * math.exp(-0.5 / temperature) <= 0.5:
         return ""
     return (

@@ -29,6 +29,7 @@ from ddjax.learning.projection import (
     whitening_matrix,
 )
 from ddjax.learning.reference_phase import check_reference_batch, draw_reference
+from ddjax.learning.tasks import map_positions
 from ddjax.mixing.base import renew_rows
 from ddjax.mixing.checks import check_mixing
 from ddjax.networks import NetworkRound
@@ -226,7 +227,9 @@ def dual_distillation(
         decay = jnp.where(rate > 0, next_rate / rate, 1.0) * (1 if exact else 1 - _LEAK)
         peak_rate = jnp.maximum(state.peak_rate, rate).astype(state.peak_rate.dtype)
         relaxation = _RELAXATION * (1 if match_logits else jnp.where(peak_rate > 0, rate / peak_rate, 1))
-        weights = jnp.ones((len(f), 1, 1)) if match_logits else class_weights(f / temperature, mixed / temperature)
+        weights = jnp.ones((len(f), 1, 1))
+        if not match_logits:
+            weights = map_positions(learner.task, class_weights, f / temperature, mixed / temperature)
 
         def project(learner: Learner, shared: tuple, carried: tuple, disagreement: jax.Array, weights: jax.Array):
             (key, x, whitening, initial, relaxation, gain, decay), (device, duals) = shared, carried

@@ -1,6 +1,7 @@
 """FedDF: after federated averaging, the server distills the ensemble of the devices into its models."""
 
 import dataclasses
+import functools
 
 import jax
 import jax.numpy as jnp
@@ -14,11 +15,12 @@ from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.learning import Group, Population
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.learning.reference_phase import (
-    check_reference_training,
+    check_logit_training,
     distill_on_reference,
     draw_reference,
     soft_cross_entropy,
 )
+from ddjax.learning.tasks import average_positions, map_positions
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.server import server_mean
 from ddjax.types import Algorithm, Problem, PyTree
@@ -59,6 +61,8 @@ def feddf(
       >>> ddjax.feddf(population, reference_batch_size=32).message_bytes(problem).up
       {'parameters': 2600}
     """
+    task = population.groups[0].learner.task
+    compare = functools.partial(average_positions, task, soft_cross_entropy)
     architectures = group_by_architecture(population)
     steps = server_epochs * -(-reference_batch_size // (population.batch_size or reference_batch_size))
     adam = _annealed_adam(server_learning_rate, steps)
@@ -71,13 +75,13 @@ def feddf(
     def fuse(turn: Turn, devices: Devices, models: list[PyTree]) -> list[PyTree]:
         keys, _, problem, reached = turn
         reference = draw_reference(keys.reference, problem, reference_batch_size)
-        targets = jax.nn.softmax(server_mean(population.outputs(devices, reference), reached))
+        targets = map_positions(task, jax.nn.softmax, server_mean(population.outputs(devices, reference), reached))
         averages = tuple(
             jax.vmap(group.learner.restart)(replicate_tree(model, 1))
             for group, model in zip(groups, models, strict=True)
         )
         targets, active = replicate_tree((targets, turn.answers.any()), len(groups))
-        lesson = reference, targets, soft_cross_entropy, server_epochs, active
+        lesson = reference, targets, compare, server_epochs, active
         trained, _ = distill_on_reference(students, keys.mix, turn.round, averages, problem, *lesson)
         return [jax.tree.map(lambda leaf: leaf[0], student.params) for student in trained]
 
@@ -85,7 +89,7 @@ def feddf(
 
     def check(problem: Problem) -> None:
         averaging.check(problem)
-        check_reference_training(problem, "feddf", reference_batch_size)
+        check_logit_training(population, problem, "feddf", reference_batch_size)
 
     return averaging._replace(check=check)
 

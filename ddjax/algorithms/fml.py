@@ -9,7 +9,8 @@ from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_h
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER
 from ddjax.algorithms.server_link import init_residuals, server_link
 from ddjax.errors import InputError, check_number
-from ddjax.learning import CLASSIFICATION, LossTerm, Phase, Population
+from ddjax.learning import LossTerm, Phase, Population
+from ddjax.learning.tasks import require_classification
 from ddjax.mixing import Compressor
 from ddjax.types import Activations, Algorithm, Problem, PyTree, Traffic
 
@@ -44,8 +45,7 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
     proxy, size = population.groups[0].learner.proxy, population.size
     if proxy is None or any(group.learner.proxy is not proxy for group in population.groups):
         raise InputError("fml needs the same proxy on all devices, so it does not work with feature views")
-    if proxy.task is not CLASSIFICATION:
-        raise InputError("fml is only for classification, but the task is regression")
+    require_classification(proxy.task, "fml")
 
     def imitate(seen: Activations, arrays: None) -> jax.Array:
         log_s, log_target = jax.nn.log_softmax(seen.outputs), jax.nn.log_softmax(seen.partner)

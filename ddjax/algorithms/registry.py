@@ -31,6 +31,8 @@ TRAINING = (
     "learning_rate_warmup",
     "gradient_noise",
     "nonconvex_penalty",
+    "loss_function",
+    "frozen",
 )
 SENDING = (*TRAINING, *FAULTS)
 MIXING = ("mixing", "compressor", "liars")

@@ -13,7 +13,7 @@ from ddjax.algorithms.exact_mean import SAME_MEAN, average_messages, check_exact
 from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, check_number
-from ddjax.learning import CLASSIFICATION, Population, round_keys
+from ddjax.learning import Population, round_keys
 from ddjax.learning.calibration import calibrate_statistics
 from ddjax.learning.draws import RoundKeys
 from ddjax.learning.gauss_newton import STEP_LENGTHS, fit_outputs, linearize_outputs
@@ -174,7 +174,7 @@ def student_distillation(
         model = linearize_outputs(learner, student, x, key)
         target = mean - pull * model.outputs
         distance = jnp.square(target).mean()
-        if learner.task is CLASSIFICATION:
+        if learner.task.has_logits:
             target *= jax.lax.rsqrt(jnp.maximum(distance, 1))
         return fit_outputs(model, target, jax.random.fold_in(key, 3), fit_iterations, damping), distance
 

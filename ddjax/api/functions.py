@@ -71,7 +71,11 @@ def train(
     - `dataset`: arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`, a DataFrame (with `target_column`), a dataset
       of PyTorch, Hugging Face or ddjax, or a DataLoader. To give each device its own dataset, pass a list or a
       dictionary of datasets. To give splits, pass `{"train": …, "test": …}`. The two forms can be nested in either
-      order.
+      order. `x` may be a dictionary of arrays, and with your own `loss`, so may `y`. A dictionary of columns (with
+      `target_column`) and any source with `__len__` and `__getitem__` are datasets, too.
+    - `loss`: a function `(outputs, y)` that returns a value for each example; further axes are averaged.
+    - `metrics`: a dictionary from names to functions like the loss, or to instances of `Metric`.
+    - `frozen`: a function that says from a parameter's path, a tuple of names, whether it is frozen; or an NNX filter.
     - `models`: a class or a module of Flax or PyTorch, a pair of functions `(init, apply)`, or a function that
       constructs a model. With a list of models, the devices are divided evenly among them, and `{model: count}` gives
       each model its number of devices.

@@ -49,6 +49,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     models: Any
     feature_views: Integers
     weights: Any
+    frozen: Any
     adapters: Texts
     activation: Texts
     topology: Any
@@ -117,6 +118,8 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     detector: Texts
     confidence_threshold: Numbers
     reference_batch_size: Integers
+    loss: Any
+    loss_function: Any
     optimizer: Any
     learning_rate: Numbers
     learning_rate_schedule: Texts
@@ -139,7 +142,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     audit: Switches
     output_dir: Text
     eval_every: Integers
-    metrics: Texts | Sequence[str]
+    metrics: Any
     target_accuracy: str | float | Sequence[float]
     tensorboard: bool
     device_chunk: Integers

@@ -4,9 +4,13 @@ ddjax predict RUN_DIR DATA
 """
 
 import dataclasses
+import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
+
+import numpy as np
 
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
@@ -61,7 +65,7 @@ def _run_predict(command_line: CommandLine) -> None:
     with observe_waits(WaitDisplay()):
         table = TrainedRun(folder, settings.include, say, models=settings.models).predict(data, settings.device)
     texts = table.select_dtypes(exclude="number").columns
-    table[texts] = table[texts].map(escape_formula)
+    table[texts] = table[texts].map(_format_cell)
     table = table.rename(columns=escape_formula)
     if output:
         with atomic_output_path(output) as temporary:
@@ -69,6 +73,11 @@ def _run_predict(command_line: CommandLine) -> None:
         print(f"written to {output}")
     else:
         table.to_csv(sys.stdout, index=False, lineterminator="\n")
+
+
+def _format_cell(value: Any) -> Any:
+    """Write an array, such as the predictions for all pixels of an image, in JSON; NumPy would abbreviate it."""
+    return json.dumps(value.tolist()) if isinstance(value, np.ndarray) else escape_formula(value)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

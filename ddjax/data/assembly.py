@@ -5,16 +5,17 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.data.as_given import check_given_examples, holds_numbers, is_records, read_named_columns
 from ddjax.data.dataset import Column, Dataset, unlabeled_dataset
 from ddjax.data.examples import Examples, Splits
-from ddjax.data.labels import NEXT_TOKEN, check_task, join_names, read_targets
+from ddjax.data.labels import NEXT_TOKEN, Targets, check_task, join_names, read_targets
 from ddjax.data.limits import check_memory
 from ddjax.data.partitioning.clients import draw_test_rows
-from ddjax.data.preprocessing.arrays import check_examples, check_inputs, convert_inputs, index_owners
+from ddjax.data.preprocessing.arrays import check_examples, check_inputs, check_targets, convert_inputs, index_owners
 from ddjax.data.preprocessing.audio import equalize_lengths
 from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.missing import impute_median
-from ddjax.data.preprocessing.next_tokens import from_documents
+from ddjax.data.preprocessing.next_tokens import from_documents, from_token_ids
 from ddjax.data.preprocessing.padding import pad_to_longest
 from ddjax.data.preprocessing.sentinels import sentinel_notes
 from ddjax.data.preprocessing.tokens import text_attributes
@@ -57,6 +58,8 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
         check_task(options.task)
     name = splits.training_split()
     train, roles = splits.readers[name](), None
+    if isinstance(train, Table) and not options.unlabeled and (columns := read_named_columns(splits, train, options)):
+        return _assemble(columns, options)
     if isinstance(train, Table):
         train = train.without_empty_rows()
         roles = assign_roles(train, options)
@@ -186,6 +189,10 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     elif test and "vocabulary_size" in source:
         x, x_test = pad_to_longest([train.x, x_test])
         train, test = train._replace(x=x), test._replace(x=x_test)
+    is_numeric = train.kind in ("arrays", "fixed") and holds_numbers(train.x)
+    keeps_inputs = is_records(train.x) or (options.as_given and is_numeric and "sample_rate" not in source)
+    if options.unlabeled and keeps_inputs:
+        return unlabeled_dataset(train.x, notes=notes)
     if options.unlabeled:
         check_inputs(path, "train", train)
         return convert_inputs(path, unlabeled_dataset(train.x, notes=notes), train.kind, source)
@@ -193,22 +200,44 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     if test is None:
         owner = train.owner if train.owner is not None and train.owner.shape == (rows,) else None
         training_rows, test_rows, split_notes, positions = draw_test_rows(rows, path, options, owner)
-        check_examples(path, train, None, options.task)
+        _check_examples(path, train, None, options, keeps_inputs)
         train, test, notes = train.select(training_rows), train.select(test_rows), notes + split_notes
     else:
-        check_examples(path, train, test, options.task)
+        _check_examples(path, train, test, options, keeps_inputs)
     owner, owners = index_owners(path, options.owner_key or "owner", train)
+    if options.task == NEXT_TOKEN and train.x.dtype.kind in "iu":
+        dataset = unlabeled_dataset(np.asarray(train.x), owner=owner, owners=owners, notes=notes, rows=positions)
+        return from_token_ids(dataset._replace(x_test=np.asarray(test.x)), source.get("vocabulary_size", 0), path)
     if options.task == NEXT_TOKEN:
         texts, tests = (decode_utf8(part.x, f"{path}: the inputs").tolist() for part in (train, test))
         return from_documents(texts, tests, options, path, owner, owners, notes)
     assert train.y is not None
     names = ("y_train", "y_test") if train.kind == "arrays" else ("the training set", "the test set")
-    y_train, y_test, outputs, classes, target_notes = read_targets(
-        train.y, test.y, (f"{path}: {names[0]}", f"{path}: {names[1]}"), options.task
-    )
-    classes, notes = _name_classes(path, classes, train.classes), notes + target_notes
-    dataset = Dataset(train.x, y_train, test.x, y_test, outputs, owner, classes=classes, notes=notes, owners=owners)
-    return convert_inputs(path, dataset._replace(rows=positions), train.kind, source)
+    if options.as_given and (is_records(train.y) or holds_numbers(train.y)):
+        targets = Targets(train.y, test.y, 0, train.classes, ())  # `pack_dataset` counts the outputs
+    else:
+        targets = read_targets(train.y, test.y, (f"{path}: {names[0]}", f"{path}: {names[1]}"), options.task)
+        targets = targets._replace(classes=_name_classes(path, targets.classes, train.classes))
+    dataset = Dataset(train.x, targets.y_train, test.x, targets.y_test, targets.outputs, owner, owners=owners)
+    dataset = dataset._replace(classes=targets.classes, notes=notes + targets.notes, rows=positions)
+    if keeps_inputs and "vocabulary_size" not in source:
+        return dataset._replace(source=source)
+    return convert_inputs(path, dataset, train.kind, source)
+
+
+def _check_examples(path: str, train: Examples, test: Any, options: ReadOptions, keeps_inputs: bool) -> None:
+    """Raise `InputError` if the examples are invalid; arrays that stay as they are may have any shapes and values."""
+    if is_records(train.y) and not options.as_given:
+        raise InputError(f"{path}: only your own loss can read targets that are a dictionary of arrays; give --loss")
+    if not (keeps_inputs or options.as_given):
+        check_examples(path, train, test, options.task)
+        return
+    check_given_examples(path, train, test)
+    for split, examples in (("train", train), ("test", test)) if test else (("train", train),):
+        if not keeps_inputs:
+            check_inputs(path, split, examples)
+        if not options.as_given:
+            check_targets(path, split, examples.x, examples.y)
 
 
 def _name_classes(path: str, labels: tuple[str, ...], names: tuple[str, ...]) -> tuple[str, ...]:

@@ -7,6 +7,11 @@ import numpy as np
 
 from ddjax.errors import InputError
 
+# Keys of `Dataset.source`; `metadata.Inputs` describes them.
+AS_GIVEN = "as_given"
+INPUT_FIELDS = "fields"
+TARGET_FIELDS = "target_fields"
+
 
 class Column(NamedTuple):
     """Interpretation of one column of a table.
@@ -99,6 +104,21 @@ class Dataset(NamedTuple):
     def next_token(self) -> bool:
         """Whether the target of an example is the token that follows it (see `tokens.with_next_tokens`)."""
         return "next_token" in self.source
+
+    @property
+    def as_given(self) -> bool:
+        """Whether the data were read for a user's loss, so that nothing is scaled or renumbered by default."""
+        return AS_GIVEN in self.source
+
+    @property
+    def keeps_inputs(self) -> bool:
+        """Whether the models get the inputs with their own shapes and dtypes, unless a setting changes them."""
+        return INPUT_FIELDS in self.source or (self.as_given and not self.tokens)
+
+    @property
+    def has_labels(self) -> bool:
+        """Whether the targets are class labels."""
+        return self.y_train.dtype.kind != "f" and TARGET_FIELDS not in self.source
 
     @property
     def keeps_order(self) -> bool:

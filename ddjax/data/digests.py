@@ -50,7 +50,7 @@ def digest_arrays(arrays: Iterable[np.ndarray]) -> str:
     for array in arrays:
         checksum.update(f"{array.shape} {array.dtype}".encode())
         for block in iterate_blocks(array):
-            checksum.update(np.ascontiguousarray(block).data)
+            checksum.update(np.ascontiguousarray(block).view(np.uint8).data)
     return checksum.hexdigest()
 
 

@@ -10,6 +10,7 @@ from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.padding import pad_to_longest
 from ddjax.data.tabular.table import Table
 from ddjax.errors import InputError
+from ddjax.models.packing import Packing
 
 # Word in the name of a split, a file or a folder → the split that it means, as in the package `datasets`.
 SPLIT_WORDS = {
@@ -63,6 +64,7 @@ class Splits(NamedTuple):
       test_owner: client of each test example `[T]`, as an index into `clients`, or −1 for no client; `None` unless
         clients have their own test sets.
       target: name of the target column, if the format of the data determines it; otherwise empty.
+      dtypes: name → dtype of each column of numbers, if a table was made from named arrays; otherwise empty.
     """
 
     path: str
@@ -71,6 +73,7 @@ class Splits(NamedTuple):
     clients: tuple[str, ...] = ()
     test_owner: np.ndarray | None = None
     target: str = ""
+    dtypes: Mapping[str, str] = {}
 
     def training_split(self) -> str:
         """Return the name of the training split; raise `InputError` if it is not clear which split this is."""
@@ -117,7 +120,7 @@ def concatenate_examples(path: str, parts: Sequence[Examples]) -> Examples:
     def join(field: str) -> Any:
         arrays = [getattr(part, field) for part in parts]
         arrays = pad_to_longest(arrays) if field == "x" and "vocabulary_size" in first.source else arrays
-        forms = [None if a is None else (list(a.shape[1:]), "texts" if a.dtype.kind in "UST" else "") for a in arrays]
+        forms = [None if a is None else (list(a.shape[1:]), _describe_content(a)) for a in arrays]
         for part, form in zip(parts, forms, strict=True):
             if form != forms[0]:
                 shown = [f"has shape {f[0]} {f[1]}".strip() if f else "is missing" for f in (forms[0], form)]
@@ -131,6 +134,13 @@ def concatenate_examples(path: str, parts: Sequence[Examples]) -> Examples:
         raise InputError(f"{parts[0].path} and {different[0].path} differ in their sample rate, vocabulary or features")
     files = [name for part in parts for name in part.files]
     return parts[0]._replace(path=path, x=join("x"), y=join("y"), owner=join("owner"), files=files)
+
+
+def _describe_content(array: Any) -> str:
+    """Say what an array holds, unless these are numbers."""
+    if array.dtype.names:
+        return f"of {Packing.from_examples(array)}"
+    return "texts" if array.dtype.kind in "UST" else ""
 
 
 def object_array(items: Sequence[Any]) -> np.ndarray:

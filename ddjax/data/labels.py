@@ -31,7 +31,10 @@ class Targets(NamedTuple):
 def check_task(task: str) -> None:
     """Raise `InputError` if `task` is neither empty nor in `TASKS`."""
     if task == NEXT_TOKEN:
-        raise InputError(f"--task={task} needs texts: a table with a column of texts, a .npz of texts or .txt files")
+        raise InputError(
+            f"--task={task} needs texts: a table with a column of texts, a .npz of texts or .txt files; "
+            "token ids need a .npz with the array vocabulary_size"
+        )
     if task and task not in TASKS:
         raise unknown_name_error("task", task, (*TASKS, NEXT_TOKEN))
 
@@ -72,7 +75,8 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
         row = int(np.argmax((train != 0).sum(1) != 1))
         raise InputError(
             f"{names[0]}: classes must have shape [examples] or be one-hot rows, but the shape is {list(train.shape)} "
-            f"({train.dtype}) and row {row} is not one-hot; to predict numbers, use --task=regression"
+            f"({train.dtype}) and row {row} is not one-hot; to predict numbers, use --task=regression, and for "
+            "several labels per example, give your own --loss"
         )
     if task == "regression":
         if not numeric:

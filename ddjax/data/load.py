@@ -6,13 +6,15 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.backend.remote import as_url, find_local_copy
+from ddjax.data.as_given import pack_dataset
+from ddjax.data.assembly import assemble_dataset
 from ddjax.data.dataset import Dataset
 from ddjax.data.examples import Splits
 from ddjax.data.labels import check_classes
 from ddjax.data.limits import report_memory_errors
 from ddjax.data.preprocessing.sentinels import array_notes, refuse_masks
 from ddjax.data.readers.formats import TYPED_TABLES, detect_format, is_leaf
-from ddjax.data.readers.memory import find_object_format
+from ddjax.data.readers.memory import find_object_format, open_objects
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError, missing_file_error, unknown_name_error
 from ddjax.registry import as_spec, bound_objects
@@ -137,10 +139,15 @@ def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
             dataset = entry.build(options, _find_source(spec))
         else:
             dataset = DATASETS.parse(as_spec(spec)).build(options)
-    refuse_masks(*dataset[:4])
+        if not isinstance(dataset, Dataset):
+            dataset = assemble_dataset(open_objects(dataset, options.ignore_columns), options)
+        refuse_masks(*dataset[:4])
+        dataset = pack_dataset(dataset, options)
+    if dataset.as_given:
+        return dataset
     if not dataset.next_token:
         check_classes(dataset, source)
-    if dataset.scaled or dataset.columns:  # no number is missing, or the notes name the columns
+    if dataset.scaled or dataset.columns or dataset.keeps_inputs:  # no number is missing, or the notes name the columns
         return dataset
     return dataset._replace(notes=tuple(dict.fromkeys((*dataset.notes, *array_notes(dataset)))))
 

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
 import numpy as np
 
-from ddjax.data.dataset import Dataset
+from ddjax.data.dataset import TARGET_FIELDS, Dataset
 from ddjax.data.labels import join_names
 from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.preprocessing.padding import Padding, infer_padding
@@ -28,6 +28,8 @@ class Inputs(TypedDict):
       tokenizer: names of the pretrained models whose tokenizers made the token ids. Several names are joined by `+`. An
         empty name means that the ids are hashes of words.
       next_token: present if the target of an example is the token that follows it.
+      outputs_by_id: present if output `k` of a JAX model with an output for each token id stands for the id `k`.
+        Without it, as in the runs of earlier versions, output `k` of every model stands for the id `k + 1`.
       vocabulary_size: number of possible token ids, if the data came as token ids.
       padding: id with which these token ids are padded, and whether it precedes the text; absent for 0 after the text.
       sample_rate: sample rate of audio, in Hz.
@@ -36,6 +38,9 @@ class Inputs(TypedDict):
       first_column: index (0 or 1) at which the column numbers of a LIBSVM file start.
       names: names of the columns of a DataFrame that was given as the array `x`.
       feature_extractor: fields of the `FeatureExtractor` with which `ddjax features` computed the inputs.
+      as_given: present if the data were read for a user's loss, so that nothing is scaled or renumbered by default.
+      fields: present if the inputs are packed; the path, the shape and the dtype of each of their arrays.
+      target_fields: the same for packed targets.
     """
 
     shape: list[int]
@@ -43,6 +48,7 @@ class Inputs(TypedDict):
     tokens: bool
     tokenizer: NotRequired[str]
     next_token: NotRequired[bool]
+    outputs_by_id: NotRequired[bool]
     vocabulary_size: NotRequired[int]
     padding: NotRequired[list[Any]]
     sample_rate: NotRequired[int]
@@ -51,6 +57,9 @@ class Inputs(TypedDict):
     first_column: NotRequired[int]
     names: NotRequired[list[str]]
     feature_extractor: NotRequired[dict[str, Any]]
+    as_given: NotRequired[bool]
+    fields: NotRequired[list[dict[str, Any]]]
+    target_fields: NotRequired[list[dict[str, Any]]]
 
 
 class ExampleCounts(TypedDict):
@@ -105,9 +114,10 @@ class Metadata(TypedDict):
     `preprocessing.transform.Preprocessing` restores the fitted preprocessing from this metadata.
 
     Attributes:
-      task: `classification` or `regression`.
-      classes: names of the classes; `None` for regression.
-      outputs: number of classes, or of numbers to predict.
+      task: `classification`, `regression`, or `own` if a user's loss is for anything but logits `[B, K]` of class
+        labels.
+      classes: names of the classes; `None` if the targets are no class labels.
+      outputs: number of classes, or of numbers to predict; 0 if the targets of a user's loss are no rows.
       inputs: shape, dtype and encoding of the inputs.
       columns: one dictionary with the fields of `Column` for each column of a table, except the target column.
       standardized: the `Scaling` of the inputs and of the targets, as dictionaries under the keys `inputs` and
@@ -124,6 +134,8 @@ class Metadata(TypedDict):
       frozen: digest of each model's frozen parameters, by model name. Models without frozen parameters have no entry.
       weights: mismatches between each model and the `--weights` file, by model name: the parameters that the file
         lacks, and the weights in the file that the model does not use.
+      own_loss: present with a user's loss. `outputs` says what the models return: `logits`, `values`, or `several`
+        arrays. `shape` is that of one example's output, or `None`.
     """
 
     task: str
@@ -142,6 +154,7 @@ class Metadata(TypedDict):
     pretrained: NotRequired[dict[str, dict[str, Any]]]
     frozen: NotRequired[dict[str, str]]
     weights: NotRequired[dict[str, dict[str, Any]]]
+    own_loss: NotRequired[dict[str, Any]]
 
 
 class Rows(NamedTuple):
@@ -177,7 +190,8 @@ def describe_problem(
       options: choices with which the dataset was divided.
     """
     inputs, targets = ({"how": "none"} if scaling is None else scaling.record() for scaling in scalings)
-    classes = list(dataset.classes or map(str, range(dataset.outputs)))
+    classes = list(dataset.classes or map(str, range(dataset.outputs))) if dataset.has_labels else None
+    task = "classification" if dataset.has_labels else "regression"
     counts = np.asarray(problem.private_counts)
     examples = ExampleCounts(
         partition=options.partition,
@@ -191,8 +205,8 @@ def describe_problem(
     if problem.private_test:
         examples["private_test"] = len(problem.private_test[0])
     return Metadata(
-        task="classification" if scalings[1] is None else "regression",
-        classes=classes if scalings[1] is None else None,
+        task="own" if TARGET_FIELDS in dataset.source else task,
+        classes=classes,
         outputs=dataset.outputs,
         inputs=describe_inputs(dataset),
         columns=[column._asdict() for column in dataset.columns],
@@ -303,7 +317,7 @@ def collect_notes(
     if problem.known is not None and (unknown := int((~np.asarray(problem.known).any(0)).sum())):
         yield f"{unknown} of the {len(problem.reference)} reference examples are unknown to all devices"
     labels = dataset.y_train[rows.private]
-    if labels.dtype.kind != "f" and not dataset.next_token and (missing := dataset.outputs - len(np.unique(labels))):
+    if dataset.has_labels and not dataset.next_token and (missing := dataset.outputs - len(np.unique(labels))):
         yield f"no device has an example of {missing} of the classes"
     if problem.new_devices:
         inputs, _, holders = problem.new_devices

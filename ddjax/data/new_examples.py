@@ -6,11 +6,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ddjax.data.as_given import encode_given_inputs
 from ddjax.data.dataset import Dataset, unlabeled_dataset
 from ddjax.data.examples import Examples, Splits
 from ddjax.data.limits import report_memory_errors
 from ddjax.data.load import find_dataset, load_dataset, open_dataset
 from ddjax.data.preprocessing.transform import Preprocessing, describe_unscaled
+from ddjax.data.readers.items import to_numpy
 from ddjax.data.readers.memory import open_inputs, open_objects
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array
@@ -69,6 +71,9 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
     """
     fitted = Preprocessing.from_metadata(metadata)
     options = fitted.read_options(options)._replace(new=True, unlabeled=True)
+    keys = {field["path"][0] for field in fitted.inputs.get("fields", ()) if field["path"]}
+    if keys and isinstance(data, Mapping) and keys <= data.keys():
+        data = to_numpy({key: data[key] for key in keys}, batched=True)
     with report_memory_errors(_name(data)):
         examples, notes = _read_test_split(
             _open_splits(data, options) if isinstance(data, str | Path) else open_inputs(data)
@@ -139,7 +144,7 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     fitted = Preprocessing.from_metadata(describe_unscaled(dataset))
     options = fitted.read_options(ReadOptions(**attributes))._replace(unlabeled=True)
     tabular = fitted.columns and not dataset.tokens
-    encodes = tabular or fitted.extractor or fitted.inputs.keys() & {"sample_rate", "names"}
+    encodes = tabular or fitted.extractor or fitted.inputs.keys() & {"sample_rate", "names"} or dataset.keeps_inputs
     with report_memory_errors(spec):
         if encodes and (splits := open_dataset(spec, options)):
             examples = splits.readers[splits.training_split()]()
@@ -150,7 +155,10 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
                 masks = (missing, missing[:0]) if missing is not None and missing.any() else None
                 x = x.astype(dataset.x_train.dtype, copy=False)
                 return unlabeled_dataset(x, columns=dataset.columns, notes=notes, missing=masks)
-    return load_dataset(spec, **attributes, unlabeled=True)
+    reference = load_dataset(spec, **attributes, unlabeled=True)
+    if dataset.keeps_inputs:
+        return unlabeled_dataset(encode_given_inputs(Examples(spec, reference.x_train), fitted.inputs))
+    return reference
 
 
 def _name(data: Any) -> str:

@@ -1,6 +1,6 @@
 """Construction of a `Problem`: a dataset that is divided among the devices of a communication graph."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
 
@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.data import references
-from ddjax.data.dataset import Dataset
+from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS, Dataset
 from ddjax.data.load import load_dataset
 from ddjax.data.metadata import Metadata, Rows, collect_notes, describe_owners, describe_problem
 from ddjax.data.new_examples import read_extra_test
@@ -29,7 +29,7 @@ from ddjax.data.partitioning.shifts import apply_shift
 from ddjax.data.partitioning.validation import remove_examples, split_validation
 from ddjax.data.preprocessing.missing import impute_median
 from ddjax.data.preprocessing.next_tokens import truncate_evaluation_texts
-from ddjax.data.preprocessing.scaling import input_scaling, scaled_targets
+from ddjax.data.preprocessing.scaling import Scaling, input_scaling, scaled_targets
 from ddjax.data.preprocessing.tokens import ids_reader
 from ddjax.data.registry import PARTITIONS, ReadOptions
 from ddjax.data.rows import LazyRows
@@ -237,6 +237,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     spare = len(order) if keeps_all else unlisted - options.validation_examples
     options = _with_reference_size(options, dataset, len(order), spare)
     _check_split_options(options, dataset, len(order), min(tests, len(dataset.x_test)))
+    _check_given_data(options, dataset)
     y_scaling, y_train, y_test = scaled_targets(dataset, dataset, options.standardize)
     default_partition = "iid" if dataset.next_token else infer_task(y_train).partition
     options = options._replace(partition=options.partition or default_partition)
@@ -277,8 +278,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     private, indices, sizes = index_partition(parts)
     # Without a reference set, the scale of pixels comes from as many private examples as that set would have.
     typical = inputs if len(inputs) else dataset.x_train[np.sort(private)[:: max(1, len(private) // 2000)]]
-    x_scaling = None if dataset.tokens else input_scaling(basis, typical, options.standardize)
-    as_inputs: Any = ids_reader(dataset, options.standardize) if x_scaling is None else x_scaling.apply
+    x_scaling, as_inputs = _fit_inputs(basis, typical, options.standardize)
 
     def prepare_rows(x: Any, rows: np.ndarray) -> Any:
         return LazyRows(x, rows, as_inputs)[:]
@@ -333,6 +333,33 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     if owners:
         metadata["owners"] = owners
     return Prepared(problem, metadata)
+
+
+def _fit_inputs(
+    dataset: Dataset, typical: np.ndarray, standardize: str
+) -> tuple[Scaling | None, Callable[[Any, np.ndarray], np.ndarray]]:
+    """Return the scaling of the inputs, if they get one, and the function that prepares rows of them for models."""
+    if dataset.tokens:
+        return None, ids_reader(dataset, standardize)
+    if dataset.keeps_inputs and standardize in ("", "none"):
+        return None, lambda x, rows: x[rows]
+    scaling = input_scaling(dataset, typical, standardize)
+    return scaling, scaling.apply
+
+
+def _check_given_data(options: SplitOptions, dataset: Dataset) -> None:
+    """Raise `InputError` if a setting would compute with inputs that are packed, or that keep their integers."""
+    if INPUT_FIELDS in dataset.source:
+        settings = {"standardize": options.standardize.removeprefix("none"), "feature_shift": options.feature_shift}
+        settings["reference_dataset"] = "noise" if options.reference_source == "noise" else ""
+        for name, value in settings.items():
+            if value:
+                raise InputError(f"--{name}={value} needs inputs that are one array of numbers [examples, …]")
+    are_integers = dataset.x_train.dtype.kind != "f" and options.standardize in ("", "none")
+    if options.feature_shift and dataset.keeps_inputs and are_integers:
+        raise InputError("--feature_shift needs floating-point inputs; convert them, or set --standardize")
+    if options.feature_shift and TARGET_FIELDS in dataset.source:
+        raise InputError("--feature_shift would change the inputs but not their targets, which are no class labels")
 
 
 def _with_reference_size(options: SplitOptions, dataset: Dataset, total: int, unlisted: int) -> SplitOptions:

@@ -40,8 +40,9 @@ def hold_out_reference(
     if not classes and not alpha:
         return order[:size], order[size:]
     labels = dataset.y_train[order]
-    if labels.dtype.kind == "f":
-        raise InputError("reference_classes and reference_alpha need classes, but the task is regression")
+    if not dataset.has_labels:
+        reason = "the targets are no class labels" if dataset.as_given else "the task is regression"
+        raise InputError(f"reference_classes and reference_alpha need classes, but {reason}")
     names = list(dataset.classes or map(str, range(dataset.outputs)))
     for name in classes:
         if name not in names:

@@ -41,6 +41,7 @@ class ReadOptions(NamedTuple):
       needs_test_set: whether a test set is read or drawn; if not, the training examples take its place.
       sparse_above: size of the dense inputs, in bytes, from which sparse inputs become row numbers (see `sparse.py`); 0
         makes them dense at any size.
+      as_given: whether the data are for a user's loss, so that arrays keep their shapes, their dtypes and their values.
     """
 
     seed: int = 0
@@ -63,6 +64,7 @@ class ReadOptions(NamedTuple):
     partition: str = ""
     needs_test_set: bool = True
     sparse_above: int = 0
+    as_given: bool = False
 
 
 def _recognize_nothing(path: Path) -> bool:
@@ -78,7 +80,8 @@ class DatasetEntry(Entry):
     """Registry entry for a named dataset, such as `digits`, or for a file format, such as CSV.
 
     The function `build`, which loads the data, has the signature `(options, *arguments) → Dataset` for a named dataset,
-    and `(options, path) → Dataset` for a file format.
+    and `(options, path) → Dataset` for a file format. In place of a `Dataset`, it may return any data that
+    `ddjax.train` takes, such as arrays `(x, y)`.
 
     Attributes:
       form: placeholder for the path in help texts, such as `FILE.csv`; empty for a named dataset.

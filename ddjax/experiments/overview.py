@@ -1,6 +1,7 @@
 """Console output that describes a run at its start, and its results at its end."""
 
 import dataclasses
+import math
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -9,6 +10,7 @@ import jax
 from ddjax.algorithms.registry import MIXING, SENDING
 from ddjax.backend.sharding import to_host
 from ddjax.commands import command_invocation
+from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.labels import join_names
 from ddjax.data.metadata import ExampleCounts, Metadata, Owners
 from ddjax.data.partitioning.partitions import describe_partition
@@ -17,8 +19,8 @@ from ddjax.experiments.construction.byzantine import count_byzantine_devices
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import black_pixel
 from ddjax.experiments.construction.inputs import device_groups, group_labels, weight_files
-from ddjax.experiments.descriptions import execution_strategies, privacy
-from ddjax.experiments.descriptions.messages import fault_lines, message_lines
+from ddjax.experiments.descriptions import customization, execution_strategies, privacy
+from ddjax.experiments.descriptions.messages import count_decisions, fault_lines, message_lines
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, drop_nan, format_score
 from ddjax.experiments.formatting.units import (
     common_unit,
@@ -34,6 +36,7 @@ from ddjax.experiments.storage import records
 from ddjax.learning import TASKS
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate
+from ddjax.learning.tasks import OWN_TASK
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.models import by_name, view_range
 from ddjax.phrases import format_count
@@ -62,6 +65,8 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     yield (f"  devices    {devices}" + (f", each including the proxy model {proxy}" if proxy else ""))
     if settings.adapters:
         yield (f"  adapters   {settings.adapters}: all devices share the pretrained parameters, which no device trains")
+    for line in customization.describe_frozen_parameters(experiment):
+        yield f"  {line}"
     for line in _describe_weights(experiment):
         yield (f"  weights    {line}")
     for line in (*_describe_outputs(experiment), *data_lines(experiment)):
@@ -188,7 +193,7 @@ def _describe_execution(experiment: Experiment) -> str:
     if experiment.simulation.message_bytes.peer and mixes == "parameters":
         messages = simulation.shapes.state.devices[0].params
     elif experiment.simulation.message_bytes.peer and mixes:
-        shape = settings.devices, _reference_batch(experiment), experiment.facts["outputs"]
+        shape = settings.devices, _reference_batch(experiment), count_decisions(experiment)
         messages = jax.ShapeDtypeStruct(shape, working_dtype())
     return execution_strategies.describe_strategies(simulation, models, messages)["forms_picked"]
 
@@ -197,7 +202,8 @@ def data_lines(experiment: Experiment) -> list[str]:
     """Return lines that describe how ddjax understood the data (task, inputs, partition), and any privacy guarantee."""
     metadata = experiment.facts
     lines = [
-        _describe_task(metadata),
+        *(customization.describe_own_loss(experiment) if "own_loss" in metadata else [_describe_task(metadata)]),
+        *customization.describe_own_metrics(experiment),
         *_describe_inputs(metadata),
         *_describe_views(metadata, experiment.settings.feature_views),
     ]
@@ -288,6 +294,8 @@ def _describe_target_scaling(scaling: dict[str, Any]) -> str:
 def _describe_inputs(metadata: Metadata) -> list[str]:
     inputs, scaling, columns = metadata["inputs"], metadata["standardized"]["inputs"], metadata["columns"]
     shape = "×".join(map(str, inputs["shape"]))
+    if INPUT_FIELDS in inputs:
+        return [customization.describe_packed_inputs(metadata)]
     if inputs["tokens"]:
         return [f"inputs     {shape} token ids"]
     if scaling["how"] == "none":
@@ -374,8 +382,11 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     further = {
         ADDITIONAL_METRICS[name][1]: drop_nan(score)
         for name, score in last.further_scores.items()
-        if name in ADDITIONAL_METRICS
+        if name in ADDITIONAL_METRICS and name not in dict(experiment.customization.scores)
     }
+    directions = {OWN_TASK.metric: False} | records.list_metric_directions(settings)
+    own = [name for name, _ in experiment.customization.scores if name in last.further_scores]
+    further |= {name: drop_nan(last.further_scores[name]) for name in own}
     scores |= {name: score for name, score in further.items() if len(score)}
     if last.private_score is not None:
         scores["local test set"] = drop_nan(last.private_score)
@@ -385,6 +396,8 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     lines = [f"{'':{width}}{'mean':>9}{'worst':>9}{'best':>9}{'std':>9}"]
     for name, score in scores.items():
         metric, worst, best = (name, "min", "max") if name in further else (last.metric, task.worst, task.best)
+        if name in own and not directions.get(name, True):
+            worst, best = best, worst
         figures = (getattr(score, kind)() for kind in ("mean", worst, best, "std"))
         lines.append(f"{name:{width}}" + "".join(f"{format_score(metric, figure):>9}" for figure in figures))
     ensemble = "soft decision" if last.metric == "accuracy" else "prediction"
@@ -397,6 +410,8 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
         ("ensemble", format_score(last.metric, last.ensemble_score), f"{last.metric} of the devices' mean {ensemble}"),
         ("disagreement", f"{last.disagreement:.3g}", f"mean squared distance from the mean {ensemble}"),
     ]
+    if math.isnan(last.disagreement):  # the models have no soft decisions
+        rows.clear()
     if last.private_score is not None:
         *_, tail = records.local_test_columns(last).values()
         note = f"{last.metric} that nine of ten devices reach on their local test sets"

@@ -8,13 +8,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.errors import InputError
 from ddjax.learning.accountant import check_no_dp_sgd
 from ddjax.learning.draws import make_minibatch_sampler, take_steps
 from ddjax.learning.features import pool_features
 from ddjax.learning.population import Population
 from ddjax.learning.reference_phase import map_devices
-from ddjax.learning.tasks import CLASSIFICATION
+from ddjax.learning.tasks import require_classification
 from ddjax.stacked import weighted_sum
 from ddjax.types import Device, Learner, Problem, PyTree, Traffic, working_dtype
 
@@ -35,8 +34,8 @@ class ClassMeans(NamedTuple):
 def check_class_means(population: Population, algorithm: str) -> None:
     """Raise `InputError` if the task is regression or DP-SGD is used, because devices then cannot send class means."""
     check_no_dp_sgd(population, algorithm, "it sends means of private examples without noise")
-    if any(group.learner.task is not CLASSIFICATION for group in population.groups):
-        raise InputError(f"{algorithm} is only for classification, but the task is regression")
+    for group in population.groups:
+        require_classification(group.learner.task, algorithm)
 
 
 def sum_by_class(values: jax.Array, labels: jax.Array, weights: jax.Array, classes: int) -> tuple[jax.Array, jax.Array]:

@@ -94,3 +94,17 @@ def returns_probabilities(program: Jaxpr) -> bool:
         return name in _AVERAGING and depth < 16 and bool(parts) and all(is_probability(p, depth + 1) for p in parts)
 
     return is_probability(outputs[0])
+
+
+def only_compares_inputs(program: Jaxpr) -> bool:
+    """Return whether a program uses its last input but one only in tests for equality, as `jax.nn.one_hot` does."""
+    outputs: list[Any] = []
+    computed, is_compared = {len(program.invars) - 2}, False
+    for name, operands, results in _inline_calls(program, range(len(program.invars)), outputs):
+        if computed.isdisjoint(operands):
+            continue
+        if name in ("eq", "ne"):
+            is_compared = True
+        else:
+            computed.update(results)
+    return is_compared and computed.isdisjoint(outputs)

@@ -37,11 +37,11 @@ class Clipped(NamedTuple):
 
     Attributes:
       outputs: `(params, x [B, …], squares) → [B, K]` in training mode, where `squares` is as in `Dense`, or `None`.
-      module: the abstract module.
+      module: the abstract module; `None` if the norms of the gradients must not be computed layer by layer.
     """
 
     outputs: Callable[[PyTree, jax.Array, jax.Array | None], jax.Array]
-    module: nnx.Module
+    module: nnx.Module | None
 
 
 def make_poisson_sampler(
@@ -124,7 +124,7 @@ def make_clipped_gradient_sum(loss: Callable, model: Clipped, clipping_norm: jax
 
         The function maps weights `[B]` to the weighted sum of the per-example gradients.
         """
-        if not has_frozen_parameters() and _supports_fast_clipping(model.module):
+        if model.module is not None and not has_frozen_parameters() and _supports_fast_clipping(model.module):
             values, pullback = jax.vjp(lambda params, squares: losses(params, x, y, squares), params, jnp.zeros(len(x)))
             return values, pullback(jnp.ones_like(values))[1], lambda weight: pullback(weight)[0]
         differentiate = jax.value_and_grad(lambda params, x, y: losses(params, x[None], y[None])[0])

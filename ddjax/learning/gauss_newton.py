@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.learning.tasks import CLASSIFICATION
+from ddjax.learning.tasks import map_positions
 from ddjax.stacked import fill_missing
 from ddjax.types import Learner, PyTree
 
@@ -36,7 +36,9 @@ def linearize_outputs(learner: Learner, params: PyTree, x: jax.Array, key: jax.A
 
     def compute(trained: PyTree) -> jax.Array:
         outputs = learner.training_outputs(fill_missing(trained, params), x, key)
-        return outputs - outputs.mean(-1, keepdims=True) if learner.task is CLASSIFICATION else outputs
+        if not learner.task.has_logits:
+            return outputs
+        return map_positions(learner.task, lambda f: f - f.mean(-1, keepdims=True), outputs)
 
     start = learner.trained(params)
     outputs, pull = jax.vjp(compute, start)

@@ -448,7 +448,7 @@ class Population:
             if count != self.size:
                 raise InputError(f"the problem has {source} for {count} devices, but the population has {self.size}")
         task = infer_task(problem.y)
-        if any(group.learner.task is not task for group in self.groups):
+        if any(group.learner.task.metric != task.metric for group in self.groups):
             raise InputError(
                 f"these learners do not accept targets of dtype {problem.y.dtype}; pass task=infer_task(problem.y) to "
                 "supervised_learner"

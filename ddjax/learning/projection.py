@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from jax.flatten_util import ravel_pytree
 
 from ddjax.learning.reference_phase import draw_reference
-from ddjax.learning.tasks import CLASSIFICATION
+from ddjax.learning.tasks import map_positions
 from ddjax.stacked import expand_like, fill_missing
 from ddjax.types import Learner, Problem, PyTree
 
@@ -89,7 +89,11 @@ def center_logits(learner: Learner, outputs: jax.Array, weights: jax.Array | flo
 
     In regression, the outputs are returned unchanged.
     """
-    return outputs - (weights * outputs).mean(-1, keepdims=True) if learner.task is CLASSIFICATION else outputs
+    if not learner.task.has_logits:
+        return outputs
+    return map_positions(
+        learner.task, lambda f, weighted: f - weighted.mean(-1, keepdims=True), outputs, weights * outputs
+    )
 
 
 def class_weights(logits: jax.Array, targets: jax.Array) -> jax.Array:

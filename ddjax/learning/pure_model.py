@@ -27,13 +27,15 @@ from ddjax.models.flax.split import (
     call_module,
     extract_params,
     is_library_layer,
+    is_narrow_float,
     leaves_by_path,
     make_abstract_module,
 )
 from ddjax.models.flax.substitution import call_with_substitutes
+from ddjax.models.frozen import list_parameters
 from ddjax.models.kernels.operations import allow_kernels
 from ddjax.models.normalization import weighted_examples
-from ddjax.models.parameters import by_name
+from ddjax.models.parameters import by_name, drop_empty_entries
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.pytorch.graph import select_last_token
 from ddjax.models.views import OnView
@@ -50,7 +52,7 @@ class PureModel:
     statistics are therefore averaged, sent and stored like parameters, but they are not compressed (see
     `stacked.mark_statistics`). In a gradient pytree, the leaf of a running statistic holds its change, `old − new`,
     instead of a derivative. The random keys of layers such as Dropout are not part of `params`, because they are
-    derived from the key of a step.
+    derived from the key of a step. Neither are the frozen parameters of a `Constructor`.
 
     Args:
       build: constructor of an NNX module `[B, …] → [B, K]`.
@@ -63,6 +65,7 @@ class PureModel:
       is_random: whether the module draws random numbers in training.
       frozen: hash of the module's frozen parameters, which are not part of `params`; empty if there are none.
       loss: the module's replacement for `Task.loss`; usually `None`.
+      has_own_loss: whether `loss` is a user's function, which gets whatever the module returns.
       starts: the module's value of `Learner.starts`; usually `None`.
       normalization: names of the module's normalization layers; `None` if they are not known.
       is_causal: whether the module is a language model that predicts the next token at every position (see
@@ -79,14 +82,27 @@ class PureModel:
         self.has_statistics = self._behavior.has_statistics if self._behavior else bool(self._split.statistics)
         self.is_random = (self._behavior or self._split).is_random
         self._classifies, self._probabilities = classifies, dict[bool, bool]()
+        self._interface = self._model.interface
+        self._keeps_outputs = bool(self._interface and self._interface.keeps_outputs)
+        self._paths = [*list_parameters(module)]
         layers = [layer for _, layer in nnx.iter_modules(module)]
         # Tracing takes time, and the models of ddjax return logits.
         self._inspected = classifies and any(map(_is_foreign, layers))
+        if self._inspected and self._behavior:
+            self._probabilities = dict(
+                zip((False, True), map(returns_probabilities, self._behavior.programs), strict=True)
+            )
         self.is_causal = hasattr(module, "at_each_token") or bool(self._behavior and self._behavior.causal)
-        self.loss, self.starts = getattr(module, "_ddjax_loss", None), getattr(module, "_ddjax_starts", None)
+        self.has_own_loss = self._model.loss is not None
+        self.loss = self._model.loss or getattr(module, "_ddjax_loss", None)
+        self.starts = getattr(module, "_ddjax_starts", None)
         self.normalization = find_normalization_layers(module, self._behavior.layers if self._behavior else ())
         self.frozen = "".join(layer.frozen for layer in layers if isinstance(layer, TorchModule))
-        self.definition = Clipped(self._outputs_for_clipping, module)
+        if self._model.frozen:
+            self.frozen += self._model.frozen.digest
+        # The fast norms would count frozen layers, and a user's loss may couple the examples of a minibatch.
+        clips_by_layer = not (self._model.frozen or self._keeps_outputs)
+        self.definition = Clipped(self._outputs_for_clipping, module if clips_by_layer else None)
 
     def _call(
         self,
@@ -109,14 +125,18 @@ class PureModel:
                 return module.at_each_token(x)
             if isinstance(module, OnView):
                 module, x = module.model, module.select(x)
-            outputs = call_module(
-                module, jnp.asarray(x).reshape(len(x), *behavior.layout) if behavior else x, training, key
-            )
+            outputs = call_module(module, self._prepare_inputs(x), training, key)
+            if self._keeps_outputs:
+                return outputs
             if not isinstance(outputs, jax.Array):
                 outputs = by_name(outputs)[find_prediction(outputs, len(x), behavior and behavior.outputs)]
+            if self._model.predicts_padding:
+                outputs = outputs[..., 1:]
             return select_last_token(outputs, x) if behavior and behavior.causal and not at_each_token else outputs
 
         def forward(params: PyTree, x: jax.Array) -> tuple[jax.Array, PyTree]:
+            if self._model.frozen:
+                params = self._model.frozen.insert_into(params, self._paths)
             outputs, effects = self._split.call(params, x, training, key, stream, method)
             return outputs, effects.statistics
 
@@ -126,30 +146,64 @@ class PureModel:
 
     def init(self, key: jax.Array) -> PyTree:
         """Draw initial `params`."""
-        return extract_params(self._model(nnx.Rngs(key)), constant=not self.has_statistics)
+        params = extract_params(self._model(nnx.Rngs(key)), constant=not self.has_statistics)
+        return self._model.frozen.remove_from(params) if self._model.frozen else params
+
+    def _prepare_inputs(self, x: jax.Array) -> PyTree:
+        """Return the inputs `[B, …]` of a problem in the form that the module takes."""
+        if self._interface and self._interface.packing:
+            return self._interface.packing.unpack(jnp.asarray(x))
+        if self._behavior:
+            return jnp.asarray(x).reshape(len(x), *self._behavior.layout)
+        return x.astype(float) if self._interface and not self._model.takes_tokens else x
+
+    def evaluate(self, params: PyTree, x: jax.Array) -> PyTree:
+        """Compute what the loss takes in evaluation mode: with the running statistics, and without randomness."""
+        with allow_kernels(self._model.allows_kernels):
+            return self._for_loss(self._call(params, x, False)[0], params, x, training=False)
 
     def outputs(self, params: PyTree, x: jax.Array) -> jax.Array:
-        """Compute the outputs in evaluation mode: with the running statistics, and without randomness."""
-        with allow_kernels(self._model.allows_kernels):
-            return self._to_logits(self._call(params, x, False)[0], params, x, training=False)
+        """Compute the outputs `[B, K]` in evaluation mode."""
+        return self.as_rows(self.evaluate(params, x), training=False)
+
+    def as_rows(self, outputs: PyTree, training: bool) -> jax.Array:
+        """Convert what the loss takes into logits or plain values `[B, K]`, with all positions side by side.
+
+        Raises:
+          InputError: the module returns several arrays to a user's loss.
+        """
+        if not self._keeps_outputs:
+            return outputs
+        if not isinstance(outputs, jax.Array):
+            raise InputError(
+                "this algorithm needs a model that returns one array [B, …, K]; for several outputs, use an algorithm "
+                "that only averages parameters, such as --algorithm=fedavg or dsgd"
+            )
+        rows = outputs.astype(float).reshape(len(outputs), -1)
+        return jnp.log(jnp.maximum(rows, _SMALLEST_PROBABILITY)) if self._probabilities.get(training) else rows
 
     def _outputs_for_clipping(self, params: PyTree, x: jax.Array, squares: jax.Array | None) -> jax.Array:
         params = fill_missing(self.trained(params), jax.lax.stop_gradient(params)) if self._split.statistics else params
         with allow_kernels(self._model.allows_kernels):
             outputs, _ = self._call(stop_frozen_gradients(params), x, True, squares=squares)
-        return self._to_logits(outputs, params, x, training=True)
+        return self._for_loss(outputs, params, x, training=True)
 
     def returns_probabilities(self) -> bool:
         """Return whether the module ends with a softmax or a sigmoid; false until the module has been called."""
         return any(self._probabilities.values())
 
-    def _to_logits(self, outputs: jax.Array, params: PyTree, x: jax.Array, training: bool) -> jax.Array:
+    def _for_loss(self, outputs: PyTree, params: PyTree, x: jax.Array, training: bool) -> PyTree:
+        """Return the outputs as they are for a user's loss, and otherwise as logits or predicted numbers."""
         if self._inspected and training not in self._probabilities:
             with weighted_examples(None), allow_kernels(False):
                 traced = jax.make_jaxpr(lambda params, x: self._call(params, x, training)[0])(params, x)
             self._probabilities[training] = returns_probabilities(traced.jaxpr)
+        if self._keeps_outputs:
+            return outputs
         probabilities = self._probabilities.get(training, False)
         outputs = outputs[:, None] if outputs.ndim == 1 else outputs
+        if is_narrow_float(outputs):
+            outputs = outputs.astype(float)
         if self._classifies and outputs.shape[-1] == 1:
             outputs = jnp.concatenate([1 - outputs if probabilities else jnp.zeros_like(outputs), outputs], -1)
         return jnp.log(jnp.maximum(outputs, _SMALLEST_PROBABILITY)) if probabilities else outputs
@@ -161,9 +215,21 @@ class PureModel:
         key: jax.Array | None = None,
         weight: jax.Array | None = None,
         stream: int = 0,
-        at_each_token: bool = False,
     ) -> tuple[jax.Array, PyTree]:
-        """Compute the outputs in training mode, and the new running statistics.
+        """Compute the outputs `[B, K]` in training mode, and the new running statistics; see `train`."""
+        outputs, statistics = self.train(params, x, key, weight, stream)
+        return self.as_rows(outputs, training=True), statistics
+
+    def train(
+        self,
+        params: PyTree,
+        x: jax.Array,
+        key: jax.Array | None = None,
+        weight: jax.Array | None = None,
+        stream: int = 0,
+        at_each_token: bool = False,
+    ) -> tuple[PyTree, PyTree]:
+        """Compute what the loss takes in training mode, and the new running statistics.
 
         Args:
           params: parameters and running statistics.
@@ -191,7 +257,7 @@ class PureModel:
                 "padding would count as examples in running statistics of the model; use Flax's BatchNorm for them, "
                 "or set batch_size, and local_steps instead of local_epochs"
             )
-        return self._to_logits(outputs, params, x, training=True), statistics
+        return self._for_loss(outputs, params, x, training=True), statistics
 
     def with_statistics(self, params: PyTree, statistics: PyTree) -> PyTree:
         """Replace the running statistics in `params`."""
@@ -224,12 +290,12 @@ def optimizer_steps(
     """
 
     def restart(params: PyTree) -> Device:
-        return Device(params, optimizer.init(_drop_missing(trained(params))))
+        return Device(params, optimizer.init(drop_empty_entries(trained(params))))
 
     def update(device: Device, gradient: PyTree) -> Device:
         state = device.optimizer if isinstance(optimizer, CountsRounds) else count_accumulated_updates(device.optimizer)
-        params = _drop_missing(trained(device.params))
-        updates, state = call_with_safe_roots(optimizer.update, _drop_missing(trained(gradient)), state, params)
+        params = drop_empty_entries(trained(device.params))
+        updates, state = call_with_safe_roots(optimizer.update, drop_empty_entries(trained(gradient)), state, params)
         if any(map(operator.ne, *(map(jnp.shape, jax.tree.leaves(tree)) for tree in (updates, params)))):
             raise InputError(
                 "the optimizer's updates do not have the shapes of the parameters; it gets the mean gradient of a "
@@ -239,13 +305,6 @@ def optimizer_steps(
         return Device(optax.apply_updates(device.params, changes), state)
 
     return restart, update
-
-
-def _drop_missing(tree: PyTree) -> PyTree:
-    """Remove the entries without arrays from nested dictionaries, so that masks for Optax fit as they do in Flax."""
-    if not isinstance(tree, dict):
-        return tree
-    return {key: _drop_missing(value) for key, value in tree.items() if jax.tree.leaves(value)}
 
 
 def _is_foreign(layer: nnx.Module) -> bool:

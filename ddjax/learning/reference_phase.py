@@ -13,7 +13,7 @@ from ddjax.learning.accountant import check_no_dp_sgd
 from ddjax.learning.draws import Minibatch, draw_without_replacement, make_minibatch_sampler, take_steps
 from ddjax.learning.optimizers import set_schedule_count
 from ddjax.learning.population import Phase, Population
-from ddjax.learning.tasks import CLASSIFICATION, infer_task
+from ddjax.learning.tasks import REGRESSION, infer_task, require_classification
 from ddjax.networks.faults import check_no_training_rates
 from ddjax.stacked import expand_like, select_devices
 from ddjax.types import Device, Learner, Problem, PyTree
@@ -61,8 +61,10 @@ def check_plain_loss(population: Population, name: str) -> None:
       name: name of the algorithm, for error messages.
 
     Raises:
-      InputError: a learner uses logit adjustment, data augmentation or DP-SGD.
+      InputError: a learner uses a user's loss, logit adjustment, data augmentation or DP-SGD.
     """
+    if any(group.learner.has_own_loss for group in population.groups):
+        raise InputError(f"{name} prescribes the loss on private examples; leave out --loss, or use another algorithm")
     check_no_dp_sgd(population, name, "it has its own loss on private examples")
     if any(group.learner.adjusts for group in population.groups):
         raise InputError(f"{name} has its own loss, which cannot use prior_adjustment; leave out that setting")
@@ -89,8 +91,18 @@ def check_reference_training(
     if joins is not None:
         check_plain_loss(joins, name)
     check_reference_batch(problem, name, reference_batch_size)
-    if classes and infer_task(problem.y) is not CLASSIFICATION:
-        raise InputError(f"{name} is only for classification, but the task is regression")
+    if classes:
+        require_classification(infer_task(problem.y), name)
+
+
+def check_logit_training(population: Population, problem: Problem, name: str, reference_batch_size: int) -> None:
+    """Do the checks of `check_reference_training` for an algorithm that needs logits, but no class labels."""
+    task = population.groups[0].learner.task
+    check_reference_training(problem, name, reference_batch_size, classes=task is REGRESSION)
+    if not task.has_logits:
+        raise InputError(
+            f"{name} needs one array of logits of classes; if the outputs are such, set --task=classification"
+        )
 
 
 def check_reference_batch(problem: Problem, name: str, reference_batch_size: int) -> None:

@@ -4,10 +4,22 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.errors import InputError
+from ddjax.learning.population import Population
 from ddjax.types import Learner, Problem
 
 # Upper limits on the number of entries of the Jacobian, and on the number of examples.
 _ENTRIES, _EXAMPLES = 2**25, 256
+_FEWEST = 4  # examples
+
+
+def is_estimable(population: Population, problem: Problem) -> bool:
+    """Return whether `stable_step_size` works for the models of a population within its limit on memory."""
+    has_statistics = any(
+        len(jax.tree.leaves(group.learner.trained(stacked.params))) < len(jax.tree.leaves(stacked.params))
+        for group, stacked in zip(population.groups, population.shapes, strict=True)
+    )
+    entries = max(population.parameter_counts()) * population.outputs_count(problem)
+    return not has_statistics and 0 < _FEWEST * entries <= _ENTRIES
 
 
 def stable_step_size(
@@ -48,8 +60,10 @@ def stable_step_size(
     if len(jax.tree.leaves(learner.trained(params))) < len(jax.tree.leaves(params)):
         raise InputError("no step size can be estimated for a model with BatchNorm; set learning_rate")
     outputs = problem.y.shape[1]
+    if learner.has_own_loss:
+        outputs = jax.eval_shape(learner.outputs, params, problem.x[:1]).shape[1]
     size = sum(leaf.size for leaf in jax.tree.leaves(params))
-    count = max(4, min(_EXAMPLES, _ENTRIES // (size * outputs)))
+    count = max(_FEWEST, min(_EXAMPLES, _ENTRIES // (size * outputs)))
     inputs = jnp.concatenate([rows[:: max(1, 2 * len(rows) // count)] for rows in (problem.x, problem.reference)])
 
     @jax.jit
@@ -64,6 +78,8 @@ def stable_step_size(
         return jnp.linalg.eigvalsh(flat @ flat.T)[-1] / len(inputs), jnp.sum(norms**2) / jnp.sum(norms)
 
     largest, r_squared = (float(value) for value in curvature(params, inputs))
+    if learner.task.width:  # the divergence is a mean over positions
+        largest, r_squared = (value * learner.task.width / outputs for value in (largest, r_squared))
     noise = (r_squared / batch if batch else 0.0 for batch in (batch_size, reference_batch_size))
     private, public = (largest + part for part in noise)
     return 0.5 / (private + 4 * distillation_weight * public)

@@ -1,7 +1,7 @@
 """Classification and regression, and everything that differs between them; the dtype of `y` determines the task."""
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -11,6 +11,7 @@ from ddjax.backend.strategies import is_tracing_for
 from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
 from ddjax.learning import losses
+from ddjax.models.packing import WORD
 from ddjax.phrases import format_count
 from ddjax.types import Problem
 
@@ -20,7 +21,7 @@ class Task(NamedTuple):
     """Definition of a supervised task (classification or regression), for a model `f(x)` that has `K` outputs.
 
     Attributes:
-      metric: name of the measure on the test set: `accuracy` or `mse`.
+      metric: name of the measure on the test set: `accuracy`, `mse` or, for a user's own task, `test_loss`.
       best: `max` if a higher value of the metric is better, otherwise `min`.
       worst: the opposite of `best`: `min` or `max`.
       partition: name of the default partition of examples over devices.
@@ -36,6 +37,10 @@ class Task(NamedTuple):
         reported metric.
       targets: `(y [M, …], K) → [M, K]`, the targets for a squared loss, as a NumPy array; labels become one-hot
         vectors.
+      has_logits: whether the outputs are logits of classes, as opposed to plain values.
+      width: number of outputs at one position, such as a pixel or a token, if a row of outputs holds several positions
+        side by side; 0 if the row is a single position.
+      has_decisions: whether there are soft decisions; a model that returns several arrays to a user's loss has none.
     """
 
     metric: str
@@ -50,6 +55,9 @@ class Task(NamedTuple):
     bounds: tuple[float, float]
     measure: Callable[[jax.Array, jax.Array], jax.Array]
     targets: Callable[[np.ndarray, int], np.ndarray]
+    has_logits: bool = False
+    width: int = 0
+    has_decisions: bool = True
 
 
 def _softmax(f: jax.Array, temperature: Any) -> jax.Array:
@@ -81,6 +89,7 @@ CLASSIFICATION = Task(
     bounds=(0, 1),
     measure=_is_correct,
     targets=lambda y, classes: np.eye(classes)[y],
+    has_logits=True,
 )
 
 
@@ -108,11 +117,49 @@ REGRESSION = Task(
     targets=lambda y, outputs: y,
 )
 
-TASKS = {task.metric: task for task in (CLASSIFICATION, REGRESSION)}
+
+def _refuse_targets(*arguments: Any) -> NoReturn:
+    raise InputError("this algorithm needs class labels or regression targets, but only --loss can read these targets")
+
+
+# `y [M, D]` are packed targets, which only a user's loss can read. `own_loss.make_task` adds the soft decisions.
+OWN_TASK = REGRESSION._replace(
+    metric="test_loss", loss=_refuse_targets, measure=_refuse_targets, targets=_refuse_targets
+)
+
+TASKS = {task.metric: task for task in (CLASSIFICATION, REGRESSION, OWN_TASK)}
+
+
+def map_positions(task: Task, function: Callable[..., jax.Array], *rows: jax.Array) -> jax.Array:
+    """Apply a function of the last axis, such as softmax, to each position within the `rows` `[…, K]` of outputs."""
+    if not task.width:
+        return function(*rows)
+    return function(*(_split_positions(task, row) for row in rows)).reshape(rows[0].shape)
+
+
+def average_positions(task: Task, compare: Callable[..., jax.Array], *rows: jax.Array) -> jax.Array:
+    """Average a loss that reduces the last axis over the positions within the `rows` `[B, K]` of outputs."""
+    if not task.width:
+        return compare(*rows)
+    return compare(*(_split_positions(task, row) for row in rows)).mean(-1)
+
+
+def _split_positions(task: Task, rows: jax.Array) -> jax.Array:
+    return rows.reshape(*rows.shape[:-1], -1, task.width)
+
+
+def require_classification(task: Task, name: str) -> None:
+    """Raise `InputError` unless the targets are class labels and the outputs their logits, as `name` needs."""
+    if task.metric == OWN_TASK.metric:
+        raise InputError(f"{name} is only for classification, which needs class labels [B] and logits [B, K]")
+    if task is not CLASSIFICATION:
+        raise InputError(f"{name} is only for classification, but the task is regression")
 
 
 def infer_task(y: Any) -> Task:
     """Return `CLASSIFICATION` if `y` holds integer labels `[M]`, or `REGRESSION` if it holds floats `[M, K]`.
+
+    For the packed targets of a user's loss, the result is a task whose metric is `test_loss`.
 
     Raises:
       ValueError: floating-point targets do not have two axes.
@@ -123,6 +170,8 @@ def infer_task(y: Any) -> Task:
       >>> infer_task(np.array([[0.5], [1.5]])).metric
       'mse'
     """
+    if y.dtype == WORD and y.ndim == 2:
+        return OWN_TASK
     if jnp.issubdtype(y.dtype, jnp.integer):
         return CLASSIFICATION
     if y.ndim != 2:
@@ -138,7 +187,7 @@ def check_targets(problem: Problem, outputs: int) -> None:
     """
     targets: dict[str, Any] = {"private examples": problem.y, "examples to evaluate on": problem.y_test}
     for name, y in targets.items():
-        if isinstance(y, jax.ShapeDtypeStruct):  # labels are unknown
+        if isinstance(y, jax.ShapeDtypeStruct) or infer_task(y) is OWN_TASK:  # labels are unknown
             continue
         y = np.asarray(y)
         if y.dtype.kind == "f":

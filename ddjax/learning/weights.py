@@ -33,8 +33,14 @@ def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem)
       >>> bool((device.params["out"]["bias"] == weights["out.bias"]).all())
       True
     """
-    like = jax.eval_shape(learner.init, jax.random.key(0)).params
     random, _ = find_unmatched_weights(learner, weights, problem)
+    return with_some_weights(learner, {name: array for name, array in weights.items() if name not in random})
+
+
+def with_some_weights(learner: Learner, weights: Mapping[str, Any]) -> Learner:
+    """Let devices start from `weights`, which must have the right shapes, and initialize the other parameters."""
+    like = jax.eval_shape(learner.init, jax.random.key(0)).params
+    random = by_name(like).keys() - weights.keys()
 
     def init(key: jax.Array) -> Device:
         drawn = by_name(learner.init(key).params) if random else {}
@@ -61,6 +67,8 @@ def find_unmatched_weights(
     unfit = [name for name, shape in shapes.items() if name not in weights or weights[name].shape != shape]
     if not unfit:
         return [], unused
+    if not learner.task.has_decisions:  # with several outputs, no layer is the last one
+        raise InputError(f"the weights lack {_format_first_names(unfit)}, or have other shapes for them")
     last = [name for name, marked in by_name(mark_last_layer(learner, problem)).items() if marked]
     if missing := shapes.keys() - weights.keys() - {*last}:
         raise InputError(
@@ -68,7 +76,7 @@ def find_unmatched_weights(
             + (f"; they have {_format_first_names(unused)}" if unused else "")
         )
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
-    outputs = jax.eval_shape(learner.outputs, params, example).shape[-1]
+    outputs = learner.task.width or jax.eval_shape(learner.outputs, params, example).shape[-1]
     for name in unfit:
         if name in weights and not (
             name in last and _differ_only_in_outputs(outputs, shapes[name], weights[name].shape)

@@ -14,9 +14,11 @@ from jax import lax
 from ddjax.backend import sharding, strategies
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models import convolution as products
-from ddjax.models.flax.examination import Behavior
+from ddjax.models.flax.examination import Behavior, make_example
+from ddjax.models.frozen import FrozenParameters
 from ddjax.models.kernels import operations as kernels
-from ddjax.models.modules import NetworkEntry, examine_entry, make_module, module_entry
+from ddjax.models.modules import NetworkEntry, examine_entry, is_users_jax_model, make_module, module_entry
+from ddjax.models.packing import Interface
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.registry import ACTIVATIONS, MODELS
 from ddjax.models.views import OnView, view_range, view_shape
@@ -38,12 +40,37 @@ class Constructor:
       behavior: what a user's JAX model does with the inputs; `None` for other models, and if the inputs are unknown.
       convolve: implementation of convolutions.
       allows_kernels: whether pooling and normalization may use the CPU kernels.
+      interface: how the modules are called; `None` if ddjax adapts the inputs and the outputs to them.
+      takes_tokens: whether the modules take token ids.
+      frozen: parameters that a learner keeps constant and leaves out of its `params`; `None` if there are none.
+      loss: `(outputs, y) → [B]`, a user's loss, which a learner uses in place of that of its task; usually `None`.
+      predicts_padding: whether output `k` of a language model stands for the token id `k`, so that its first output,
+        for the padding, is left out.
     """
 
     build: Callable[[nnx.Rngs], nnx.Module]
     behavior: Behavior | None = None
     convolve: Callable[..., jax.Array] = lax.conv_general_dilated
     allows_kernels: bool = True
+    interface: Interface | None = None
+    takes_tokens: bool = False
+    frozen: FrozenParameters | None = None
+    loss: Callable[[Any, jax.Array], jax.Array] | None = None
+    predicts_padding: bool = False
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """Sentences for the user on how the modules are called, which follow the name of the model."""
+        if not self.behavior:
+            return ()
+        if not self.behavior.causal:
+            return self.behavior.notes
+        token = "k" if self.predicts_padding else "k + 1"
+        return (
+            *self.behavior.notes,
+            f"is assumed not to shift its inputs, so its output k at position t stands for the id {token} at position "
+            "t + 1; to choose the targets yourself, give them as y with your own --loss",
+        )
 
     def __call__(self, rngs: nnx.Rngs) -> nnx.Module:
         """Construct a module."""
@@ -90,7 +117,25 @@ def build_model(
       >>> jax.eval_shape(lambda x: make(nnx.Rngs(0))(x), jax.numpy.zeros((5, 28, 28))).shape
       (5, 10)
     """
+    return build_constructor(name, input_shape, outputs, activation, convolution, tokens, view, adapters, next_token)
+
+
+def build_constructor(
+    name: Any,
+    input_shape: tuple[int, ...],
+    outputs: int,
+    activation: str = "gelu",
+    convolution: str = "",
+    tokens: bool = False,
+    view: tuple[int, int] = (0, 1),
+    adapters: str = "",
+    next_token: bool = False,
+    interface: Interface | None = None,
+) -> Constructor:
+    """Do what `build_model` does, for a model that may have an `interface`; `outputs` is 0 if it is unknown."""
     entry = MODELS[name] if isinstance(name, str) else module_entry(name)
+    if interface and not is_users_jax_model(entry):
+        _check_interface(name, outputs, interface)
     function = ACTIVATIONS.parse(activation).build()
     if convolution and convolution not in CONVOLUTIONS:
         raise unknown_name_error("convolution", convolution, CONVOLUTIONS)
@@ -116,15 +161,17 @@ def build_model(
         make = partial(make, adapters=adapters)
 
     tokens = tokens or entry.tokens
-    behavior = examine_entry(entry, make, input_shape, outputs, activation, tokens, next_token)
+    behavior = examine_entry(entry, make, input_shape, outputs, activation, tokens, next_token, interface)
     layout = behavior.layout if behavior else input_shape
 
     def convolve(*arguments: Any, **options: Any) -> jax.Array:
         return CONVOLUTIONS[resolve_convolution(convolution)](*arguments, **options)
 
+    example = interface.make_example(1, layout) if interface else make_example((1, *layout), tokens)
+
     def build(rngs: nnx.Rngs) -> nnx.Module:
         def model(rngs: nnx.Rngs) -> nnx.Module:
-            return make_module(make, layout, outputs, function, rngs, tokens)
+            return make_module(make, layout, outputs, function, rngs, example)
 
         module = model(rngs) if view == (0, 1) else OnView(model, *view_range(full_shape, *view), rngs)
         for _, layer in nnx.iter_modules(module):
@@ -132,7 +179,15 @@ def build_model(
                 layer.conv_general_dilated = convolve
         return module
 
-    return Constructor(build, behavior, convolve, allows_kernels=convolution in ("", "kernels"))
+    return Constructor(build, behavior, convolve, convolution in ("", "kernels"), interface, tokens)
+
+
+def _check_interface(name: str, outputs: int, interface: Interface) -> None:
+    """Raise `InputError` unless the data suit a built-in or PyTorch model, which maps one array to `[B, K]`."""
+    if interface.packing:
+        raise InputError(f"model {name!r} takes one array of numbers [B, …], not {interface.packing}; use a Flax model")
+    if not outputs:
+        raise InputError(f"model {name!r} returns one row of outputs, but the targets are no rows; use a Flax model")
 
 
 def resolve_convolution(requested: str = "") -> str:

@@ -17,16 +17,17 @@ from flax import linen, nnx
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models.flax.conventions import FLAGS
-from ddjax.models.flax.examination import Behavior, examine_model, make_example
+from ddjax.models.flax.examination import Behavior, Expectation, examine_model, make_example
 from ddjax.models.flax.functional import FunctionalModule, Functions, wrap_linen, wrap_pair
 from ddjax.models.flax.split import call_module, initialize_bridges, make_abstract_module
 from ddjax.models.hub import Pretrained, is_pretrained, load_language_model, load_pretrained
 from ddjax.models.mlp import mlp_entry
+from ddjax.models.packing import Interface
 from ddjax.models.pytorch import CausalTorchModule, Network, TorchModule
 from ddjax.models.pytorch.state import torch_state
 from ddjax.models.registry import ACTIVATIONS, ADAPTERS, MODELS, Activation, ModelEntry
 from ddjax.phrases import install_hint
-from ddjax.types import working_dtype
+from ddjax.types import PyTree, working_dtype
 
 # Names of the constructor arguments that ddjax fills in.
 _CLASSES = ("num_classes", "n_classes")
@@ -186,7 +187,10 @@ class Source:
             raise InputError(f"several included files define {self.name!r}; rename it in one of them")
         if not self.constructs:
             return _without_wrappers(self.source)
-        unknown = [name for name in _CHANNELS if self._requires(name) and name not in channels]
+        classes = dict.fromkeys(_CLASSES, outputs) if outputs else {}  # without class labels, their number is unknown
+        unknown = [
+            name for name in (*_CHANNELS, *_CLASSES) if self._requires(name) and name not in {*channels, *classes}
+        ]
         function, flags = _without_arguments(self.source), self._list_flags()
         hint = "" if find_library(function) else f"; {_OTHER_LIBRARIES}"
         if missing := [name for name in (*required_arguments(self.parameters), *unknown) if name not in flags]:
@@ -194,7 +198,7 @@ class Source:
                 f"model {self.name!r} needs the argument {missing[0]!r}; write a function that gives it, as in "
                 f"def small(): return {self.name}(…), and name the function instead{hint}"
             )
-        values = {"rngs": rngs, **dict.fromkeys(_CLASSES, outputs), **channels}
+        values = {"rngs": rngs, **classes, **channels}
         values |= {name: FLAGS[name] == training for name in flags}
         arguments = {name: value for name, value in values.items() if name in self.parameters}
         call = ", ".join(f"{name}={value}" for name, value in arguments.items() if name != "rngs")
@@ -246,7 +250,7 @@ def _channel_arguments(source: Source, input_shape: tuple[int, ...], layout: _La
     `num_channels` or `n_channels` for the width of a hidden layer. Such an argument is left out. It is recognized by
     trying a value other than the number of input channels: if the model still accepts the inputs, it is a width.
     """
-    names = [name for name in _CHANNELS if name in source.parameters and not layout.tokens]
+    names = [name for name in _CHANNELS if name in source.parameters and layout.shape and not layout.tokens]
     arguments = {name: layout.shape[0] for name in names if len(layout.shape) > 1 or source._requires(name)}
     for name in [name for name in _WIDTHS if name in arguments]:
         width = 64 * arguments[name] if source._requires(name) else source.parameters[name].default
@@ -460,10 +464,13 @@ def _wrap_source(source: Source, input_shape: tuple[int, ...], outputs: int) -> 
 
 
 def make_module(
-    make: Callable, input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs, tokens: bool
+    make: Callable, input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs, example: PyTree
 ) -> nnx.Module:
-    """Call a constructor of a `ModelEntry`, and return its model as an NNX module that has all its variables."""
-    return _as_nnx(make(input_shape, outputs, activation, rngs), make_example((1, *input_shape), tokens), rngs)
+    """Call a constructor of a `ModelEntry`, and return its model as an NNX module that has all its variables.
+
+    `example` has the shapes and dtypes of a batch of one example.
+    """
+    return _as_nnx(make(input_shape, outputs, activation, rngs), example, rngs)
 
 
 def _as_nnx(model: Any, example: Any, rngs: nnx.Rngs) -> nnx.Module:
@@ -480,6 +487,13 @@ def is_converted(entry: ModelEntry) -> bool:
     return isinstance(entry, NetworkEntry) and entry.source.library == "torch"
 
 
+def is_users_jax_model(entry: ModelEntry) -> bool:
+    """Return whether an entry stands for a model that a user wrote in JAX."""
+    definition = entry.source.source if isinstance(entry, NetworkEntry) else entry.build
+    origin = getattr(_without_arguments(definition), "__module__", "")
+    return not (origin.startswith("ddjax.") or is_converted(entry))
+
+
 def examine_entry(
     entry: ModelEntry,
     make: Callable,
@@ -488,28 +502,29 @@ def examine_entry(
     activation: str,
     tokens: bool,
     causal: bool,
+    interface: Interface | None = None,
 ) -> Behavior | None:
     """Trace a user's JAX model, which `make` constructs; return `None` for a built-in model or one of PyTorch.
 
     An unregistered model gets images without channels as `[H, W, 1]`, and any inputs as vectors, if it needs them so.
+    With an `interface`, it gets the inputs only as they are.
 
     Raises:
       InputError: the model fails for these inputs.
     """
     source = entry.source if isinstance(entry, NetworkEntry) else None
-    origin = getattr(_without_arguments(source.source if source else entry.build), "__module__", "")
-    if origin.startswith("ddjax.") or is_converted(entry):
+    if not is_users_jax_model(entry):
         return None
     layouts = [input_shape]
-    if source and not tokens:
+    if source and not (tokens or interface):
         layouts += [(*input_shape, 1)] * (len(input_shape) < 3) + [(math.prod(input_shape),)]
     examine = functools.partial(_examine_once, entry.name, make, outputs, ACTIVATIONS.parse(activation), causal)
     try:
-        behavior = examine(tuple(layouts), tokens, working_dtype())
+        behavior = examine(tuple(layouts), tokens, interface, working_dtype())
     except InputError:
-        if not tokens and (not source or source.library == "nnx"):
+        if not (tokens or interface) and (not source or source.library == "nnx"):
             with contextlib.suppress(InputError):  # NNX needs no example, so callers may leave token ids undeclared
-                return examine((input_shape,), True, working_dtype())
+                return examine((input_shape,), True, None, working_dtype())
         raise
     if source:
         source.behavior = behavior
@@ -518,12 +533,24 @@ def examine_entry(
 
 @functools.lru_cache(maxsize=64)
 def _examine_once(
-    name: str, make: Callable, outputs: int, activation: Any, causal: bool, layouts: tuple, tokens: bool, dtype: Any
+    name: str,
+    make: Callable,
+    outputs: int,
+    activation: Any,
+    causal: bool,
+    layouts: tuple,
+    tokens: bool,
+    interface: Interface | None,
+    dtype: Any,
 ) -> Behavior:
-    def construct(layout: tuple[int, ...], rngs: nnx.Rngs) -> nnx.Module:
-        return make_module(make, layout, outputs, activation.build(), rngs, tokens)
+    def describe_batch(size: int, layout: tuple[int, ...]) -> PyTree:
+        return interface.make_example(size, layout) if interface else make_example((size, *layout), tokens)
 
-    return examine_model(name, construct, layouts, outputs, tokens, causal)
+    def construct(layout: tuple[int, ...], rngs: nnx.Rngs) -> nnx.Module:
+        return make_module(make, layout, outputs, activation.build(), rngs, describe_batch(1, layout))
+
+    keeps_outputs = bool(interface and interface.keeps_outputs)
+    return examine_model(name, construct, describe_batch, layouts, Expectation(outputs, causal, keeps_outputs))
 
 
 def rename_weights(model: str, weights: dict[str, Any]) -> dict[str, Any]:

@@ -41,6 +41,13 @@ def from_names(named: Mapping[str, Any], like: PyTree) -> PyTree:
     return jax.tree_util.tree_map_with_path(lambda path, _: named[_parameter_name(path)], like)
 
 
+def drop_empty_entries(tree: PyTree) -> PyTree:
+    """Remove the entries without leaves from nested dictionaries, so that masks for Optax fit as they do in Flax."""
+    if not isinstance(tree, dict):
+        return tree
+    return {key: drop_empty_entries(value) for key, value in tree.items() if jax.tree.leaves(value)}
+
+
 def _parameter_name(path: tuple) -> str:
     return jax.tree_util.keystr(path, simple=True, separator=".")
 
@@ -71,7 +78,7 @@ def load_weights(path: str) -> dict[str, np.ndarray]:
         raise InputError(f"{path!r} has numbers of a type that ddjax cannot read ({error}); save float32") from None
     weights = {alias: weights[name] for alias, name in metadata.items() if name in weights} | weights
     if "devices" in metadata:  # written by a run, whose models are stacked
-        if (count := len(next(iter(weights.values())))) > 1:
+        if (count := max(map(len, weights.values()))) > 1:
             raise InputError(
                 f"{path!r} holds the models of {count} devices; save one of them with "
                 "safetensors.numpy.save_file(ddjax.load_run(FOLDER).models.weights(DEVICE), FILE)"

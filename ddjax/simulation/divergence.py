@@ -21,7 +21,7 @@ class DivergenceMonitor(NamedTuple):
     A device has diverged if `level > 30 · start`. `start` is the larger of two losses. The first is the loss of the
     device's initial model on a sample of all devices' private examples. The second is the loss of a trivial prediction
     (uniform probabilities, or zeros in regression) on the device's own examples. Neither loss depends on the length of
-    a run, or on where the run is interrupted.
+    a run, or on where the run is interrupted. With a user's loss, only a loss that is not finite counts as divergence.
 
     Attributes:
       level: `[N]` moving average of the training loss on private data, over about twenty optimizer steps. Its initial
@@ -47,6 +47,9 @@ class DivergenceMonitor(NamedTuple):
 def init_divergence_monitor(algorithm: Algorithm, state: Any, problem: Problem) -> DivergenceMonitor:
     """Initialize the divergence monitor before the first round."""
     task, dtype = infer_task(problem.y), working_dtype()
+    if (population := algorithm.extras.get("population")) and population.groups[0].learner.has_own_loss:
+        start = jnp.full(len(problem.private_counts), jnp.inf, dtype)  # such a loss may be negative, or start near 0
+        return DivergenceMonitor(jnp.zeros_like(start), start)
     counts, indices = problem.private_counts, problem.private_indices
     total = counts.sum()
     sample_size = jnp.minimum(_EXAMPLES, total)

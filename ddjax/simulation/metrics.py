@@ -13,6 +13,8 @@ from jax.extend.core import Jaxpr, subjaxprs
 from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import KERNEL_PRIMITIVE, byte_counter_for, peak_bytes
 from ddjax.learning import CLASSIFICATION, infer_task
+from ddjax.learning.tasks import OWN_TASK
+from ddjax.simulation.scoring import Scorer, find_scorer
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Problem, working_dtype
 
@@ -50,6 +52,8 @@ class Measures(NamedTuple):
         examples.
       attack_success: `[N]` fraction of `Problem.triggered_test` that each device classifies as the attacker wants, NaN
         for a Byzantine device; `None` without a backdoor.
+      own_scores: name → `[N]` scores by a user's loss and metrics, other than `score`; NaN for a Byzantine device. The
+        names of scores on local test sets and on `Problem.extra_test` end with `_private` and `_extra`.
     """
 
     score: jax.Array
@@ -62,6 +66,7 @@ class Measures(NamedTuple):
     balanced_score: jax.Array | None = None
     extra_score: jax.Array | None = None
     attack_success: jax.Array | None = None
+    own_scores: dict[str, jax.Array] = {}  # noqa: RUF012 (never written to)
 
 
 def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weights: jax.Array | None) -> Measures:
@@ -71,7 +76,8 @@ def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weigh
         predict: Callable = partial(algorithm.predict, state)
         if average and len(problem.private_counts) >= _MANY and not strategies.is_tracing_for("differentiation"):
             predict = _predict_equal_models_once(algorithm, state, problem.x_test[:1])
-        return evaluate_devices(predict, problem, average and average(state), scored, weights)
+        scorer = find_scorer(algorithm, problem)
+        return evaluate_devices(predict, problem, average and average(state), scored, weights, scorer)
 
 
 def _predict_equal_models_once(
@@ -97,6 +103,7 @@ def evaluate_devices(
     average: Callable[[jax.Array], jax.Array] | None = None,
     scored: jax.Array | None = None,
     weights: jax.Array | None = None,
+    scorer: Scorer | None = None,
 ) -> Measures:
     """Evaluate the devices' predictions on the test set and the reference set, one batch of examples at a time.
 
@@ -106,21 +113,28 @@ def evaluate_devices(
       average: `x [B, …] → [B, K]` soft decisions of the model with the devices' averaged parameters, if there is one.
       scored: `[N]` bool, the devices to include in the metrics; `None` to include all.
       weights: `[T]` weights of the test examples for the `balanced_score`; `None` to skip that score.
+      scorer: how predictions are scored; by default, with the metric of the problem's task.
     """
-    devices, measure = problem.private_counts.shape[0], infer_task(problem.y).measure
+    devices = problem.private_counts.shape[0]
+    scorer = scorer or Scorer(infer_task(problem.y))
+    measure = scorer.task.measure
 
     def mean(x: jax.Array) -> jax.Array:
         return x.mean(0) if scored is None else x.mean(0, where=expand_like(scored, x))
 
     def examine(x: jax.Array, rows: jax.Array, is_test: jax.Array, is_shared: jax.Array) -> Measures:
-        s, y = predict(x).mT, problem.y_test[rows]  # `[N, K, B]`, because only the examples fill a CPU's vector units
-        centre, scores = mean(s), jnp.where(is_test, measure(s.mT, y), 0)
+        y = problem.y_test[rows]
+        s, scores, own = scorer.assess(predict, x, y)
+        s = s.mT  # `[N, K, B]`, because only the examples fill a CPU's vector units
+        centre = mean(s)
+        scores = jnp.where(is_test, scores, 0)
         return Measures(
             score=scores.sum(-1),
             ensemble_score=jnp.where(is_test, measure(centre.T, y), 0).sum(),
             disagreement=jnp.where(is_shared, mean(jnp.sum((s - centre) ** 2, axis=1)), 0).sum(),
             finite=jnp.sum(s**2, axis=(1, 2)),
             balanced_score=None if weights is None else (scores * weights[rows]).sum(-1),
+            own_scores={name: jnp.where(is_test, values, 0).sum(-1) for name, values in own.items()},
         )
 
     load, tests = decisions_per_example(predict, problem.x_test), problem.x_test.shape[0]
@@ -132,25 +146,32 @@ def evaluate_devices(
         finite=jnp.isfinite(sums.finite + sums.score),
         balanced_score=None if sums.balanced_score is None else mask_unscored(sums.balanced_score, scored),
     )
+    own_scores = {name: total / tests for name, total in sums.own_scores.items()}
+    if not scorer.task.has_decisions:
+        measures = measures._replace(disagreement=jnp.full((), jnp.nan))
     if average:
-        scores = map_in_blocks(lambda x, y: measure(average(x), y), 1, problem.x_test, problem.y_test)
+        scores = map_in_blocks(lambda x, y: scorer.assess(average, x, y)[1], 1, problem.x_test, problem.y_test)
         measures = measures._replace(average_score=scores.sum() / tests)
     if problem.extra_test:
-        scores = map_in_blocks(lambda x, y: measure(predict(x), y), load, *problem.extra_test)
+        scores, own = map_in_blocks(lambda x, y: scorer.assess(predict, x, y)[1:], load, *problem.extra_test)
+        own_scores |= {f"{name}_extra": values.mean(-1) for name, values in own.items()}
         score = scores.sum(-1) / scores.shape[-1]
         finite = measures.finite & jnp.isfinite(score)
         measures = measures._replace(finite=finite, extra_score=mask_unscored(score, scored))
     if problem.triggered_test:
         scores = map_in_blocks(lambda x, y: measure(predict(x), y), load, *problem.triggered_test)
         measures = measures._replace(attack_success=mask_unscored(scores.mean(-1), scored))
-    if problem.private_test is None:
-        return measures
-    total, count, scores = score_local_test_sets(predict, devices, *problem.private_test)
-    return measures._replace(
-        finite=measures.finite & jnp.isfinite(total),
-        private_score=mask_unscored(total / count, scored),
-        private_measures=scores,
-    )
+    if problem.private_test is not None:
+        x, y, holders = problem.private_test
+        scores, own = _score_held_examples(scorer, predict, devices, x, y, holders)
+        total, count = _sum_by_holder(scores, holders, devices)
+        own_scores |= {f"{name}_private": _sum_by_holder(own[name], holders, devices)[0] / count for name in own}
+        measures = measures._replace(
+            finite=measures.finite & jnp.isfinite(total),
+            private_score=mask_unscored(total / count, scored),
+            private_measures=scores,
+        )
+    return measures._replace(own_scores={name: mask_unscored(score, scored) for name, score in own_scores.items()})
 
 
 def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block: int) -> Measures:
@@ -202,7 +223,13 @@ def mask_unscored(scores: jax.Array, scored: jax.Array | None) -> jax.Array:
 
 
 def score_local_test_sets(
-    predict: Callable[[jax.Array], jax.Array], devices: int, x: jax.Array, y: jax.Array, holders: jax.Array
+    predict: Callable[[jax.Array], jax.Array],
+    devices: int,
+    x: jax.Array,
+    y: jax.Array,
+    holders: jax.Array,
+    *,
+    scorer: Scorer | None = None,
 ) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Score each device on the examples that it holds.
 
@@ -212,18 +239,31 @@ def score_local_test_sets(
       x: `[P, …]` inputs.
       y: `[P]` or `[P, K]` targets.
       holders: `[P]` device that holds each example.
+      scorer: how predictions are scored; by default, with the metric of the targets' task.
 
     Returns:
       Each device's sum of scores `[N]`, each device's number of examples `[N]`, and each example's score `[P]`.
     """
-    measure = infer_task(y).measure
+    scores, _ = _score_held_examples(scorer or Scorer(infer_task(y)), predict, devices, x, y, holders)
+    return *_sum_by_holder(scores, holders, devices), scores
 
-    def test(x, y, holder):
-        return jnp.where(holder == jnp.arange(devices)[:, None], measure(predict(x), y), 0).sum(0)
 
-    scores = map_in_blocks(test, devices, x, y, holders)
+def _score_held_examples(
+    scorer: Scorer, predict: Callable, devices: int, *examples: jax.Array
+) -> tuple[jax.Array, dict[str, jax.Array]]:
+    """Score each of the examples `(x, y, holders)` with its holder's model; return the main and the further scores."""
+
+    def test(x: jax.Array, y: jax.Array, holder: jax.Array) -> tuple:
+        holds = holder == jnp.arange(devices)[:, None]
+        return jax.tree.map(lambda scores: jnp.where(holds, scores, 0).sum(0), scorer.assess(predict, x, y)[1:])
+
+    return map_in_blocks(test, devices, *examples)
+
+
+def _sum_by_holder(scores: jax.Array, holders: jax.Array, devices: int) -> tuple[jax.Array, jax.Array]:
+    """Return each device's sum `[N]` of the `scores` `[P]` of its examples, and its number of examples."""
     total, count = (jax.ops.segment_sum(x, holders, devices) for x in (scores, jnp.ones_like(scores)))
-    return total, count, scores
+    return total, count
 
 
 def decisions_per_example(predict: Callable[[jax.Array], jax.Array], x: jax.Array) -> int:
@@ -279,7 +319,17 @@ def additional_scores(measures: Measures, problem: Problem) -> dict[str, np.ndar
     With `Problem.extra_test`, there is `accuracy_extra` or `mse_extra`. The definitions are those of
     `balanced_accuracy_score` and `r2_score` in scikit-learn; multiple regression targets give a single `R²`, as with
     `multioutput="variance_weighted"`. A score is NaN for a Byzantine device and for a device without enough examples.
+    A user's loss and metrics follow these scores.
     """
+    own = {name: np.asarray(score, np.float64) for name, score in measures.own_scores.items()}
+    if infer_task(problem.y_test) is not OWN_TASK:
+        return _compute_standard_scores(measures, problem) | own
+    if measures.extra_score is not None:
+        own[f"{OWN_TASK.metric}_extra"] = np.asarray(measures.extra_score, np.float64)
+    return own
+
+
+def _compute_standard_scores(measures: Measures, problem: Problem) -> dict[str, np.ndarray]:
     score = np.asarray(measures.score, np.float64)
     scores: dict[str, np.ndarray] = {}
     if measures.balanced_score is None:

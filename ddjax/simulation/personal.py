@@ -15,6 +15,7 @@ from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.errors import DivergedError, InputError
 from ddjax.learning import Population
 from ddjax.simulation.metrics import mask_unscored, score_local_test_sets
+from ddjax.simulation.scoring import find_scorer
 from ddjax.simulation.simulation import Simulation
 from ddjax.stacked import flatten_stacked
 from ddjax.types import Algorithm, Device, Problem
@@ -83,7 +84,10 @@ def _personalized_scorer(steps: int) -> Callable[..., tuple[jax.Array, jax.Array
             population, jax.random.fold_in(jax.random.key(seed), 2), view_models(algorithm, state), problem, steps
         )
         total, count, _ = score_local_test_sets(
-            partial(population.predict, devices), population.size, *(problem.private_test or ())
+            partial(population.predict, devices),
+            population.size,
+            *(problem.private_test or ()),
+            scorer=find_scorer(algorithm, problem),
         )
         finite = [jnp.isfinite(flatten_stacked(stacked.params)).all(1) for stacked in devices]
         return mask_unscored(total / count, algorithm.extras["scored"]), jnp.concatenate(finite)

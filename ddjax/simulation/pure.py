@@ -61,6 +61,7 @@ def _summarize_scores(metric: str, measures: Measures) -> dict[str, jax.Array]:
         f"{metric}_extra_mean": measures.extra_score,
         "attack_success_rate": measures.attack_success,
     }
+    optional |= {f"{name}_mean": score for name, score in measures.own_scores.items()}
     row |= {name: jnp.nanmean(score) for name, score in optional.items() if score is not None}
     return row | {f"ensemble_{metric}": measures.ensemble_score, "disagreement": measures.disagreement}
 

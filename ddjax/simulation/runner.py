@@ -34,7 +34,7 @@ class Evaluation(NamedTuple):
 
     Attributes:
       round: number of rounds done.
-      metric: name of the metric: `accuracy`, or `mse`, the mean of `‖f(x) − y‖²`.
+      metric: name of the metric: `accuracy`; `mse`, the mean of `‖f(x) − y‖²`; or `test_loss`, a user's loss.
       score: `[N]` metric of each device on the test set; NaN for a Byzantine device.
       ensemble_score: metric of the mean soft decision of the honest devices.
       disagreement: squared distance `‖s_n(x) − s̄(x)‖²` between a device's soft decision and the mean soft decision,

@@ -80,4 +80,5 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
         return jnp.zeros(decisions.shape, decisions.dtype)
 
     state = jax.tree.unflatten(structure, [leaf if need else None for leaf, need in zip(leaves, needed, strict=True)])
-    return simulation.with_algorithm(Algorithm(init, round, predict, algorithm.message_bytes), state)
+    extras = {name: value for name, value in algorithm.extras.items() if name == "population"}  # which names the scores
+    return simulation.with_algorithm(Algorithm(init, round, predict, algorithm.message_bytes, extras=extras), state)

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
-from ddjax.learning import Population, infer_task
+from ddjax.learning import Population
 from ddjax.types import Device, Mixer, MixerState, Problem, PyTree
 
 
@@ -73,7 +73,7 @@ def measure_distillation(
             estimates = mixer.mix(key, s, MixerState(), problem.network.at_round(key, state.round))[0]
     values, common = full_batch_gradients(population, state.devices, problem, jnp.broadcast_to(mean, s.shape))
     _, separate = full_batch_gradients(
-        population, state.devices, problem, jnp.clip(estimates, *infer_task(problem.y).bounds)
+        population, state.devices, problem, jnp.clip(estimates, *population.groups[0].learner.task.bounds)
     )
     error = ((estimates - mean) ** 2).sum(-1).mean(-1)
     return Quantities(values.mean(), _squared_norms(common), _squared_norms(separate), error)

@@ -317,6 +317,8 @@ def apply_partition(
         raise InputError(f"partition {name!r} needs the owners of examples, not their labels; use make_problem")
     if index_file(name):
         raise InputError(f"partition {name!r} counts all training examples of a dataset; use make_problem")
+    if entry.by_label and labels.ndim > 1 and labels.dtype.kind != "f":
+        raise InputError(f"partition {name!r} needs one class label for each example; use iid, quantity or natural")
     if entry.by_label and labels.dtype.kind == "f":
         raise InputError(
             f"partition {name!r} needs labels, but this dataset has numbers to predict; use iid, quantity or natural"

@@ -135,8 +135,10 @@ def check_examples(path: str, train: Examples, test: Examples | None, task: str)
     for split, examples in {"train": train, **({"test": test} if test else {})}.items():
         check_inputs(path, split, examples)
         if task != NEXT_TOKEN:
-            _check_targets(path, split, examples.x, examples.y)
-        elif examples.x.dtype.kind not in "UST":
+            check_targets(path, split, examples.x, examples.y)
+        elif examples.x.dtype.kind not in "UST" and not (
+            examples.source.get("vocabulary_size") and examples.x.ndim == 2
+        ):
             check_task(task)
     if not test:
         return
@@ -169,7 +171,8 @@ def check_inputs(path: str, split: str, examples: Examples) -> None:
     check_finite(path, f"x_{split}", x)
 
 
-def _check_targets(path: str, split: str, x: np.ndarray, y: np.ndarray | None) -> None:
+def check_targets(path: str, split: str, x: np.ndarray, y: np.ndarray | None) -> None:
+    """Raise `InputError` unless `y` has a label or a row of finite numbers for each input."""
     if y is None:
         raise InputError(f"{path} has inputs, but no targets")
     if y.dtype.kind not in "biufUST":
@@ -177,7 +180,7 @@ def _check_targets(path: str, split: str, x: np.ndarray, y: np.ndarray | None) -
     if y.ndim not in (1, 2) or len(y) != len(x) or not y.size:
         raise InputError(
             f"{path}: y_{split} must have shape [{len(x)}] because x_{split} has {len(x)} examples (or [{len(x)}, K] "
-            f"for numbers to predict and one-hot rows), got {list(y.shape)}"
+            f"for numbers to predict and one-hot rows), got {list(y.shape)}; other targets need your own --loss"
         )
     check_finite(path, f"y_{split}", y)
 

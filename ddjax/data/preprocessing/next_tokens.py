@@ -10,8 +10,11 @@ import numpy as np
 from ddjax.data.dataset import Dataset
 from ddjax.data.partitioning.clients import draw_test_rows
 from ddjax.data.partitioning.partitions import index_file
+from ddjax.data.preprocessing.arrays import as_token_ids
+from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.tokens import build_vocabulary, text_attributes, with_next_tokens
 from ddjax.data.registry import ReadOptions
+from ddjax.errors import InputError
 from ddjax.types import Problem
 
 LONGEST = 48  # words of an example; few texts of this length exceed 64 tokens of a pretrained tokenizer
@@ -55,6 +58,25 @@ def from_documents(
     none: Any = np.zeros(0, np.int32)
     dataset = Dataset(none, none, none, none, 1, None if owner is None else owner[rows], owners=owners, rows=positions)
     return with_next_tokens(dataset._replace(**text_attributes(texts, tests, notes)), build_vocabulary(texts))
+
+
+def from_token_ids(dataset: Dataset, vocabulary_size: int, source: str) -> Dataset:
+    """Make a dataset for next-token prediction from one whose inputs are the ids `[M, L]` of a user's tokenizer.
+
+    Raises:
+      InputError: an id is out of range, or the texts are not padded with the id 0 at their ends. `source` names them.
+    """
+    train, test = (as_token_ids(x, vocabulary_size, f"{source}: x") for x in (dataset.x_train, dataset.x_test))
+    has_gaps = any(((x[:, :-1] == 0) & (x[:, 1:] > 0)).any() for x in (train, test))
+    if has_gaps or (infer_padding([train]) or Padding()) != Padding():
+        raise InputError(
+            f"{source}: --task=next_token takes the id 0 only as padding, and padding only as zeros after a text; for "
+            "other ids, give the ids to predict as y, with your own --loss"
+        )
+    notes = (*dataset.notes, "the id 0 is padding, which is never predicted")
+    source_of_ids = {"vocabulary_size": vocabulary_size}
+    dataset = dataset._replace(x_train=train, x_test=test, tokens=True, source=source_of_ids, notes=notes)
+    return with_next_tokens(dataset, tuple(map(str, range(1, vocabulary_size))))
 
 
 def _chunk_texts(texts: Sequence[str]) -> tuple[list[str], np.ndarray]:

@@ -110,11 +110,13 @@ def with_next_tokens(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
     notes = [f"{(lengths[0][train] - 1).sum():,} tokens to predict in {format_count(len(train), 'training text')}"]
     if single := sum(map(len, lengths)) - len(train) - len(test):
         notes.append(f"left out {format_count(single, 'text')} with fewer than two tokens")
-    texts, tests = ([part[row] for row in rows] for part, rows in ((raw.train, train), (raw.test, test)))
+    if raw:
+        texts, tests = ([part[row] for row in rows] for part, rows in ((raw.train, train), (raw.test, test)))
+        raw = Raw(texts, tests, notes=(*raw.notes, *notes))
     return dataset._replace(
         x_train=x_train, y_train=y_train, x_test=x_test, y_test=y_test, outputs=len(names), classes=names,
         owner=None if dataset.owner is None else dataset.owner[train], notes=(*dataset.notes, *notes),
-        source=dict(dataset.source) | {"next_token": True}, raw=Raw(texts, tests, notes=(*raw.notes, *notes)),
+        source=dict(dataset.source) | {"next_token": True}, raw=raw,
     )  # fmt: skip
 
 

@@ -3,10 +3,12 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import jax.numpy as jnp
 import numpy as np
 import scipy.sparse
 
-from ddjax.data.dataset import Column, Dataset
+from ddjax.data.as_given import encode_given_inputs
+from ddjax.data.dataset import AS_GIVEN, INPUT_FIELDS, TARGET_FIELDS, Column, Dataset
 from ddjax.data.examples import Examples
 from ddjax.data.labels import join_names, one_hot, read_targets, unknown_label_error
 from ddjax.data.metadata import Inputs, describe_inputs
@@ -26,6 +28,7 @@ from ddjax.data.tabular.roles import assign_roles
 from ddjax.data.tabular.table import Table, match_ignoring_case
 from ddjax.data.texts import decode_utf8
 from ddjax.errors import InputError
+from ddjax.models.packing import Packing
 from ddjax.phrases import format_count
 
 _SAMPLE = 1000  # examples that are compared with the training examples
@@ -113,16 +116,29 @@ class Preprocessing(NamedTuple):
             raise InputError(f"{examples.path}: there are no examples")
         if self.extractor and not self._are_features(examples):
             return self._extract_features(self.extractor, examples, options)
+        if INPUT_FIELDS in self.inputs:
+            names = tuple(".".join(field["path"]) for field in self.inputs[INPUT_FIELDS])
+            return Encoded(encode_given_inputs(examples, self.inputs), used=names)
         if isinstance(examples, Table) and self.columns and not self.inputs["tokens"]:
             return self._encode_columns(examples, options)
         arrays, used = self._select_arrays(examples, options)
+        if self._keeps_inputs and arrays.kind != "image files" and "sample_rate" not in self.inputs:
+            return Encoded(encode_given_inputs(arrays, self.inputs), arrays.notes, used)
         x, notes = self._encode_arrays(arrays)
         return Encoded(x, (*arrays.notes, *notes), used)
+
+    @property
+    def _keeps_inputs(self) -> bool:
+        """Whether the inputs keep their shapes and dtypes, as in `Dataset.keeps_inputs`."""
+        is_libsvm = "first_column" in self.inputs
+        return INPUT_FIELDS in self.inputs or (AS_GIVEN in self.inputs and not (self.inputs["tokens"] or is_libsvm))
 
     def scale(self, encoded: Encoded) -> tuple[np.ndarray, tuple[str, ...]]:
         """Return the scaled inputs, and the warnings for the user that arose during encoding and scaling."""
         if self.inputs["tokens"]:
             return encoded.x.astype(np.int32), encoded.notes
+        if self._keeps_inputs and self.input_scaling.how == "none":
+            return encoded.x.astype(jnp.dtype(self.inputs["dtype"]), copy=False), encoded.notes
         x = self.input_scaling.apply(encoded.x)
         return x, (*encoded.notes, *(self._outlier_notes(x[:_SAMPLE]) if self.input_scaling.how != "none" else ()))
 
@@ -133,6 +149,10 @@ class Preprocessing(NamedTuple):
           InputError: a class is unknown, or the targets have the wrong shape or are not finite.
         """
         names = "the training set", name
+        if TARGET_FIELDS in self.inputs:
+            return Packing.from_json(self.inputs[TARGET_FIELDS]).pack(y, name)
+        if AS_GIVEN in self.inputs and y.dtype.kind in "iu" and y.ndim == 1:
+            return y.astype(np.int32)
         if self.classes:
             y = y.argmax(1) if one_hot(y) and y.shape[1] == self.outputs else y
             if y.ndim > 1 and y.shape[1:] != (1,):
@@ -215,6 +235,9 @@ class Preprocessing(NamedTuple):
             x = x[..., None] if shape[2:] == (1,) else x
         elif "vocabulary_size" in inputs:
             x = as_token_ids(x, inputs["vocabulary_size"], f"{path}: x")
+            if "next_token" in inputs and x.shape[1] > shape[0]:  # the prediction follows the end of a text
+                first = np.maximum((x > 0).sum(1, keepdims=True) - shape[0], 0)
+                x = np.take_along_axis(x, first + np.arange(shape[0]), 1)
             if x.shape[1:] != shape:
                 padding = Padding(*inputs["padding"]) if "padding" in inputs else infer_padding([x]) or Padding()
                 tokens, x = (x != padding.token).sum(1), fit_length(x, shape[0], padding)

@@ -12,10 +12,13 @@ from ddjax.data.examples import SPLIT_WORDS
 from ddjax.errors import InputError
 from ddjax.phrases import format_count
 
-DATASET_KINDS = {"arrays", "dataframe", "pytorch", "huggingface"}
+# Kinds of datasets that are read item by item, or whose fields have names without being a table.
+ITEM_KINDS = {"pytorch", "source", "columns"}
+DATASET_KINDS = {"arrays", "dataframe", "huggingface", *ITEM_KINDS}
 _ACCEPTED = (
-    "a name, a path, arrays (x, y), a DataFrame, a dataset or DataLoader of PyTorch, a dataset of Hugging Face, a list "
-    "or dictionary with one of these objects per device, or {'train': …, 'test': …}"
+    "a name, a path, arrays (x, y), a DataFrame, a dictionary of columns, a dataset of Hugging Face, a DataLoader, a "
+    "source with __len__ and __getitem__, a list or dictionary with one of these objects per device, or {'train': …, "
+    "'test': …}"
 )
 _HINTS = {
     **dict.fromkeys(("ndarray", "Tensor", "Series"), "pass the inputs with their targets, as (x, y)"),
@@ -54,6 +57,11 @@ def kind_of(data: Any) -> str:
         return "IterableDataset"
     if any(is_instance(data, "torch.utils.data", name) for name in ("Dataset", "DataLoader")) or _are_examples(data):
         return "pytorch"
+    if _is_source(data):
+        return "source"
+    if is_named_arrays(data) and frozenset(data) not in _ARRAY_NAMES:
+        is_nested = any(isinstance(value, Mapping) for value in data.values())  # as one dictionary for each client is
+        return type(data).__name__ if is_nested else "columns"
     if isinstance(data, tuple | list) and len(data) == 2:
         if any(isinstance(part, str | os.PathLike) for part in data):
             return type(data).__name__
@@ -111,7 +119,39 @@ def flatten_container(data: Any, split: str = "", client: Any = None) -> Iterato
 def _are_arrays(items: tuple | list) -> bool:
     """Return whether all items are arrays; a list of DataFrames is a list of datasets instead."""
     tables = isinstance(items, list) and all(is_instance(item, "pandas", "DataFrame") for item in items)
-    return not tables and all(map(_is_array, items))
+    if all(isinstance(item, Mapping) for item in items):
+        # A list has a dataset for each client, and each {"x": …, "y": …} is a dataset, too.
+        are_datasets = isinstance(items, list) or all(frozenset(item) in _ARRAY_NAMES for item in items)
+        return not are_datasets and all(map(is_named_arrays, items))
+    return not tables and all(_is_array(item) or is_named_arrays(item) for item in items)
+
+
+def is_named_arrays(value: Any) -> bool:
+    """Return whether a value is a dictionary of arrays `[M, …]`, which may be nested, as opposed to one of datasets."""
+    if not (isinstance(value, Mapping) and value and all(isinstance(key, str) for key in value)):
+        return False
+    return SPLIT_WORDS.keys().isdisjoint(value) and all(map(_is_named_array, value.values()))
+
+
+def _is_named_array(value: Any) -> bool:
+    if isinstance(value, Mapping):
+        return frozenset(value) not in _ARRAY_NAMES and is_named_arrays(value)
+    if isinstance(value, list):  # of numbers or rows, as a tokenizer returns them, but not [x, y]
+        if len(value) in (2, 4) and not np.isscalar(value[0]):
+            are_rows = all(isinstance(row, list) for row in value) and len({*map(_measure_depth, value)}) == 1
+            return are_rows and _is_array(value)
+        return bool(value) and _is_array(value)
+    return hasattr(value, "shape") and _is_array(value) and kind_of(value) != "dataframe"
+
+
+def _measure_depth(value: Any) -> int:
+    return 1 + _measure_depth(value[0]) if isinstance(value, list | tuple) and value else np.ndim(value)
+
+
+def _is_source(data: Any) -> bool:
+    """Return whether `data` gives its examples by their indices, as the data sources of Grain do."""
+    is_container = isinstance(data, str | bytes | list | tuple | range | Mapping | type) or hasattr(data, "shape")
+    return not is_container and hasattr(data, "__len__") and hasattr(data, "__getitem__")
 
 
 def _is_array(value: Any) -> bool:
@@ -120,6 +160,7 @@ def _is_array(value: Any) -> bool:
         arraylike = isinstance(value, range) or hasattr(value, "shape")
         return arraylike and not is_instance(value, "datasets", "Dataset") and not isinstance(value, Mapping)
     is_pair = len(value) == 2 and len({np.ndim(part) for part in value if hasattr(part, "shape")}) == 2
+    is_pair |= any(isinstance(part, Mapping) for part in value[:2])
     is_pair |= (
         isinstance(value, tuple) and len(value) == 2 and all(isinstance(p, list) or hasattr(p, "shape") for p in value)
     )
@@ -136,7 +177,7 @@ def _are_examples(data: Any) -> bool:
     if not (isinstance(first, tuple | list) and len(first) == 2) or isinstance(first[0], int | float | np.number):
         return False
     x, y = first
-    if _is_single(y):
+    if _is_single(y) or (isinstance(y, Mapping) and any(map(_is_single, y.values()))):
         return True
     if not (hasattr(x, "shape") and hasattr(y, "shape") and len(x.shape) and isinstance(first, tuple)):
         return False

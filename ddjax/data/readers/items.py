@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.data.as_given import is_records, make_records
 from ddjax.data.preprocessing.arrays import as_array
 from ddjax.data.preprocessing.padding import infer_padding, may_be_tokens, pad_to_longest
 from ddjax.data.readers.containers import is_instance
@@ -21,7 +22,13 @@ _RANDOM_SAMPLERS = ("RandomSampler", "SubsetRandomSampler", "WeightedRandomSampl
 
 
 def to_numpy(value: Any, batched: bool = False) -> np.ndarray:
-    """Convert an array from any library to NumPy; for a PyTorch tensor of images, move the channels to the end."""
+    """Convert an array from any library to NumPy; for a PyTorch tensor of images, move the channels to the end.
+
+    A dictionary of arrays becomes records (see `as_given.make_records`), in which no axis is moved.
+    """
+    if isinstance(value, Mapping):
+        arrays = {name: to_numpy_as_given(item, batched) for name, item in value.items()}
+        return make_records(arrays, batched)
     if not is_instance(value, "torch", "Tensor"):
         return as_array(value)
     array = tensor_to_numpy(value)
@@ -29,6 +36,11 @@ def to_numpy(value: Any, batched: bool = False) -> np.ndarray:
         return array
     first, _, last = array.shape[-3:]
     return array if last in (1, 3, 4) and first > _MOST_CHANNELS else np.moveaxis(array, -3, -1)
+
+
+def to_numpy_as_given(value: Any, batched: bool = True) -> np.ndarray:
+    """Convert an array from any library, or a dictionary of arrays, to NumPy without moving an axis."""
+    return tensor_to_numpy(value) if is_instance(value, "torch", "Tensor") else to_numpy(value, batched)
 
 
 def tensor_to_numpy(tensor: Any) -> np.ndarray:
@@ -57,7 +69,7 @@ def read_items(data: Any, predicting: bool = False) -> list[np.ndarray] | dict[s
         loader = data if is_loader(data) else None
         dataset = data if loader is None else loader.dataset
         if not hasattr(dataset, "__len__") or not len(dataset):
-            raise InputError("a PyTorch dataset must have a length of at least 1, because ddjax holds it in memory")
+            raise InputError("a dataset must have a length of at least 1, because ddjax holds it in memory")
         iterable = is_instance(dataset, "torch.utils.data", "IterableDataset")
         batches = [[*range(len(dataset))]] if loader is None else select_batches(loader, predicting)
         rows = [*itertools.chain(*batches)]
@@ -115,6 +127,8 @@ def find_batch_size(loaders: Sequence[Any]) -> int | str:
 
 
 def _are_equal(first: np.ndarray, second: np.ndarray) -> bool:
+    if is_records(first):
+        return first.tobytes() == second.tobytes()
     return np.array_equal(first, second, equal_nan=first.dtype.kind == "f")
 
 

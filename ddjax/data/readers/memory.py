@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import scipy.sparse
 
+from ddjax.data.as_given import holds_numbers, is_records
 from ddjax.data.assembly import assemble_dataset
 from ddjax.data.dataset import Dataset
 from ddjax.data.digests import digest_arrays, digest_dataset
@@ -18,8 +19,24 @@ from ddjax.data.examples import Examples, Splits, concatenate_examples
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.arrays import as_array
 from ddjax.data.preprocessing.padding import may_be_tokens, pad_to_longest
-from ddjax.data.readers.containers import DATASET_KINDS, Piece, flatten_container, is_instance, is_per_device, kind_of
-from ddjax.data.readers.items import find_batch_size, is_loader, read_items, tensor_to_numpy, to_numpy
+from ddjax.data.readers.containers import (
+    DATASET_KINDS,
+    ITEM_KINDS,
+    Piece,
+    flatten_container,
+    is_instance,
+    is_named_arrays,
+    is_per_device,
+    kind_of,
+)
+from ddjax.data.readers.items import (
+    find_batch_size,
+    is_loader,
+    read_items,
+    tensor_to_numpy,
+    to_numpy,
+    to_numpy_as_given,
+)
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.sparse import SparseRows, resolve_sparse
 from ddjax.data.tabular.array_columns import read_array
@@ -30,6 +47,7 @@ TABLE_USES = ("target_column", "task", "ignore_columns", "input_key", "sample_ra
 # The usual keys of examples that are dictionaries.
 _TARGET_KEYS = {"label", "labels", "target", "y"}
 _INPUT_KEYS = {"pixel_values", "input_ids", "image", "img", "x", "input", "inputs", "features"}
+_DTYPES = b"ddjax dtypes"  # key in the metadata of an Arrow table, for `Splits.dtypes`
 _TARGET = "target"  # name of the column for `y`, if `x` is a table
 PADDED_NOTE = "the integers of the clients or splits differ in length, so they are padded as token ids"
 
@@ -86,7 +104,7 @@ def wrap_dataset(data: Any, choose_name: Callable[[str], str], *, reference: boo
         implied["batch_size"] = size
     if objects.target:
         implied["target_column"] = objects.target
-    if objects.kind == "pytorch" and not isinstance(parts[0], Examples):
+    if objects.kind in ITEM_KINDS and not isinstance(parts[0], Examples):
         inputs = [field.name for field in parts[0].schema if field.name in _INPUT_KEYS and hasattr(field.type, "shape")]
         implied |= {"input_key": inputs[0]} if len(inputs) == 1 else {}
     return WrappedDataset(entry, digest[:12], implied, size if isinstance(size, str) else "")
@@ -121,6 +139,7 @@ def open_inputs(data: Any) -> Splits:
     `data` is an array, a list of texts, or a dataset such as a DataFrame. It need not contain targets.
     """
     labeled = isinstance(data, tuple) and len({getattr(array, "shape", None) for array in data}) > 1  # (x, y)
+    labeled |= isinstance(data, tuple) and any(map(is_named_arrays, data))
     datasets = {*DATASET_KINDS, "IterableDataset"} - {"arrays"}
     clients = is_per_device(data) and any(
         kind_of(part) in datasets or isinstance(part, tuple | Mapping) for part in data
@@ -143,7 +162,7 @@ class _Objects(NamedTuple):
     """In-memory data as `Examples`, or as Arrow tables.
 
     Attributes:
-      kind: type of the user's data: `arrays`, `dataframe`, `pytorch` or `huggingface`.
+      kind: type of the user's data: `arrays`, `dataframe`, `huggingface`, or one of `ITEM_KINDS`.
       pieces: the converted datasets, in the order of `split_names`, and within a split in the order of `clients`.
       clients: keys of the clients that hold the training data; empty if there is a single training set.
       notes: messages to the user about anything that may be unexpected.
@@ -176,7 +195,7 @@ class _Objects(NamedTuple):
             _TARGET
             if self.kind == "arrays" and names
             else names[0]
-            if self.kind == "pytorch" and len(names) == 1
+            if self.kind in ITEM_KINDS and len(names) == 1
             else ""
         )
 
@@ -200,6 +219,7 @@ class _Objects(NamedTuple):
             test_owner=np.repeat([places.get(piece.client, -1) for piece in tests], sizes)
             if tests and places
             else None,
+            dtypes={} if arrays else json.loads((self.pieces[0].data.schema.metadata or {}).get(_DTYPES, "{}")),
         )
 
     def _join_arrays(self, split: str) -> Examples:
@@ -226,6 +246,8 @@ def _collect_reference(data: Any) -> _Objects:
     """Collect the examples of a reference set, which may have targets or not."""
     if isinstance(data, Mapping) and len(data) == 1 and data.keys() & {"train", "x", "x_train"}:
         return _collect_reference(next(iter(data.values())))
+    if is_named_arrays(data) and any(isinstance(value, Mapping) for value in data.values()):
+        return _Objects("arrays", [Piece("train", None, Examples("the arrays", to_numpy(data, batched=True)))], [])
     is_single = isinstance(data, tuple | list) and (len(data) == 1 or (len(data) == 2 and data[1] is None))
     if is_single and (isinstance(data, tuple) or kind_of(data[0]) in ("ndarray", "Tensor")):
         return _collect_reference(data[0])
@@ -237,7 +259,7 @@ def _collect_reference(data: Any) -> _Objects:
         is_batch = not isinstance(data, list) or not all(is_instance(item, "torch", "Tensor") for item in data)
         x = to_numpy(data, batched=True) if is_batch else as_array([*map(to_numpy, data)])
         return _Objects("arrays", [Piece("train", None, Examples("the arrays", x))], [])
-    return _collect(data, unlabeled="pytorch" in kinds)
+    return _collect(data, unlabeled=bool(kinds & ITEM_KINDS))
 
 
 def _pad_texts(objects: _Objects) -> _Objects:
@@ -301,13 +323,15 @@ def _collect(data: Any, unlabeled: bool = False, predicting: bool = False) -> _O
         except InputError as error:
             raise error if piece.client is None else InputError(f"client {piece.client!r}: {error}") from None
     kinds = {kind_of(piece.data) for piece in pieces}
-    if len({type(piece.data) for piece in converted}) > 1 or (len(kinds) > 1 and not kinds <= {"arrays", "pytorch"}):
+    if len({type(piece.data) for piece in converted}) > 1 or (len(kinds) > 1 and not kinds <= {"arrays", *ITEM_KINDS}):
         raise InputError(f"all parts of a dataset must be of one kind, but these are {' and '.join(sorted(kinds))}")
     return _Objects(min(kinds), converted, clients)
 
 
 def _count_examples(data: Any) -> int:
     data = data[1] if kind_of(data) == "arrays" else data
+    while isinstance(data, Mapping):
+        data = next(iter(data.values()))
     return len(data) if hasattr(data, "__len__") and getattr(data, "ndim", None) != 0 else 1
 
 
@@ -327,13 +351,13 @@ def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool, rea
         return _frame_to_arrow(data)
     if kind == "huggingface":
         return _hub_dataset_to_arrow(data)
-    if kind == "pytorch":
+    if kind == "columns":
+        return _fields_to_arrow(_convert_columns(data))
+    if kind in ITEM_KINDS:
         if isinstance(fields := read(data), dict):
             return _fields_to_arrow(fields)
         if len(fields) != 2 and not unlabeled:
-            raise InputError(
-                f"each item of a PyTorch dataset must be a pair (input, target), but one has {len(fields)}"
-            )
+            raise InputError(f"each item of a dataset must be a pair (input, target), but one has {len(fields)}")
         return Examples("the arrays", fields[0], fields[1] if len(fields) == 2 else None)
     inputs, targets = data
     if columns and kind_of(inputs) == "dataframe" and [*inputs.columns] != columns:
@@ -350,6 +374,14 @@ def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool, rea
     if y.size != len(y) or _TARGET in x:
         raise InputError("x has columns of categories, so pass one DataFrame, and name its target in --target_column")
     return _frame_to_arrow(cast(Any, x).assign(**{_TARGET: y.ravel()}))
+
+
+def _convert_columns(columns: Mapping[str, Any]) -> dict[str, np.ndarray]:
+    arrays = {name: np.atleast_1d(to_numpy_as_given(column)) for name, column in columns.items()}
+    if len({*map(len, arrays.values())}) > 1:
+        lengths = ", ".join(f"{name!r} has {len(array)}" for name, array in arrays.items())
+        raise InputError(f"all columns must have the same number of examples, but {lengths}")
+    return arrays
 
 
 def _frame_to_arrow(frame: Any) -> Any:
@@ -376,13 +408,19 @@ def _fields_to_arrow(fields: Mapping[str, np.ndarray]) -> Any:
     import pyarrow as pa
 
     def to_column(array: np.ndarray) -> Any:
+        if is_records(array):
+            raise InputError("the columns of a dataset cannot be dictionaries; give each example as a pair (x, y)")
+        if array.dtype.kind == "V":  # such as bfloat16
+            array = array.astype(float)
         if array.ndim > 1 and array.dtype.kind in "biuf":
             return pa.FixedShapeTensorArray.from_numpy_ndarray(
                 array.astype(np.uint8 if array.dtype == bool else array.dtype, "C")
             )
         return pa.array(array if array.dtype.kind in "biuf" else array.tolist())
 
-    return pa.table({name: to_column(array) for name, array in fields.items()})
+    dtypes = {name: array.dtype.name for name, array in fields.items() if holds_numbers(array)}
+    columns = {name: to_column(array) for name, array in fields.items()}
+    return pa.table(columns, metadata={_DTYPES: json.dumps(dtypes)})
 
 
 def _to_arrow_column(series: Any) -> Any:
@@ -411,7 +449,8 @@ def _digest_frame(frame: Any) -> str:
 def _digest_tables(tables: Sequence[Any]) -> str:
     digest = hashlib.sha256()
     for table in tables:
-        digest.update(table.schema.serialize())
+        is_named = _DTYPES in (table.schema.metadata or {})  # the digests of stored runs do not cover these metadata
+        digest.update((table.schema.remove_metadata() if is_named else table.schema).serialize())
         for batch in table.combine_chunks().to_batches():
             digest.update(batch.serialize())
     return digest.hexdigest()

@@ -20,7 +20,7 @@ from ddjax.types import Algorithm, Problem
 # `(y [M], predicted classes [M], soft decisions for the last class [M], number of classes) → score` of one device.
 Score = Callable[[np.ndarray, np.ndarray, np.ndarray, int], float]
 
-_BESIDE = {"data", "messages", "models", "steps"}
+_BESIDE = {"data", "loss", "messages", "models", "steps"}
 
 
 def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> tuple[tuple[jax.Array, jax.Array], Any]:
@@ -100,6 +100,8 @@ def _summary_lines(
 
 
 def _check_task(name: str, run: Experiment) -> None:
+    if run.facts["task"] == "own":
+        raise InputError(f"--metrics={name} needs class labels [B] and logits [B, K]; write a metric of your own")
     if run.facts["task"] != "classification":
         raise InputError(f"--metrics={name} needs a classification task, but this is a regression task")
     if "next_token" in run.facts["inputs"]:

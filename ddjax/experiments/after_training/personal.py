@@ -51,7 +51,7 @@ MEASUREMENTS.add(
         by_device=lambda metric, score: {f"{metric}_personal": score},
         lines=_summary_lines,
         reported=lambda metric, name: {"personal": Measure(f"{metric}_personal_mean", *_report_labels(name))},
-        beside={"data", "messages", "models"},  # the differential privacy guarantee does not cover fine-tuning
+        beside={"data", "loss", "messages", "models"},  # the differential privacy guarantee does not cover fine-tuning
         refuse=_unsupported_reasons,
         check=_check_experiment,
     )

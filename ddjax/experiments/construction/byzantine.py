@@ -56,7 +56,8 @@ class ThreatModel(NamedTuple):
         if not entry or not (entry.relabel or entry.trigger):
             return problem
         if infer_task(problem.y) is not CLASSIFICATION:
-            raise InputError(f"--liars={self.kind} changes class labels, but the task is regression")
+            reason = "the task is regression" if problem.y.dtype.kind == "f" else "the task is no plain classification"
+            raise InputError(f"--liars={self.kind} changes class labels, but {reason}")
         labels, indices = np.array(problem.y), np.asarray(problem.private_indices)
         held = np.arange(indices.shape[1]) < np.asarray(problem.private_counts)[:, None]
         held &= np.asarray(self._byzantine)[:, None]

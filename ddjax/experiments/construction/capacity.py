@@ -98,7 +98,7 @@ def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, 
       InputError: there is not enough memory.
     """
     settings = resolved.settings
-    if not find_dataset(settings.dataset).generated or jax.process_count() > 1:
+    if settings.loss_function or not find_dataset(settings.dataset).generated or jax.process_count() > 1:
         return
     minimal: Any = {"devices": 1, "examples_per_device": 1, "reference_size": 1, "validation_examples": 0}
     sample = inputs.load_device_dataset(dataclasses.replace(settings, **minimal), resolved)

@@ -3,7 +3,7 @@
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
 
 import jax
@@ -13,12 +13,24 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.backend import host, sharding, strategies
 from ddjax.backend.memo import is_sharing
 from ddjax.errors import DivergedError, InputError
-from ddjax.experiments.construction import capacity, execution, factory, inputs, optimizers, pretrained, weights
+from ddjax.experiments.construction import (
+    assumptions,
+    capacity,
+    execution,
+    factory,
+    inputs,
+    optimizers,
+    pretrained,
+    weights,
+)
 from ddjax.experiments.construction.autotuning import Strategies, Tuning, TuningOptions, autotune
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.byzantine import draw_byzantine_devices
+from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.factory import Hyperparameters
-from ddjax.experiments.construction.inputs import device_groups
+from ddjax.experiments.construction.frozen import freeze_parameters
+from ddjax.experiments.construction.inputs import DeviceGroup, device_groups
+from ddjax.experiments.construction.own_task import attach_own_task
 from ddjax.experiments.construction.padding import pad_indices
 from ddjax.experiments.construction.profiles import load_profiles
 from ddjax.experiments.construction.recommended import apply_recommended
@@ -30,10 +42,11 @@ from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import Settings
-from ddjax.learning import Population, calibrate_dp_noise
+from ddjax.experiments.options.settings import ObjectiveSettings, Settings
+from ddjax.learning import Population, calibrate_dp_noise, infer_task
 from ddjax.learning.views import choose_views
 from ddjax.models import MODELS
+from ddjax.models.build import Constructor
 from ddjax.networks import Topology
 from ddjax.registry import Registry, bound_objects
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
@@ -60,6 +73,7 @@ class Experiment(NamedTuple):
         graph, and `files` holds the hash of each input file.
       resolved: the settings that the run uses, and the registry entry of its algorithm.
       tuning: execution strategies that `autotune` picked, which are also in `resolved`; `None` without `autotune`.
+      customization: the user's own loss, metrics and frozen parameters, as the learners have them.
     """
 
     settings: Settings
@@ -73,6 +87,7 @@ class Experiment(NamedTuple):
     facts: data.Metadata
     resolved: ResolvedSettings = None  # type: ignore[assignment]  # `build` always passes it
     tuning: Tuning | None = None
+    customization: Customization = Customization()
 
     def run(self) -> list[Evaluation]:
         """Run all rounds and return the evaluations, the first of which precedes round 1.
@@ -205,6 +220,7 @@ def _build_experiment(
         if model["prefix"]:
             facts["notes"] = [*facts["notes"], f"each text gets the prefix {model['prefix']!r}, which {name} asks for"]
     entering("compiling")
+    problem, groups = _customize_task(effective, problem, facts, groups)
     if "views" in entry.taken and not effective.views:
         convolutional = all(MODELS[group.model].convolutional for group in groups)
         signals = "sample_rate" in facts["inputs"] or inputs.find_signal_model(settings)
@@ -214,14 +230,9 @@ def _build_experiment(
     outputs, black = facts["outputs"], factory.black_pixel(facts) if settings.augment else 0.0
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)
     if settings.weights:
-        for name, path in inputs.weight_files(settings.values()).items():
-            is_array = any(named.entry.name == path for named in bound_objects(settings.weights))
-            stored, schema = None if is_array else weights.read_schema(path), weights.describe_schema(facts)
-            facts["notes"] = [*facts["notes"], *(weights.compare_inputs(path, stored, schema) if stored else ())]
-            if stored and stored["classes"] != schema["classes"]:
-                hyperparameters["weights"][name] = factory.drop_last_layer(
-                    resolved, tree_shapes(problem), outputs, name, hyperparameters
-                )
+        hyperparameters["weights"] = _match_weights(effective, problem, facts, groups, hyperparameters["weights"])
+    if effective.frozen:
+        groups = _freeze_parameters(effective, problem, outputs, groups, hyperparameters.get("weights", {}))
     if "pooled" in entry.traits:
         if len(groups) > 1:
             raise InputError(
@@ -233,14 +244,19 @@ def _build_experiment(
     # The compiled program gets only shapes, so that it does not keep the data in memory.
     data_shapes = tree_shapes(problem)
     trial = hyperparameters | {"consensus_step_size": step_size or 0.0, "learning_rate": 1.0}
+    build_models = functools.partial(factory.build_models, effective, data_shapes, outputs, groups)
+    trees, optimizer_notes = optimizers.fit_parameter_trees(resolved, trial, build_models)
+    groups = _customize_groups(groups, trees=trees)
     build_trial = functools.partial(factory.build_population, resolved, data_shapes, outputs, groups, trial)
-    optimizers.check_steps(resolved, trial, build_trial)
+    optimizers.check_steps(resolved, trial, build_trial, dict(trees))
     rate = settings.learning_rate or factory.learning_rate(resolved, problem, outputs, groups, hyperparameters)
     hyperparameters |= {"consensus_step_size": step_size or 0.0, "learning_rate": rate}
 
-    facts["notes"] = [*facts["notes"], *factory.describe_models(effective, data_shapes, outputs, groups)]
-    if settings.weights:
-        facts["weights"] = factory.weight_metadata(resolved, data_shapes, outputs, hyperparameters)
+    facts["notes"] = [
+        *facts["notes"],
+        *factory.describe_models(effective, data_shapes, outputs, groups),
+        *optimizer_notes,
+    ]
 
     def population(values: Hyperparameters, resolved: ResolvedSettings = resolved) -> Population:
         return factory.build_population(resolved, data_shapes, outputs, groups, values, black=black)
@@ -271,7 +287,10 @@ def _build_experiment(
         source = like and open_core(like).source
         reused = source if isinstance(source, Blueprint) and source.serves(make) and not settings.autotune else None
         if is_sharing() and not (
-            settings.autotune or any(enabled_measurements(settings)) or _runs_users_code(effective)
+            settings.autotune
+            or groups[0].customization.has_full_batches
+            or any(enabled_measurements(settings))
+            or _runs_users_code(effective)
         ):
             problem = pad_indices(problem, reused or make, hyperparameters)
         if like and reused and like.fits(problem) and like.takes(hyperparameters):
@@ -289,7 +308,17 @@ def _build_experiment(
         algorithm, devices = make(hyperparameters), make.build_population(hyperparameters)
         placed_problem = simulation.problem  # on the accelerators, so that the copy on the host can be freed
         return Experiment(
-            requested, algorithm, placed_problem, simulation, devices, topology, step_size, rate, facts, resolved
+            requested,
+            algorithm,
+            placed_problem,
+            simulation,
+            devices,
+            topology,
+            step_size,
+            rate,
+            facts,
+            resolved,
+            customization=groups[0].customization,
         )
 
     experiment = assemble(resolved, topology, problem, None)
@@ -323,6 +352,65 @@ def _build_experiment(
 
     fastest, tuning = autotune(experiment, rebuild, tuning_options)
     return fastest._replace(tuning=tuning)
+
+
+def _customize_groups(groups: list[DeviceGroup], **changes: Any) -> list[DeviceGroup]:
+    """Replace attributes of the `Customization` that all groups share."""
+    return [group._replace(customization=group.customization._replace(**changes)) for group in groups]
+
+
+def _customize_task(
+    settings: Settings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup]
+) -> tuple[Problem, list[DeviceGroup]]:
+    """Attach the user's loss and metrics to the groups of devices; see `own_task.attach_own_task`."""
+    for name in ("loss_function", "frozen") if isinstance(settings, ObjectiveSettings) else ():
+        if getattr(settings, name):
+            raise InputError(f"a convergence study does not take --{name}; give it a ddjax.DeviceLoss instead")
+
+    def build_models(custom: Customization) -> list[Constructor]:
+        customized = _customize_groups(groups, **custom._asdict())
+        return [*factory.build_models(settings, problem, facts["outputs"], customized).values()]
+
+    problem, custom = attach_own_task(settings, problem, facts, build_models)
+    if custom.loss:
+        inputs.check_task(settings, problem, custom.has_logits)
+    custom = assumptions.check_models(settings, problem, facts, custom, build_models(custom))
+    return problem, _customize_groups(groups, **custom._asdict())
+
+
+def _match_weights(
+    settings: Settings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup], loaded: Mapping[str, Any]
+) -> dict[str, dict[str, Any]]:
+    """Return the `loaded` weights that each model uses, and record the others in the metadata `facts`."""
+    shapes = tree_shapes(problem)
+    task = groups[0].customization.adapt_task(infer_task(problem.y))
+    models = {
+        name: model for (name, _), model in factory.build_models(settings, shapes, facts["outputs"], groups).items()
+    }
+    schema = weights.describe_schema(facts)
+    used = {}
+    facts["weights"] = {}
+    for name, path in inputs.weight_files(settings.values()).items():
+        is_array = any(named.entry.name == path for named in bound_objects(settings.weights))
+        stored = None if is_array else weights.read_schema(path)
+        if stored:
+            facts["notes"] = [*facts["notes"], *weights.compare_inputs(path, stored, schema)]
+        keeps_head = not stored or stored["classes"] == schema["classes"]
+        used[name], facts["weights"][name] = factory.match_weights(
+            settings, shapes, models[name], task, name, loaded[name], keeps_head
+        )
+    return used
+
+
+def _freeze_parameters(
+    settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup], loaded: dict[str, dict[str, Any]]
+) -> list[DeviceGroup]:
+    """Attach the frozen parameters to the groups of devices, and remove their values from the `loaded` weights."""
+    frozen = freeze_parameters(settings, factory.build_models(settings, problem, outputs, groups), loaded)
+    for (name, _), parameters in frozen.items():
+        if name in loaded:
+            loaded[name] = {key: array for key, array in loaded[name].items() if key not in parameters.arrays}
+    return _customize_groups(groups, frozen=tuple(frozen.items()))
 
 
 def current_input_digest(settings: Settings) -> str:

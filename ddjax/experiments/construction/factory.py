@@ -15,12 +15,14 @@ from ddjax import schedules
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import ServerOptions, find_server_options
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
+from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.mistakes import locate_function
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError
 from ddjax.experiments.construction import servers
 from ddjax.experiments.construction.byzantine import ALL_HONEST, ThreatModel, draw_byzantine_devices
+from ddjax.experiments.construction.customization import Architecture, Customization
 from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.parameters import list_arguments, setting_fields
@@ -37,9 +39,8 @@ from ddjax.learning import (
     with_augmentation,
     with_proxy,
     with_sharpness_awareness,
-    with_weights,
 )
-from ddjax.learning.draws import count_from_fraction
+from ddjax.learning.draws import count_from_fraction, with_full_batches
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.noise import with_gradient_noise
 from ddjax.learning.optimizers import (
@@ -51,19 +52,23 @@ from ddjax.learning.optimizers import (
     has_own_learning_rate,
     infer_learning_rate,
 )
+from ddjax.learning.own_loss import with_scores
+from ddjax.learning.parameter_trees import ParameterTree, with_parameter_tree
 from ddjax.learning.penalties import with_penalty
-from ddjax.learning.weights import find_unmatched_weights
+from ddjax.learning.step_size import is_estimable
+from ddjax.learning.tasks import Task
+from ddjax.learning.weights import find_unmatched_weights, with_some_weights
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.checks import largest_step_size
 from ddjax.mixing.compression import require_contraction
 from ddjax.mixing.delayed import delayed
 from ddjax.mixing.encoded import encoded
 from ddjax.mixing.registry import FAULTS
-from ddjax.models import build_model, by_name, micro_batch_for
+from ddjax.models import by_name, micro_batch_for
+from ddjax.models.build import Constructor
 from ddjax.networks import TOPOLOGIES, Faulty, Topology, build_topology
 from ddjax.networks.faults import draw_rates
 from ddjax.networks.topology import build_idle_ring
-from ddjax.registry import BoundSpec, bound_objects
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
@@ -221,17 +226,21 @@ def learning_rate(
 ) -> float:
     """Pick the learning rate `η`: 0.05, or less for regression if the curvature of the loss requires it.
 
-    The value does not depend on the algorithm, so that runs of different algorithms differ only in the algorithm.
+    The value does not depend on the algorithm, so that runs of different algorithms differ only in the algorithm. The
+    exception is a user's loss, whose curvature is unknown: it gets less only if the algorithm distills plain values.
     """
-    if infer_task(problem.y) is CLASSIFICATION:
+    settings, custom = resolved.settings, groups[0].customization
+    distills_values = {"learning_rate", "distillation_weight"} <= resolved.used and not custom.has_logits
+    if infer_task(problem.y) is CLASSIFICATION or (custom.loss and not distills_values):
         return _STEP
-    settings = resolved.settings
     if settings.epsilon or settings.client_epsilon:
         raise InputError(
             "the privacy guarantee epsilon does not cover the default learning rate of regression, which depends on "
             "the private inputs; give --learning_rate"
         )
     devices = build_population(resolved, problem, outputs, groups, {**values, "learning_rate": _STEP})
+    if custom.loss and not is_estimable(devices, problem):
+        return _STEP
     largest = min(
         stable_step_size(
             group.learner, problem, settings.distillation_weight, settings.batch_size, settings.reference_batch_size
@@ -247,18 +256,31 @@ def black_pixel(facts: Mapping[str, Any]) -> float:
     return -scaling["offset"] / scaling["scale"] if scaling["how"] == "whole" else 0.0
 
 
-def _build_model(settings: Settings, problem: Problem, outputs: int, name: str, view: tuple[int, int]) -> Any:
+def _build_model(
+    settings: Settings, problem: Problem, outputs: int, architecture: Architecture, custom: Customization
+) -> Constructor:
     tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
-    arguments = name, problem.x.shape[1:], outputs, settings.activation, settings.convolution, tokens, view
-    options = settings.adapters, settings.task == NEXT_TOKEN
-    return compute_once((build_model, arguments, options), lambda: build_model(*arguments, *options))
+    options = {
+        "activation": settings.activation,
+        "convolution": settings.convolution,
+        "adapters": settings.adapters,
+        "next_token": settings.task == NEXT_TOKEN,
+    }
+    return custom.build_model(architecture, problem.x.shape[1:], outputs, tokens, options)
+
+
+def build_models(
+    settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup]
+) -> dict[Architecture, Constructor]:
+    """Build the constructor of each architecture that the devices have, including that of their proxy."""
+    architectures = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
+    return {key: _build_model(settings, problem, outputs, key, groups[0].customization) for key in architectures}
 
 
 def describe_models(settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup]) -> list[str]:
     """Return notes on how the user's JAX models are called, such as which flag selects their mode."""
-    models = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
-    behaviors = [(name, _build_model(settings, problem, outputs, name, view).behavior) for name, view in models]
-    return [*dict.fromkeys(f"{name} {note}" for name, behavior in behaviors if behavior for note in behavior.notes)]
+    models = build_models(settings, problem, outputs, groups)
+    return [*dict.fromkeys(f"{name} {note}" for (name, _), model in models.items() for note in model.notes)]
 
 
 def build_population(
@@ -276,7 +298,8 @@ def build_population(
     `black` is the pixel value with which data augmentation pads images (see `black_pixel`).
     """
     entry, settings, _ = resolved
-    task = infer_task(problem.y)
+    custom = groups[0].customization
+    task = custom.adapt_task(infer_task(problem.y))
     # One device that holds all data sees as many examples per round as all devices together.
     pooled = settings.devices if "pooled" in entry.traits else 1
     phase = pooled * settings.batch_size, settings.local_steps, settings.local_epochs
@@ -305,8 +328,8 @@ def build_population(
         The result is cached, because algorithms detect equal architectures by checking for the same learner object.
         """
         built = supervised_learner(
-            _build_model(settings, problem, outputs, name, view),
-            optimizer,
+            _build_model(settings, problem, outputs, (name, view), custom),
+            with_parameter_tree(optimizer, dict(custom.trees).get(("optimizer", (name, view)))),
             task=task,
             distillation_weight=values["distillation_weight"],
             divergence=task.divergence(settings.divergence),
@@ -315,6 +338,10 @@ def build_population(
             micro_batch=settings.micro_batch or micro_batch_for(name, settings.convolution),
             protected="epsilon" in resolved.used,
         )
+        if custom.has_full_batches:
+            built = with_full_batches(built)
+        if custom.scores:
+            built = with_scores(built, custom.scores, values["temperature"], custom.shape)
         if L2_PENALTY in values or "nonconvex_penalty" in values:
             built = with_penalty(built, values.get(L2_PENALTY), values.get("nonconvex_penalty"))
         if "sam_radius" in values:
@@ -323,12 +350,7 @@ def build_population(
             built = with_gradient_noise(built, values["gradient_noise"] / pooled)
         if settings.augment:
             built = with_augmentation(built, settings.augment, black)
-        if name not in values.get("weights", ()):
-            return built
-        try:
-            return with_weights(built, values["weights"][name], problem)
-        except InputError as error:
-            raise InputError(f"--weights={settings.weights} does not fit {name}: {error}") from None
+        return with_some_weights(built, values["weights"][name]) if name in values.get("weights", ()) else built
 
     def group(name: str, size: int, view: tuple[int, int]) -> Group:
         shared = learner(name, view)
@@ -346,42 +368,47 @@ def build_population(
             f"--mixing={settings.mixing} needs at least {fewest} devices in a round, but got {num_clients}"
         )
     heard = senders.heard(entry.sends == "soft_decisions", rule)
-    members = tuple(group(*spec) for spec in groups)
+    members = tuple(group(spec.model, spec.size, spec.view) for spec in groups)
     population = Population(members, *phase, heard, server_options=server)
     object.__setattr__(population, "_traced", compute_once(architectures, dict))
     return population
 
 
-def _make_single_device(resolved: ResolvedSettings, name: str) -> DeviceGroup:
-    return DeviceGroup(BoundSpec(name, bound_objects(resolved.settings.models, resolved.settings.proxy)), 1)
+def match_weights(
+    settings: Settings,
+    problem: Problem,
+    model: Constructor,
+    task: Task,
+    name: str,
+    weights: Mapping[str, Any],
+    keeps_head: bool,
+) -> tuple[dict[str, Any], dict[str, list[str]]]:
+    """Match loaded weights with the parameters of the model `name`.
 
+    Unless `keeps_head` is true, the last layer is initialized randomly.
 
-def drop_last_layer(
-    resolved: ResolvedSettings, problem: Problem, outputs: int, name: str, values: Hyperparameters
-) -> dict[str, Any]:
-    """Return the loaded weights of model `name` without the last layer, so that this layer is initialized randomly."""
-    plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
-    (group,) = build_population(
-        plain, problem, outputs, [_make_single_device(plain, name)], {**values, "weights": {}}
-    ).groups
-    last = by_name(mark_last_layer(group.learner, problem))
-    if all(last.values()):
-        raise InputError(f"--weights={resolved.settings.weights} is for other classes, and {name} has a single layer")
-    return {key: array for key, array in values["weights"][name].items() if not last.get(key)}
+    Returns:
+      The weights that the model uses, and its entry in the metadata: the parameters that are initialized at `random`,
+      and the `unused` weights.
 
-
-def weight_metadata(
-    resolved: ResolvedSettings, problem: Problem, outputs: int, values: Hyperparameters
-) -> dict[str, Any]:
-    """For each model with a weights file, list the parameters missing from the file and the file's unused weights."""
-    plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
-    groups = [_make_single_device(plain, name) for name in values["weights"]]
-    devices = build_population(plain, problem, outputs, groups, values)
-    facts = {}
-    for spec, group in zip(groups, devices.groups, strict=True):
-        random, unused = find_unmatched_weights(group.learner, values["weights"][spec.model], problem)
-        facts[spec.model] = {"random": random, "unused": unused}
-    return facts
+    Raises:
+      InputError: the weights do not fit the model.
+    """
+    learner = supervised_learner(model, optax.identity(), task=task)
+    names = by_name(jax.eval_shape(learner.init, abstract_key()).params)
+    if names.keys().isdisjoint(weights):  # Orbax restores each variable of NNX as a dictionary with the key `value`
+        weights = {key.removesuffix(".value"): array for key, array in weights.items()}
+    if not keeps_head:
+        last = by_name(mark_last_layer(learner, problem))
+        if all(last.values()):
+            raise InputError(f"--weights={settings.weights} is for other classes, and {name} has a single layer")
+        weights = {key: array for key, array in weights.items() if not last.get(key)}
+    try:
+        random, unused = find_unmatched_weights(learner, weights, problem)
+    except InputError as error:
+        raise InputError(f"--weights={settings.weights} does not fit {name}: {error}") from None
+    used = {key: array for key, array in weights.items() if key not in {*random, *unused}}
+    return used, {"random": random, "unused": unused}
 
 
 def build_algorithm(
@@ -395,10 +422,11 @@ def build_algorithm(
     """Build the devices and their mixers, and then the algorithm."""
     entry, settings, _ = resolved
     senders = draw_byzantine_devices(settings, values.get("seed"))
-    options = _supply_server_options(resolved, values)
+    server_tree = dict(groups[0].customization.trees).get(("server_optimizer", (groups[0].model, groups[0].view)))
+    options = _supply_server_options(resolved, values, server_tree)
     devices = build_population(resolved, problem, outputs, groups, values, senders, black, options)
     steps = devices.steps_per_round(problem.private_indices.shape[1])
-    arguments = _factory_arguments(resolved, problem, values, steps)
+    arguments = _factory_arguments(resolved, problem, values, steps, server_tree)
     if _exchanges_parameters(resolved):
         specs = settings.parameter_mixing or settings.mixing, settings.parameter_compressor or settings.compressor
         second = _build_mixer("parameters", *specs, settings, {**values, **values[entry.parameter_mixer]})
@@ -438,7 +466,7 @@ def _build_step_sizes(settings: Settings, name: str, initial: Any, steps: int = 
 
 
 def _factory_arguments(
-    resolved: ResolvedSettings, problem: Problem, values: Hyperparameters, steps: int
+    resolved: ResolvedSettings, problem: Problem, values: Hyperparameters, steps: int, server_tree: ParameterTree | None
 ) -> dict[str, Any]:
     """Return the keyword arguments of the algorithm's factory that come from settings; a round has `steps` steps."""
     entry, settings, _ = resolved
@@ -460,7 +488,7 @@ def _factory_arguments(
         elif name == "staleness_weight":
             value = STALENESS_WEIGHTS.parse(value).build()
         elif name == "server_optimizer":
-            value = build_configured_server_optimizer(settings, values)
+            value = build_configured_server_optimizer(settings, values, server_tree)
         if value is not None or parameter != "aggregate":  # a user's entry may reuse the settings of `fedavg`
             arguments[parameter] = value
     return arguments
@@ -478,22 +506,24 @@ def _schedule_rates_by_round(settings: Settings, initial: Any, steps: int) -> op
 
 
 def build_configured_server_optimizer(
-    settings: Settings, values: Hyperparameters
+    settings: Settings, values: Hyperparameters, tree: ParameterTree | None = None
 ) -> optax.GradientTransformation | None:
-    """Build the optimizer that `server_optimizer` names; `None` if the setting is empty."""
+    """Build the optimizer that `server_optimizer` names, for parameters in `tree`; `None` if the setting is empty."""
     if not settings.server_optimizer:
         return None
     numbers = values["server_learning_rate"], values["momentum"], values["server_epsilon"]
-    return build_server_optimizer(settings.server_optimizer, *numbers)
+    return with_parameter_tree(build_server_optimizer(settings.server_optimizer, *numbers), tree)
 
 
-def _supply_server_options(resolved: ResolvedSettings, values: Hyperparameters) -> ServerOptions:
+def _supply_server_options(
+    resolved: ResolvedSettings, values: Hyperparameters, server_tree: ParameterTree | None
+) -> ServerOptions:
     """Build the features that `build_fedavg` applies although the algorithm's function has no parameters for them."""
     settings, names = resolved.settings, resolved.entry.supplied
     return ServerOptions(
         servers.drawn_fraction(settings) if "client_fraction" in names else 1.0,
         _build_compressor(settings.compressor) if "compressor" in names else None,
-        build_configured_server_optimizer(settings, values) if "server_optimizer" in names else None,
+        build_configured_server_optimizer(settings, values, server_tree) if "server_optimizer" in names else None,
         servers.build_clipping(settings) if "update_clipping_norm" in names else None,
     )
 

@@ -10,6 +10,9 @@ import numpy as np
 from ddjax import data
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.commands import command_invocation
+from ddjax.data.dataset import INPUT_FIELDS
+from ddjax.data.labels import NEXT_TOKEN
+from ddjax.data.labels import check_task as check_task_name
 from ddjax.data.metadata import describe_inputs
 from ddjax.data.new_examples import read_reference
 from ddjax.data.partitioning.holdings import count_new_devices
@@ -23,6 +26,7 @@ from ddjax.data.readers.memory import PADDED_NOTE
 from ddjax.data.sharing import digest_shared_path
 from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError
+from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.construction.sparse import load_sparse_or_dense
 from ddjax.experiments.options.fields import builtin_fields
@@ -32,7 +36,7 @@ from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import MODELS, parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.linear import LINEAR_MODELS
-from ddjax.models.modules import check_embeddings, inspect_model, rename_weights
+from ddjax.models.modules import check_embeddings, inspect_model, is_users_jax_model, rename_weights
 from ddjax.models.parameters import load_weights
 from ddjax.networks import TOPOLOGIES, Topology, as_network
 from ddjax.registry import BoundSpec, bound_objects
@@ -49,11 +53,13 @@ class DeviceGroup(NamedTuple):
       size: number of devices.
       view: `(i, n)` if the input columns are split into `n` parts and the devices see part `i`. Models with different
         tokenizers also see different columns.
+      customization: the user's own loss, metrics and frozen parameters, which all groups of a run share.
     """
 
     model: str
     size: int
     view: tuple[int, int] = (0, 1)
+    customization: Customization = Customization()
 
 
 def device_groups(settings: Settings) -> list[DeviceGroup]:
@@ -142,11 +148,18 @@ def _adapt_to_embeddings(settings: Settings, dataset: data.Dataset) -> data.Data
     x = dataset.x_train
     if dataset.tokens or x.ndim != 2 or x.dtype.kind not in "iu" or settings.standardize:
         return dataset
+    if dataset.keeps_inputs and (INPUT_FIELDS in dataset.source or _are_users_jax_models(settings)):
+        return dataset
     if not (rows := min(_count_token_ids(name, dataset) for name in _model_names(settings))):
         return dataset
     place = f"for an embedding of {rows} rows, {settings.dataset}"
     x, x_test = (as_token_ids(np.asarray(x), rows, place) for x in (x, dataset.x_test))
-    return dataset._replace(x_train=x, x_test=x_test, tokens=True, source={"vocabulary_size": rows})
+    source = dict(dataset.source) if dataset.as_given else {}
+    return dataset._replace(x_train=x, x_test=x_test, tokens=True, source=source | {"vocabulary_size": rows})
+
+
+def _are_users_jax_models(settings: Settings) -> bool:
+    return all(is_users_jax_model(MODELS[name]) for name in _model_names(settings))
 
 
 def _count_token_ids(model: str, dataset: data.Dataset) -> int:
@@ -159,7 +172,7 @@ def _count_token_ids(model: str, dataset: data.Dataset) -> int:
 
 def _scale_for_trained_weights(settings: Settings, dataset: data.Dataset) -> tuple[str, list[str]]:
     """Return the value of `standardize` for a run, and a note if a model with trained weights has determined it."""
-    if settings.standardize or dataset.tokens:
+    if settings.standardize or dataset.tokens or dataset.keeps_inputs:
         return settings.standardize, []
     pixels = dataset.x_train.dtype.kind in "iu" and dataset.x_train.ndim > 2
     if not any(MODELS[name].scales for name in _model_names(settings)):
@@ -209,10 +222,23 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
         attributes["partition"] = "iid"  # which asks nothing of a drawn test set
     if isinstance(settings, ObjectiveSettings) and "task" in data.find_dataset(settings.dataset).names:
         attributes["task"] = settings.task or _find_named_task(settings)
+    if settings.loss_function:
+        attributes |= _read_for_own_loss(settings)
     options = data.ReadOptions(**attributes)
     dataset = load_sparse_or_dense(settings, resolved or resolve_settings(settings), options)
     key = _adapt_dataset, Identity(dataset), _identify_models(settings)
     return compute_once(key, lambda: _adapt_dataset(settings, dataset))
+
+
+def _read_for_own_loss(settings: Settings) -> dict[str, Any]:
+    """Return the options with which the data of a user's loss are read."""
+    if settings.task == NEXT_TOKEN:
+        raise InputError(
+            "--task=next_token has its own loss; with --loss, give the token ids as x and the ids to predict as y"
+        )
+    check_task_name(settings.task)
+    takes_task = "task" in data.find_dataset(settings.dataset).names
+    return {"as_given": True, "task": settings.task if takes_task else ""}
 
 
 def _find_named_task(settings: Settings) -> str:
@@ -225,7 +251,7 @@ def _find_named_task(settings: Settings) -> str:
 
 def _compare_with_named_task(settings: Settings, task: str) -> list[str]:
     """Return a note if the data give a model another loss than its name says; in a study, raise `InputError`."""
-    if (named := _find_named_task(settings)) in ("", task):
+    if (named := _find_named_task(settings)) in ("", task) or settings.loss_function:
         return []
     text = f"--models={settings.models} stands for {named}, but the task of {settings.dataset} is {task}"
     if isinstance(settings, ObjectiveSettings):
@@ -266,7 +292,8 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
 
 
 def _read_reference(settings: Settings, dataset: data.Dataset, attributes: dict[str, Any]) -> data.Dataset:
-    reference = _adapt_to_embeddings(settings, read_reference(settings.reference_dataset, dataset, **attributes))
+    reference = read_reference(settings.reference_dataset, dataset, **attributes)
+    reference = reference if dataset.keeps_inputs else _adapt_to_embeddings(settings, reference)
     # Otherwise, `draw_external_reference` appends the id 0.
     if reference.tokens and (padding := describe_inputs(dataset).get("padding")):
         x = fit_length(np.asarray(reference.x_train), dataset.x_train.shape[1], Padding(*padding))
@@ -285,8 +312,9 @@ def prepare_inputs(
     resolved = resolved or resolve_settings(settings)
     dataset = load_device_dataset(settings, resolved)
     reference = load_reference(settings, dataset)
-    for name in _model_names(settings):  # Linen has layers only for given inputs
-        inspect_model(name, dataset.x_train.shape[1:], dataset.outputs, dataset.tokens, dataset.next_token)
+    if not (dataset.as_given or dataset.keeps_inputs):
+        for name in _model_names(settings):  # Linen has layers only for given inputs
+            inspect_model(name, dataset.x_train.shape[1:], dataset.outputs, dataset.tokens, dataset.next_token)
     _check_image_settings(settings, dataset)
     names = builtin_fields(Settings)
     choices = {name: getattr(settings, name) for name in data.SplitOptions._fields if name in names}
@@ -306,7 +334,7 @@ def prepare_inputs(
         "reference_classes": tuple(filter(None, settings.reference_classes.split("+"))),
         "reference_labels": settings.pretraining_steps > 0,
         "shards": max(2, shards),  # private inputs are prepared only when they are placed, so memory holds them once
-        **dict(settings.split_options),
+        **{name: value for name, value in settings.split_options if name in data.SplitOptions._fields},
         "extra_test": settings.extra_test or None,
         "reading": read_options(settings.values()),
     }
@@ -316,12 +344,16 @@ def prepare_inputs(
         if needs_reference(resolved.entry, settings):
             raise
         problem, metadata = _divide_dataset(dataset, topology, choices | {"reference_source": "none"})
+    if dataset.next_token and dict(settings.split_options).get("outputs_by_id", True):
+        metadata["inputs"] = metadata["inputs"].copy()
+        metadata["inputs"]["outputs_by_id"] = True
     notes += _compare_with_named_task(settings, metadata["task"])
     metadata["notes"] = metadata["notes"] + notes
     metadata["digest"], metadata["files"] = digest_inputs(dataset, reference, topology), file_digests(settings)
     if reference is not None and reference.columns and not reference.tokens:
         metadata["notes"] += [f"{settings.reference_dataset}: {note}" for note in reference.notes]
-    check_task(settings, problem)
+    if not dataset.as_given:  # with a user's loss, the outputs of the models determine the task
+        check_task(settings, problem)
     if dataset.tokens:
         _check_largest_id(settings, dataset, reference)
     return data.Prepared(problem, metadata)
@@ -424,15 +456,22 @@ def read_weights(settings: Settings) -> dict[str, dict[str, Any]]:
     }
 
 
-def check_task(settings: Settings, problem: Problem) -> None:
-    """Raise `InputError` if the task is regression but a classification-only setting differs from its default."""
-    if infer_task(problem.y) is CLASSIFICATION:
+def check_task(settings: Settings, problem: Problem, has_logits: bool = False) -> None:
+    """Raise `InputError` if a classification-only setting differs from its default although the task is another one.
+
+    `has_logits` says that the models of a user's own task return logits.
+    """
+    task = infer_task(problem.y)
+    if task is CLASSIFICATION or has_logits:
         DIVERGENCES.parse(settings.divergence)
+    if task is CLASSIFICATION:
         return
-    for name in FOR_CLASSES:
+    reason = f"{settings.dataset} is a regression task"
+    if settings.loss_function:
+        reason = (
+            "the outputs are no logits [B, K] of class labels" if has_logits else "the outputs are no logits (--task)"
+        )
+    for name in ("target_accuracy",) if has_logits else FOR_CLASSES:
         value = getattr(settings, name)
         if value != getattr(Settings, name):
-            raise InputError(
-                f"--{name}={value} is only for classification, but {settings.dataset} is a regression task; leave this "
-                "flag out"
-            )
+            raise InputError(f"--{name}={value} is only for classification, but {reason}; leave this flag out")

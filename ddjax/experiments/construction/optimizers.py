@@ -2,7 +2,7 @@
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -11,16 +11,21 @@ import optax
 
 from ddjax.errors import InputError
 from ddjax.experiments.construction import factory
+from ddjax.experiments.construction.customization import Architecture
+from ddjax.experiments.construction.masks import fit_optimizer
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.learning import OPTIMIZERS, Population
 from ddjax.learning.optimizers import (
     SKIPPING,
+    build_optimizer,
     find_states,
     has_own_learning_rate,
     infer_learning_rate,
     is_schedule_state,
 )
+from ddjax.learning.parameter_trees import ParameterTree
 from ddjax.learning.pure_model import optimizer_steps
+from ddjax.models.build import Constructor
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.schedules import is_complete_schedule
 from ddjax.types import Algorithm, Learner, Problem
@@ -29,8 +34,35 @@ from ddjax.types import Algorithm, Learner, Problem
 _CYCLES = {optax.MultiStepsState: "mini_step", optax.ApplyEvery: "count", optax.contrib.SAMState: "steps_since_sync"}
 
 
+def fit_parameter_trees(
+    resolved: ResolvedSettings,
+    values: factory.Hyperparameters,
+    build_models: Callable[[], Mapping[Architecture, Constructor]],
+) -> tuple[tuple[tuple[tuple[str, Architecture], ParameterTree], ...], list[str]]:
+    """Return `Customization.trees` for the user's optimizers, and notes on their masks."""
+    settings, trees, notes = resolved.settings, {}, []
+    for setting in ("optimizer", "server_optimizer"):
+        if not _is_users(resolved, setting):
+            continue
+        with _refusing(setting):
+            optimizer: Any = (
+                build_optimizer(settings.optimizer, optax.constant_schedule(1.0))
+                if setting == "optimizer"
+                else factory.build_configured_server_optimizer(settings, values)
+            )
+        for architecture, model in build_models().items():
+            fit = fit_optimizer(optimizer, model, architecture[0])
+            notes += [f"the {setting.replace('_', ' ')} {note}" for note in fit.notes]
+            if fit.tree:
+                trees[setting, architecture] = fit.tree
+    return tuple(trees.items()), [*dict.fromkeys(notes)]
+
+
 def check_steps(
-    resolved: ResolvedSettings, values: factory.Hyperparameters, build_population: Callable[[], Population]
+    resolved: ResolvedSettings,
+    values: factory.Hyperparameters,
+    build_population: Callable[[], Population],
+    trees: Mapping[tuple[str, Architecture], ParameterTree],
 ) -> None:
     """Raise `InputError` if a user's optimizer cannot take a step, for example because it needs the loss."""
     if _is_users(resolved, "optimizer"):
@@ -42,7 +74,8 @@ def check_steps(
     if _is_users(resolved, "server_optimizer"):
         learner = build_population().groups[0].learner
         with _refusing("server_optimizer"):
-            optimizer: Any = factory.build_configured_server_optimizer(resolved.settings, values)
+            tree = next((tree for (setting, _), tree in trees.items() if setting == "server_optimizer"), None)
+            optimizer: Any = factory.build_configured_server_optimizer(resolved.settings, values, tree)
             _trace_step(learner, *optimizer_steps(optimizer, learner.trained))
 
 

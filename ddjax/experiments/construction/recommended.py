@@ -51,8 +51,10 @@ def _resolve_recommended(settings: Settings) -> dict[str, Any]:
 
 
 def _is_regression(settings: Settings) -> bool:
-    key = _is_regression, settings.dataset, settings.task, settings.target_column
-    return compute_once(key, lambda: load_device_dataset(settings).y_train.dtype.kind == "f")
+    if settings.loss_function and settings.task:
+        return settings.task == "regression"
+    key = _is_regression, settings.dataset, settings.task, settings.target_column, bool(settings.loss_function)
+    return compute_once(key, lambda: not load_device_dataset(settings).has_labels)
 
 
 def apply_recommended(settings: Settings, present: Collection[str] | None = None) -> Settings:

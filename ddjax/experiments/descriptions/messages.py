@@ -1,5 +1,6 @@
 """Descriptions of a run's communication: its messages, its faults, and the cost of distributing the reference set."""
 
+import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -93,19 +94,28 @@ def _format_message_size(count: int) -> str:
     return format_count(count, "byte") + (f" ({format_bytes(count)})" if count >= 1000 else "")
 
 
+def count_decisions(experiment: Experiment) -> int:
+    """Return the number of values in the soft decision on one example."""
+    shape = experiment.customization.shape
+    return experiment.facts["outputs"] if shape is None else math.prod(shape)
+
+
 def _describe_content(experiment: Experiment, kind: str, batch: int, compressed: bool) -> str:
     """Describe what a message of type `kind` contains, using the descriptions that the algorithm or mixer provides."""
     entry, settings, _ = experiment.resolved
     mixing = MIXERS.parse(settings.mixing).entry
     mixed = bool(entry.mixes) and kind in mixing.contents and (kind == "value" or kind not in entry.contents)
-    outputs = experiment.facts["outputs"]
-    classes = experiment.facts["task"] == "classification"
+    task = experiment.population.groups[0].learner.task
+    outputs = task.width or experiment.facts["outputs"]
+    classes = task.has_logits
+    positions = count_decisions(experiment) // outputs if task.width else 1
+    places = f" at {positions:,} positions" if positions > 1 else ""
     words = {
         "batch": f"{batch:,}",
         "reference": f"{len(experiment.problem.reference):,}",
         "outputs": f"{outputs:,}",
-        "decisions": f"soft decisions of {outputs:,} classes" if classes else "predictions",
-        "logits": f"logits of {outputs:,} classes" if classes else "predictions",
+        "decisions": f"soft decisions of {outputs:,} classes{places}" if classes else "predictions",
+        "logits": f"logits of {outputs:,} classes{places}" if classes else "predictions",
     }
     quantity = "{batch} {decisions}" if entry.mixes == "soft_decisions" else entry.mixes
     texts = {"value": quantity or "value"} | dict(entry.contents)

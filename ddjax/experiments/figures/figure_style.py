@@ -69,7 +69,8 @@ _USUAL_COLORS = {
     **{"augmented_distillation": 0, "distillation": 0, "dsgd": 1, "fedavg": 2, "dual_distillation": 3},
     **{"choco": 4, "server_distillation": 5, "local": 6, "student_distillation": 0},
 }
-AXES = {"accuracy": ("accuracy", "linear"), "mse": ("MSE", "log")}  # metric → name and scale
+# Metric → name and scale.
+AXES = {"accuracy": ("accuracy", "linear"), "mse": ("MSE", "log"), "test_loss": ("loss", "linear")}
 # Fonts of Linux, macOS and Windows with Chinese, Japanese and Korean characters, which Matplotlib's own font lacks.
 FONTS = (
     *(f"Noto Sans CJK {region}" for region in ("SC", "TC", "JP", "KR")),

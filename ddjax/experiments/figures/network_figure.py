@@ -89,7 +89,7 @@ def read_devices(path: Path) -> tuple[str, pd.DataFrame]:
     """
     try:
         table = pd.read_csv(path, dtype={"round": int, "device": int, "model": str})
-        metric = next(name for name in TASKS if name in table)
+        metric = next(name for name in table if name in TASKS)  # the main score comes first
         if not np.isfinite(table[metric].dropna()).all() or table[metric].isna().all():
             raise ValueError
         table["model"] = table["model"].where(table[metric].notna(), UNSCORED)

@@ -33,6 +33,7 @@ from ddjax.experiments.figures.figure_style import (
 from ddjax.experiments.figures.network_figure import has_server, read_run, render_graph_figure
 from ddjax.experiments.figures.partition_figure import render_partition
 from ddjax.experiments.figures.timeline_figure import render_timeline
+from ddjax.experiments.formatting.scores import find_main_metrics, find_own_scores
 from ddjax.experiments.migration.runs import upgrade_flags
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.parameters import setting_fields
@@ -105,7 +106,7 @@ def _common_metric(groups: Groups, source: str) -> str:
 
     `source` is the name of the first run's table, for the error message.
     """
-    metrics = {metric for _, seeds in groups.values() for metric in TASKS if f"{metric}_mean" in seeds[0]}
+    metrics = {metric for _, seeds in groups.values() for metric in find_main_metrics(seeds[0])}
     if len(metrics) > 1:
         raise InputError("runs with accuracy and runs with mse have no axis in common; draw them separately")
     if not metrics:
@@ -239,14 +240,19 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
     """Draw one learning curve for each group of runs that differ only in their seed.
 
     One panel plots the score against rounds. The others plot it against traffic, simulated time and simulated energy.
+    Each score by a user's function gets a further row, with panels for rounds and traffic.
     """
     task, labels = TASKS[metric], _label_curves([flags for flags, _ in groups.values()])
     costs = {"megabytes": "MB per device, including the reference set and a server's share"}
     for _, seeds in groups.values():
         costs |= simulated_cost_labels(seeds[0])
     rows = (len(costs) + 1) // 2
-    fig = Figure(figsize=(10, 4 * rows + 0.2 * len(groups)), layout="constrained")
-    axes = fig.subplots(rows, 2, sharey=True).ravel()
+    own = {}
+    for _, seeds in groups.values():
+        own |= find_own_scores(seeds[0], metric)
+    fig = Figure(figsize=(10, 4 * (rows + len(own)) + 0.2 * len(groups)), layout="constrained")
+    grid = fig.subplots(rows + len(own), 2, sharey="row" if own else True, squeeze=False)
+    axes = grid[:rows].ravel()
     descriptions = [(flags["algorithm"], _format_changed_settings(flags)) for flags, _ in groups.values()]
     for label, number, (_, seeds) in zip(labels, choose_looks(descriptions), groups.values(), strict=True):
         look = {"color": COLORS[number % len(COLORS)], "linestyle": STYLES[number // len(COLORS)]}
@@ -259,20 +265,39 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
                 _draw_score_band(axis, mean[cost][1:], [score[1:] for score in scores], look, label)
             elif cost in mean:
                 axis.axhline(scores[0][-1], color=look["color"], linestyle=(0, (1, 1)), linewidth=1)
+        for (name, higher_is_better), row in zip(own.items(), grid[rows:], strict=True):
+            _draw_own_score(row, mean, name, higher_is_better, look)
     score_label = metric_label(metric, (flags.get("evaluate_on", "test") for flags, _ in groups.values()))
-    axes[0].set(xlabel="round", yscale=AXES[metric][1])
+    axes[0].set(xlabel="round")
     for axis, cost in zip(axes[1:], costs.values(), strict=True):
         axis.set(xlabel=cost, xscale="log")
         set_log_ticks(axis.xaxis)
     for axis in axes:
         axis.grid(alpha=0.3)
     for axis in axes[::2]:
-        axis.set_ylabel(score_label)
+        axis.set(ylabel=score_label, yscale=AXES[metric][1])
     title = "mean (line), worst (dotted) to best device"
     handles, names = axes[0].get_legend_handles_labels()
     short = len(names) <= 4 and max(map(len, names)) < 35
     fig.legend(handles, names, title=title, loc="outside lower center", ncols=4 if short else 1, fontsize="small")
     return fig
+
+
+def _draw_own_score(row: np.ndarray, curve: Curve, name: str, higher_is_better: bool, look: dict[str, Any]) -> None:
+    """Draw the mean and the worst device's value of a user's score, against rounds and against traffic."""
+    worst = f"{name}_min" if higher_is_better else f"{name}_max"
+    if worst not in curve:
+        return
+    scores = [curve[f"{name}_mean"], curve[worst], curve[f"{name}_mean"]]
+    _draw_score_band(row[0], curve["round"], scores, look, "")
+    row[0].set(xlabel="round", ylabel=name.replace("_", " "))
+    row[1].set(xlabel="MB per device")
+    if curve["megabytes"][1:].any():
+        _draw_score_band(row[1], curve["megabytes"][1:], [score[1:] for score in scores], look, "")
+        row[1].set(xscale="log")
+        set_log_ticks(row[1].xaxis)
+    for axis in row:
+        axis.grid(alpha=0.3)
 
 
 def _draw_score_band(axis: Axes, x: np.ndarray, scores: list[np.ndarray], look: dict[str, Any], label: str) -> None:

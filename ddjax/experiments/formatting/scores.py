@@ -1,6 +1,6 @@
 """Summary statistics and formatting of the devices' scores; Byzantine devices are excluded."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
@@ -26,7 +26,7 @@ def drop_nan(scores: np.ndarray) -> np.ndarray:
 
 def format_score(metric: str, score: float) -> str:
     """Format a score for display."""
-    return f"{score:.3g}" if metric == "mse" else f"{score:.3f}"
+    return f"{score:.3g}" if metric in TASKS and TASKS[metric].best == "min" else f"{score:.3f}"
 
 
 def summarize_evaluation(evaluation: Evaluation) -> str:
@@ -36,13 +36,41 @@ def summarize_evaluation(evaluation: Evaluation) -> str:
     return f"{metric} {format_score(metric, score.mean())}, worst {format_score(metric, worst)}"
 
 
-def mean_and_worst(name: str, score: np.ndarray | None) -> dict[str, Any]:
+def find_main_metrics(columns: Collection[str]) -> list[str]:
+    """List the metrics of `TASKS` that are the main score of some run in a table with these columns.
+
+    A run may report a second one as a further score, which has no column for the ensemble.
+    """
+    metrics = [metric for metric in TASKS if f"{metric}_mean" in columns]
+    return [metric for metric in metrics if f"ensemble_{metric}" in columns] or metrics
+
+
+def find_own_scores(columns: Collection[str], main: str) -> dict[str, bool]:
+    """Return name → whether higher is better, for the scores by a user's functions in a table with these columns.
+
+    Besides its mean, such a score has a column only for the worst device, which shows its direction. `main` is the
+    metric of the table's task.
+    """
+    builtin = {main, "staleness", *(name for name, (metric, _) in ADDITIONAL_METRICS.items() if metric == main)}
+    names = [column.removesuffix("_mean") for column in columns if column.endswith("_mean")]
+    return {
+        name: f"{name}_min" in columns
+        for name in names
+        if (f"{name}_min" in columns) != (f"{name}_max" in columns)
+        if name not in builtin and not name.endswith(("_private", "_extra", "_personal", "_new"))
+    }
+
+
+def mean_and_worst(name: str, score: np.ndarray | None, higher_is_better: bool | None = None) -> dict[str, Any]:
     """Return column name → value for the mean and the worst of the devices' scores `[N]`.
 
-    The values are empty strings if no device has a score.
+    The values are empty strings if no device has a score. By default, higher is better unless the score is an error or
+    a loss.
     """
     values = np.empty(0) if score is None else drop_nan(score)
-    worst = "max" if name.startswith("mse") else "min"
+    if higher_is_better is None:
+        higher_is_better = not any(name.startswith(metric) for metric, task in TASKS.items() if task.best == "min")
+    worst = "min" if higher_is_better else "max"
     return {f"{name}_{kind}": getattr(values, kind)() if len(values) else "" for kind in ("mean", worst)}
 
 

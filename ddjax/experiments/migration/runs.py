@@ -135,6 +135,7 @@ def translate_settings(settings: Settings, config: Mapping[str, Any]) -> Setting
     data, revision = config.get("data", {}), config["revision"]
     changes, entry = _translate_values(vars(settings), config), ALGORITHMS.parse(settings.algorithm).entry
     split = {"keep_clients": not data.get(_OLD_INPUTS, True), "whole_owners": began_with_whole_owners(config)}
+    split["outputs_by_id"] = "next_token" not in data.get("inputs", {}) or "outputs_by_id" in data["inputs"]
     changes["split_options"] = tuple(item for item in split.items() if not item[1])
     if data.get(_OLD_MODELS, True) and entry is ALGORITHMS.own["fedbn"]:
         changes["algorithm"] = ALGORITHMS.vary(settings.algorithm, build=_build_fedbn_by_shapes)

@@ -9,9 +9,9 @@ import sys
 import threading
 import traceback
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
 from ddjax.experiments.options.parameters import ADDED_SETTINGS
@@ -24,10 +24,11 @@ INCLUDING = threading.RLock()
 
 
 class _Included(NamedTuple):
-    """File that has been executed: the digest that its source had then, and the components that it registered."""
+    """File that has been executed: the digest that its source had then, its components, and its global names."""
 
     digest: str
     components: list[NamedObject]
+    namespace: Mapping[str, Any]
 
 
 class PinnedFile(str):
@@ -35,9 +36,11 @@ class PinnedFile(str):
 
     Attributes:
       digest: digest of the source that was executed.
+      namespace: the global names of the executed file.
     """
 
     digest: str
+    namespace: Mapping[str, Any]
 
     def __reduce__(self) -> tuple:
         """Pickle only the path, because another process has to include the file itself."""
@@ -69,7 +72,7 @@ def pin_files(paths: Iterable[str]) -> tuple[PinnedFile, ...]:
             if not isinstance(text, PinnedFile):
                 file = _include_file(text)
                 files[Path(text).name, file.digest], text = file, PinnedFile(text)
-                text.digest = file.digest
+                text.digest, text.namespace = file.digest, file.namespace
             pinned.append(text)
         components = [named for file in files.values() for named in file.components]
         counts = Counter((named.registry, named.entry.name) for named in components)
@@ -79,6 +82,11 @@ def pin_files(paths: Iterable[str]) -> tuple[PinnedFile, ...]:
             elif counts[registry, entry.name] > 1:
                 raise InputError(f"{registry.kind} {entry.name!r} is already registered; choose another name")
     return tuple(pinned)
+
+
+def list_included_objects(paths: Iterable[str]) -> list[Mapping[str, Any]]:
+    """Include files, and return name → object for the global names of each."""
+    return [file.namespace for file in pin_files(paths)]
 
 
 def is_included(entry: Entry) -> bool:
@@ -120,7 +128,7 @@ def _include_file(text: str) -> _Included:
         ADDED_SETTINGS.clear()
         ADDED_SETTINGS.update(settings)
         raise InputError(f"include {text!r} fails: {_locate_error(error, path)}") from error
-    _included[path] = _Included(_source_digest(path), components)
+    _included[path] = _Included(_source_digest(path), components, vars(module))
     return _included[path]
 
 

@@ -37,12 +37,13 @@ class Sweep(enum.Enum):
 ALTERED = {
     "data": "Inputs have a feature shift, or some examples belong to new devices.",
     "messages": "Byzantine devices send other values than their own.",
+    "loss": "Devices train with a user's loss.",
     "models": "Each device has a second model.",
     "steps": "Devices train with DP-SGD.",
 }
 
 # Stored name of a setting → its name in the literature, which users type. Files and columns keep the stored name.
-ESTABLISHED_NAMES = {"liars": "byzantine", "prior_adjustment": "logit_adjustment"}
+ESTABLISHED_NAMES = {"liars": "byzantine", "prior_adjustment": "logit_adjustment", "loss_function": "loss"}
 
 
 def stored_name(name: str) -> str:
@@ -77,6 +78,8 @@ class Field:
       alters: what the setting changes, as a key of `ALTERED`, such as `messages` for Byzantine attacks. Such a change
         can invalidate post-training measurements. Empty for most settings.
       excludes: name of an alternative setting. A grid that gives this setting drops the shared value of the other.
+      yields: whether a parameter of an algorithm may take this name even in a run that could use the setting, which
+        then keeps its default. Settings with common names that are added after a release need this.
     """
 
     name: str
@@ -94,6 +97,7 @@ class Field:
     sweep: Sweep = Sweep.LIST
     alters: str = ""
     excludes: str = ""
+    yields: bool = False
 
     @property
     def flag(self) -> str:

@@ -114,6 +114,8 @@ def _convert_axes(
     axes = {name: [_convert(fields[name], item, names) for item in axis] for name, axis in axes.items()}
     if names.unclear_batch_size and "batch_size" not in {*axes, *from_file}:
         raise InputError(f"{names.unclear_batch_size}, but all devices use one batch size; set batch_size")
+    if any(axes.get("loss_function") or np.ravel(from_file.get("loss_function", ""))):  # the model gets all columns
+        names.implied.pop("input_key", None)
     axes |= {name: [value] for name, value in names.implied.items() if axes.get(name, [""]) == [""]}
     if models is not None:
         counts = axes.get("devices") or np.ravel(from_file.get("devices", fields["devices"].default)).tolist()
@@ -199,6 +201,8 @@ def _convert(field: Field, value: Any, names: ObjectNames) -> Any:
         return value.item() if isinstance(value, np.generic) else value
     if field.kind is tuple:
         return tuple(map(_join_group, value if isinstance(value, list | tuple) else [value]))
+    if field.name == "metrics":
+        return names.name_metrics(value)
     if field.name in _JOINED and not isinstance(value, str | os.PathLike):
         return _JOINED[field.name].join(map(str, value if isinstance(value, list | tuple) else [value]))
     return names.name(field.name, value.item() if isinstance(value, np.generic) else value)

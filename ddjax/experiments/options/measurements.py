@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
+from ddjax.experiments.options.functions import find_metrics
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.registry import Choice, Entry, Registry
 
@@ -84,7 +85,8 @@ def enabled_measurements(settings: Any) -> Iterator[Choice[Measurement]]:
     for entry in MEASUREMENTS.entries():
         if getattr(settings, entry.name, False):
             yield Choice(entry.name, entry, ())
-    specs = [spec for spec in settings.metrics.split("+") if spec]
+    functions = find_metrics(settings, MEASUREMENTS)  # which every evaluation measures
+    specs = [spec for spec in settings.metrics.split("+") if spec and str(spec) not in functions]
     if usual := [spec for spec in specs if spec in ADDITIONAL_METRICS and spec not in MEASUREMENTS]:
         raise InputError(f"--metrics={usual[0]}: runs always report this metric; leave it out")
     for choice in map(MEASUREMENTS.parse, specs):

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import operator
 import os
 import re
 import types
@@ -26,12 +27,15 @@ from ddjax.experiments.options.code_digests import (
 )
 from ddjax.experiments.options.extensions import INCLUDING, is_included, pin_files
 from ddjax.experiments.options.fields import builtin_fields
+from ddjax.experiments.options.functions import FUNCTIONS, check_metric_name
 from ddjax.learning import OPTIMIZERS
 from ddjax.learning.optimizers import CompleteOptimizer
+from ddjax.learning.own_loss import Metric
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor, MixerEntry
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.models import MODELS, by_name
 from ddjax.models.flax.conventions import FLAGS
+from ddjax.models.frozen import as_predicate
 from ddjax.models.modules import find_library, is_pair, is_torch, module_entry, name_model
 from ddjax.models.pytorch.state import torch_state
 from ddjax.networks import TOPOLOGIES, Topology, TopologyEntry
@@ -120,6 +124,9 @@ def _list_fields(value: Any) -> Any:
     if isinstance(value, nnx.Module):
         fields = [_list_fields(item) for _, layer in nnx.iter_modules(value) for item in _list_options(layer)]
         return fields, _read_arrays(value)
+    if isinstance(value, linen.Module) and value.scope is not None and value.scope.parent is None:  # a bound module
+        module, variables = value.unbind()
+        return _list_fields(module), _read_arrays(variables)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         names = [field.name for field in dataclasses.fields(value) if field.name != "parent"]
         return type(value), {name: _list_fields(getattr(value, name, None)) for name in names}
@@ -143,10 +150,25 @@ def _read_arrays(weights: Any) -> dict[str, np.ndarray]:
     if isinstance(weights, nnx.Module | nnx.State):
         state = weights if isinstance(weights, nnx.State) else nnx.state(weights)
         weights = nnx.to_pure_dict(nnx.filter_state(state, nnx.Not(nnx.RngState)))
-    leaves = by_name(linen.meta.unbox(weights))
+    leaves = {name: leaf for name, leaf in by_name(linen.meta.unbox(weights)).items() if not _is_key(leaf)}
     if not leaves or not all(isinstance(leaf, jax.Array | np.ndarray | np.generic | float) for leaf in leaves.values()):
         raise InputError("weights takes a .safetensors file, or a pytree of arrays such as run.variables() returns")
     return {name or "params": np.array(leaf) for name, leaf in leaves.items()}
+
+
+def _is_key(leaf: Any) -> bool:
+    return isinstance(leaf, jax.Array) and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def _name_function(value: Any) -> str:
+    """Return the name under which a function or the function of a `Metric` was defined; empty if it has none."""
+    function = value.function if isinstance(value, Metric) else value
+    name = getattr(getattr(function, "func", function), "__name__", "")
+    return name if name.isidentifier() else ""
+
+
+def _make_function_entry(name: str, value: Any) -> Entry:
+    return Entry(name, functools.partial(operator.getitem, [value], 0))  # unlike a lambda, this can be pickled
 
 
 class ObjectNames:
@@ -188,6 +210,8 @@ class ObjectNames:
             "mixing": self._name_mixer,
             "compressor": self._name_compressor,
             "schedule": self._name_schedule,
+            "loss_function": self._name_loss,
+            "frozen": self._name_frozen,
         }
         if kind not in namers or (kind == "algorithm" and not callable(value)):
             return value
@@ -248,6 +272,45 @@ class ObjectNames:
             self.objects.append(NamedObject(_WEIGHTS, entry, digest_code(arrays)))
             self._specs[key] = BoundSpec(entry.name, self.objects)
         return self._specs[key]
+
+    def name_metrics(self, metrics: Any) -> str:
+        """Convert a name, a function, a mapping of named functions, or a list of these, to a value of `metrics`."""
+        names, objects = [], []
+        is_list = isinstance(metrics, list | tuple) and not isinstance(metrics, Metric)
+        for item in metrics if is_list else [metrics]:
+            if isinstance(item, str):
+                names.append(item)
+                objects += bound_objects(item)
+                continue
+            for name, metric in (item if isinstance(item, Mapping) else {_name_function(item): item}).items():
+                if not callable(metric.function if isinstance(metric, Metric) else metric):
+                    raise InputError(f"metrics takes names, or a dictionary of functions (outputs, y); got {metric!r}")
+                check_metric_name(name)
+                names.append(name)
+                objects.append(
+                    NamedObject(
+                        FUNCTIONS, _make_function_entry(name, metric), digest_code(metric), *_fingerprints(metric)
+                    )
+                )
+        if len({*names}) < len(names) and objects:
+            raise InputError(f"two metrics have the same name: {', '.join(names)}")
+        return BoundSpec("+".join(names), objects) if objects else "+".join(names)
+
+    def _name_loss(self, loss: Any) -> str:
+        if not callable(loss) or is_torch(loss):
+            raise InputError(
+                f"loss takes a JAX function (outputs, y), got a {type(loss).__name__}; a DeviceLoss is for "
+                "ddjax.convergence"
+            )
+        return self._add(FUNCTIONS, _make_function_entry(self._free_name(_name_function(loss) or "loss"), loss), loss)
+
+    def _name_frozen(self, selection: Any) -> str:
+        if isinstance(selection, list | tuple) and all(isinstance(part, str) for part in selection):
+            return "+".join(selection)
+        as_predicate(selection)  # refuses other objects
+        entry = _make_function_entry(self._free_name(_name_function(selection) or "filter"), selection)
+        # Digests do not look into the objects of libraries, such as NNX's filters.
+        return self._add(FUNCTIONS, entry, (selection, re.sub(r" at 0x\w+", "", repr(selection))))
 
     def _free_name(self, name: str) -> str:
         stem = re.sub(r"\W", "", name)

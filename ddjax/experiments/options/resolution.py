@@ -157,6 +157,8 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
     if is_timed(entry, settings) and not settings.clock:
         effective = dataclasses.replace(effective, clock=_DEFAULT_CLOCK)
     names = {*entry.names, *entry.refuses}.union(*(find_dataset(spec).names for spec in required_datasets(settings)))
+    if settings.loss_function:
+        names.add("task")  # which then describes the outputs
     for setting, registry in _CHOOSING.items():
         if setting in names or setting not in _builtin_entry_settings():
             spec = getattr(effective, setting)
@@ -360,7 +362,7 @@ def _find_ambiguous_names(resolved: ResolvedSettings, settings: Settings) -> Ite
             check_parameter_name(name)
             if field != selected[make_key(name, settings)]:
                 yield f"{entry.name} and another component of this run both have a parameter {name}; rename one of them"
-            if not (rival := builtin.get(name)):
+            if not (rival := builtin.get(name)) or rival.yields:
                 continue
             is_needed = name in resolved.used or name in BINDING
             if name not in entry.declared:  # a setting of `add_setting` replaces a number, which keeps its default

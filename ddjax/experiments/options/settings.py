@@ -130,7 +130,8 @@ class Settings:
     ignore_columns: str = _data("", "Columns of a .csv that are not inputs, joined by +, as in id+name.")
     input_key: str = _data(
         "",
-        "In a table, the one column to use as the input, such as a text column. In a dataset of TensorFlow Datasets "
+        "In a table, the one column to use as the input, such as a text column, or several columns joined by +, which "
+        "a Flax model gets as a dictionary. In a dataset of TensorFlow Datasets "
         "(tfds), the input feature, or several features joined by +.",
     )
     target_key: str = _data("", "Feature of a tfds dataset that holds the targets.")
@@ -153,7 +154,9 @@ class Settings:
         "Learning task: classification, regression, or next_token (language modelling). By default, the targets "
         "decide. Texts and integer arrays are class labels. Floating-point arrays and numeric table columns are class "
         "labels if they are two whole numbers, or up to 20 consecutive ones from 0 or 1, that occur at least five "
-        "times on average; otherwise, they are regression targets.",
+        "times on average; otherwise, they are regression targets. With --loss, classification says that the outputs "
+        "are logits of classes, and regression that they are plain values; by default, outputs [B, …, K] are logits if "
+        "the targets are integers [B, …].",
     )
     standardize: str = _data(
         "",
@@ -161,7 +164,7 @@ class Settings:
         "deviation for all columns), pixels (from 0 for black to 1 for white) or none. The default is columns for "
         "tables, whole for integer pixels, and pixels for pretrained models. Other floating-point inputs are "
         "normalized only if they are far from unit scale. The models least_squares and logistic take pixels from 0 "
-        "to 1, and other inputs as they are.",
+        "to 1, and other inputs as they are. With --loss, the default is none.",
         role=Role.DATA,
     )
     partition: str = _data(
@@ -292,6 +295,14 @@ class Settings:
         "mlp:a.safetensors+cnn:b.safetensors. In Python, you may also pass run.variables(). "
         "Default: random weights.",
         kw_only=True,
+    )
+    frozen: str = _network(
+        "",
+        "Parameters that never change and are never sent, as patterns joined by +, such as backbone+block_[0-3]; a "
+        "pattern matches consecutive names in a parameter's path. filter:NAME names a function of the path, or an NNX "
+        "filter, in a file of --include; in Python, pass the function or the filter itself. Default: none.",
+        kw_only=True,
+        yields=True,
     )
     adapters: str = _network(
         "",
@@ -699,6 +710,15 @@ class Settings:
         shared=True,
     )
 
+    loss_function: str = _training(
+        "",
+        "Your own loss, a function (outputs, y) that returns a value for each example: its name in a file of --include "
+        "or, in Python, the function itself. The model and the loss then get the data as they are. Default: "
+        "cross-entropy for classification, and the squared error for regression.",
+        kw_only=True,
+        alters="loss",
+        yields=True,
+    )
     optimizer: str = _training("sgd", "Optimizer, by its Optax name.", registry=OPTIMIZERS, shared=True)
     learning_rate: float = _training(
         0.0,
@@ -836,8 +856,9 @@ class Settings:
     )
     metrics: str = _output(
         "",
-        "Additional metrics, measured after the last round, joined by +: f1_macro, roc_auc, perplexity, confusion (a "
-        "confusion matrix), or your own (see --include).",
+        "Additional metrics, joined by +. f1_macro, roc_auc, perplexity and confusion (a confusion matrix) are "
+        "measured after the last round. Your own functions (outputs, y) are measured in every evaluation: name them in "
+        "a file of --include or, in Python, pass a dictionary of them.",
         kw_only=True,
         role=Role.EVALUATION,
     )
@@ -944,7 +965,8 @@ class Settings:
     # Keys and values of parameters. One field holds them all, so that a process can unpickle them before it has
     # included the file that declares them.
     added: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True)
-    # Further fields of `data.SplitOptions`, with which a resumed run divides its data as it did at its start.
+    # Further fields of `data.SplitOptions`, with which a resumed run divides its data as it did at its start, and
+    # `outputs_by_id` (see `data.metadata.Inputs`).
     split_options: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True, repr=False)
 
     _inherited = frozenset[str]()  # names from a flag file that may have no effect (see `GivenSettings.inherited`)

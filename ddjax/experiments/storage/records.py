@@ -22,7 +22,8 @@ from ddjax.experiments.descriptions import privacy
 from ddjax.experiments.formatting.scores import drop_nan, mean_and_worst, score_statistics
 from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.options.extensions import include_digests
-from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.functions import find_metrics
+from ddjax.experiments.options.measurements import MEASUREMENTS, enabled_measurements
 from ddjax.experiments.options.objects import code_fingerprints, object_digests
 from ddjax.experiments.options.resolution import has_own_learning_rate
 from ddjax.experiments.options.settings import Settings
@@ -75,7 +76,7 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
         "learning_rate": experiment.learning_rate,
         "consensus_step_size": experiment.consensus_step_size,
         "mixing_weights": experiment.topology.weights,
-        "task": experiment.facts["task"],
+        "task": _name_task(experiment.facts),
         "partition": examples["partition"],
         "reference_size": examples["reference"],
         **MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {}),
@@ -93,6 +94,19 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
         if getattr(effective, name) != getattr(experiment.settings, name)
     }
     return picked | dict(experiment.tuning.strategies if experiment.tuning else {})
+
+
+def _name_task(metadata: Mapping[str, Any]) -> str:
+    """Return the value of the setting `task` that says what a run has assumed."""
+    if "own_loss" not in metadata:
+        return metadata["task"]
+    return "classification" if metadata["own_loss"]["outputs"] == "logits" else "regression"
+
+
+def list_metric_directions(settings: Settings) -> dict[str, bool]:
+    """Return name → whether higher is better, for the further scores that the user's metrics add to an evaluation."""
+    metrics = find_metrics(settings, MEASUREMENTS)
+    return {name + end: metrics[name].higher_is_better for name in metrics for end in ("", "_private", "_extra")}
 
 
 def device_owners(experiment: Experiment) -> list[str]:
@@ -144,6 +158,7 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
     """
     metric, score, traffic = evaluation.metric, drop_nan(evaluation.score), evaluation.bytes
     seconds = evaluation.seconds_train
+    directions = list_metric_directions(settings)
     return {
         "round": evaluation.round,
         f"{metric}_mean": score.mean(),
@@ -158,14 +173,20 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
         **{
             column: figure
             for name, score in evaluation.further_scores.items()
-            for column, figure in mean_and_worst(name, score).items()
+            for column, figure in mean_and_worst(name, score, directions.get(name)).items()
+        },
+        **{
+            f"{name}_mean_{model}": values.mean()
+            for name in find_metrics(settings, MEASUREMENTS)
+            if name in evaluation.further_scores
+            for model, values in scores_by_model(settings, evaluation.further_scores[name]).items()
         },
         **measurement_columns(settings, evaluation, "columns"),
-        f"ensemble_{metric}": evaluation.ensemble_score,
+        f"ensemble_{metric}": "" if math.isnan(evaluation.ensemble_score) else evaluation.ensemble_score,
         **({} if evaluation.average_score is None else {f"{metric}_average_model": evaluation.average_score}),
         **({} if evaluation.attack_success_rate is None else {"attack_success_rate": evaluation.attack_success_rate}),
         **{name: figure for name, figure in evaluation.activity.items() if name != "updates"},
-        "disagreement": evaluation.disagreement,
+        "disagreement": "" if math.isnan(evaluation.disagreement) else evaluation.disagreement,
         "loss": "" if math.isnan(evaluation.loss) else evaluation.loss,
         "distillation_loss": "" if math.isnan(evaluation.distillation_loss) else evaluation.distillation_loss,
         "bytes_sent_total": traffic.total,

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import json
+import operator
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -19,19 +20,22 @@ from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError, changed_parameters_message, unknown_name_error
 from ddjax.experiments.construction import execution
+from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.pretrained import use_recorded
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.trained.own_outputs import predict_outputs
 from ddjax.experiments.trained.storage import Contents, Trained, load_models
 from ddjax.learning import CLASSIFICATION, REGRESSION, Group, Population, supervised_learner
-from ddjax.models import MODELS, build_model, by_name, from_names
+from ddjax.learning.tasks import OWN_TASK
+from ddjax.models import MODELS, by_name, from_names
 from ddjax.models.flax.functional import FunctionalModule, arrange_variables
 from ddjax.models.flax.split import SplitModule, make_abstract_module
+from ddjax.models.frozen import FrozenParameters
 from ddjax.models.modules import is_converted
 from ddjax.models.pytorch.graph import find_networks
 from ddjax.models.views import view_range, view_shape
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.simulation.metrics import map_in_blocks
-from ddjax.stacked import unmark_statistics
 from ddjax.types import Device, Learner, PyTree
 
 
@@ -55,7 +59,8 @@ class TrainedModel(NamedTuple):
     def __call__(self, data: Any) -> np.ndarray:
         """Return the `[M, K]` predictions for the `M` examples in `data`.
 
-        The predictions are class probabilities, or regression values in the original units of the targets.
+        The predictions are class probabilities, or regression values in the original units of the targets. With your
+        own loss, they have the form of the model's outputs, such as `[M, H, W, K]` or a dictionary of arrays.
         """
         return self.predict(data)
 
@@ -128,7 +133,11 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             self.weights(device)
         except InputError as error:
             raise UnknownDeviceError(*error.args) from None
-        model = TrainedModel(device, lambda data: self.decisions(device, self._read(data))[0])
+
+        def predict(data: Any) -> PyTree:
+            return jax.tree.map(operator.itemgetter(0), self.decisions(device, self._read(data)))
+
+        model = TrainedModel(device, predict)
         return self._functions.setdefault(device, model)
 
     def label(self, device: str | int) -> str | int:
@@ -176,7 +185,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         """
         if device in ("each", "mean"):
             raise InputError(f"{device!r} stands for several models; name a device, or 'average'")
-        return {name: array[0] for name, array in self.select(device)[0].params.items()}
+        (trained,) = self.select(device)
+        return {name: array[0] for name, array in trained.params.items()} | trained.frozen
 
     def state_dict(self, device: str | int) -> dict[str, Any]:
         """Return the PyTorch `state_dict` of a device's model; see `TrainedRun.state_dict`."""
@@ -205,14 +215,12 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             if self._can_construct(trained):
                 raise InputError(f"{trained.model!r} is a PyTorch model, whose weights state_dict() returns")
             module: Any = make_abstract_module(self._constructor(trained.model, trained.view))
-            params = SplitModule(module).restore_types(from_names(weights, self._check(trained)))
+            self._check(trained)
+            like = nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState)))
+            params = SplitModule(module).restore_types(from_names(weights, like))
         if trained.view != (0, 1):
             module, params = module.model, params["model"]
-        return (
-            arrange_variables(module, by_name(params))
-            if isinstance(module, FunctionalModule)
-            else unmark_statistics(params)
-        )
+        return arrange_variables(module, by_name(params)) if isinstance(module, FunctionalModule) else params
 
     def arrange_inputs(self, x: np.ndarray, device: str | int | None) -> np.ndarray:
         """Select and reshape inputs `[M, …]` into the layout that the PyTorch model of a device expects.
@@ -234,7 +242,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     def _reshape_for_jax(self, x: np.ndarray, device: str | int | None) -> np.ndarray:
         """Give inputs `[M, …]` the shape that the user's JAX model of a device got in training."""
         trained = self._models[0] if device is None else self.select(device)[0]
-        if not trained.included or trained.view != (0, 1):
+        if not trained.included or trained.view != (0, 1) or self._customization.interface:
             return x
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
             make: Any = None if self._can_construct(trained) else self._constructor(trained.model, trained.view)
@@ -285,10 +293,13 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
 
         The predictions are class probabilities, or regression values in the original units of the targets.
 
+        With a user's own task, the result has the form of the models' outputs, with arrays `[n, M, …]`.
         `device` is as in `TrainedRun.predict`. `n` is the number of devices if `device` is `each`, and otherwise 1.
         """
         models, metadata = self.select(device), self._config["data"]
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
+            if metadata["task"] == "own":
+                return self._predict_outputs(device, models, x)
             groups = tuple(Group(self._learner(m.model, m.view), len(next(iter(m.params.values())))) for m in models)
             devices = tuple(Device(from_names(trained.params, self._check(trained)), ()) for trained in models)
             decisions = np.moveaxis(np.asarray(_soft_decisions(groups, device == "mean", devices, x)), 1, 2)
@@ -299,9 +310,30 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         scaling = Scaling.restored(metadata["standardized"]["targets"])
         return decisions * scaling.scale + scaling.offset
 
+    def _predict_outputs(self, device: str | int, models: Sequence[Trained], x: np.ndarray) -> PyTree:
+        """Return the result of `decisions` for models that were trained on a user's own task."""
+        singles = []
+        for trained in models:
+            learner = self._learner(trained.model, trained.view)
+            stacked = from_names(trained.params, self._check(trained))
+            rows = range(len(trained.devices) or 1) if device in ("each", "mean") else [0]
+            singles += [(learner, jax.tree.map(operator.itemgetter(row), stacked)) for row in rows]
+        predictions = predict_outputs(singles, x, mean=device == "mean")
+        if device == "each" and not models[0].devices:  # all have the model of a server
+            return jax.tree.map(lambda leaf: np.repeat(leaf, len(self), 0), predictions)
+        return predictions
+
+    @functools.cached_property
+    def _customization(self) -> Customization:
+        """Return what the run has recorded of its inputs, its outputs and its frozen parameters."""
+        frozen = {(model.model, model.view): FrozenParameters(model.frozen) for model in self._models if model.frozen}
+        with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])):
+            return Customization.from_metadata(self._config["data"])._replace(frozen=tuple(frozen.items()))
+
     def _make_learner(self, model: str, view: tuple[int, int]) -> Learner:
         """Build a `Learner` for the architecture `model`, with the run's task and temperature, to make predictions."""
-        task = CLASSIFICATION if self._config["data"]["task"] == "classification" else REGRESSION
+        tasks = {"classification": CLASSIFICATION, "regression": REGRESSION, "own": OWN_TASK}
+        task = self._customization.adapt_task(tasks[self._config["data"]["task"]])
         temperature = self._config["flags"]["temperature"]
         return supervised_learner(self._constructor(model, view), optax.identity(), task=task, temperature=temperature)
 
@@ -321,16 +353,13 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
                 + f", or load_run({str(self._folder)!r}, include={places})"
             )
         inputs = metadata["inputs"]
-        return build_model(
-            model,
-            tuple(inputs["shape"]),
-            metadata["outputs"],
-            flags["activation"],
-            tokens=inputs["tokens"],
-            view=view,
-            adapters=flags.get("adapters", ""),
-            next_token="next_token" in inputs,
-        )
+        options = {
+            "activation": flags["activation"],
+            "adapters": flags.get("adapters", ""),
+            "next_token": "next_token" in inputs,
+        }
+        shape = tuple(inputs["shape"])
+        return self._customization.build_model((model, view), shape, metadata["outputs"], inputs["tokens"], options)
 
 
 def channels_first(x: np.ndarray) -> np.ndarray:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 
 from ddjax.backend.remote import as_url
+from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.labels import join_names
 from ddjax.data.new_examples import NewExamples, read_new_examples
 from ddjax.errors import InputError
@@ -21,6 +22,7 @@ from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.inputs import read_options
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.descriptions.messages import reference_bytes
+from ddjax.experiments.formatting.scores import find_main_metrics
 from ddjax.experiments.migration.runs import describe_incomparable, list_incomparable_objects, upgrade_config
 from ddjax.experiments.options.extensions import INCLUDING, include_digests
 from ddjax.experiments.options.objects import ObjectNames, bind_registered, code_fingerprints
@@ -31,9 +33,11 @@ from ddjax.experiments.storage.files import csv_text
 from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.storage.resuming import saved_config
 from ddjax.experiments.trained.models import TrainedModels, channels_first
+from ddjax.experiments.trained.own_outputs import tabulate_outputs
 from ddjax.experiments.trained.storage import Contents, collect_models, select_models
 from ddjax.models import MODELS
 from ddjax.models.modules import is_pair
+from ddjax.models.packing import Packing
 from ddjax.phrases import format_count
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
 from ddjax.simulation.runner import evaluate_snapshot
@@ -149,7 +153,7 @@ class TrainedRun:
 
     def _headline(self) -> str:
         flags, last = self._flags, self.metrics.iloc[-1]
-        metric = "accuracy" if "accuracy_mean" in last else "mse"
+        metric = find_main_metrics(self.metrics.columns)[0]
         return (
             f"{flags['algorithm']} on {flags['dataset']}, {format_count(flags['devices'], 'device')}, round "
             f"{int(last['round']):,}, {metric} {last[f'{metric}_mean']:.4g}"
@@ -164,7 +168,7 @@ class TrainedRun:
 
         rows = np.unique(np.linspace(0, len(self.metrics) - 1, 6).round().astype(int))
         table = self.metrics.iloc[rows].filter(
-            regex=r"^(round|(accuracy|mse)_(mean|min|max)|loss|bytes_sent_per_device)$"
+            regex=r"^(round|(accuracy|mse|test_loss)_(mean|min|max)|loss|bytes_sent_per_device)$"
         )
         with figure_style.default_style():
             image = line_figure.figure_bytes(run_figures.learning_curves(self.metrics, self._config), format="png")
@@ -174,14 +178,16 @@ class TrainedRun:
             + f'<img src="data:image/png;base64,{base64.b64encode(image).decode()}" width="720" alt="learning curves">'
         )
 
-    def examples(self, data: Any, device: str | int | None = None) -> np.ndarray:
-        """Preprocess new examples into the array `[M, …]` that the models take as input.
+    def examples(self, data: Any, device: str | int | None = None) -> Any:
+        """Preprocess new examples into the array `[M, …]`, or the dictionary of arrays, that the models take as input.
 
         Preprocessing may, for instance, scale the values and move the channels to the last axis. If a user's JAX model
         needed another shape in training, such as `[M, H, W, 1]` for gray images, the result has that shape. The model
         is that of `device`, or else the run's first model.
         """
         x = self._read(data).x
+        if fields := self._metadata["inputs"].get(INPUT_FIELDS):
+            return Packing.from_json(fields).unpack(x)
         return self.models._reshape_for_jax(x, device) if self._included and self._has_models() else x
 
     def predict(self, data: Any, device: str | int = "mean") -> "pd.DataFrame":
@@ -200,7 +206,8 @@ class TrainedRun:
           prediction gives only the probability of the predicted token. In regression, the column `prediction` is in the
           unit of the training targets. If the examples come from a table other than a DataFrame, the columns that the
           model does not read, such as an identifier, are appended. If the examples come from a folder, the column
-          `file` names the file of each example.
+          `file` names the file of each example. With your own loss, an output that has several axes for each example
+          becomes a column of arrays, and each of several outputs has columns with its name.
 
         Raises:
           InputError: the examples cannot be read, or the run has no model for `device`.
@@ -214,26 +221,36 @@ class TrainedRun:
             )
         devices = [*self.models] if device == "each" else [self.models.label(device)]
         decisions = self.models.decisions(device, examples.x)
-        count = decisions.shape[1]
+        count = len(examples.x)
         columns: dict[str, Any] = {
             "example": np.tile(examples.names or np.arange(count), len(devices)),
             "device": np.repeat(devices, count),
         }
-        flat = decisions.reshape(-1, decisions.shape[-1])
-        if self.classes:
-            integers = all(name.removeprefix("-").isdecimal() and str(int(name)) == name for name in self.classes)
-            columns["class"] = np.array([int(name) if integers else name for name in self.classes])[flat.argmax(1)]
-        names = [f"probability_{name}" for name in self.classes] or ["prediction"]
-        if "next_token" in self._metadata["inputs"]:
-            names, flat = ["probability"], flat.max(1, keepdims=True)
-        if len(names) < flat.shape[1]:
-            names = [f"prediction_{number}" for number in range(flat.shape[1])]
-        columns |= dict(zip(names, flat.T, strict=True))
+        if self._metadata["task"] == "own":
+            columns |= tabulate_outputs(decisions, self._metadata["own_loss"]["outputs"] == "logits")
+        else:
+            columns |= self._tabulate_decisions(decisions.reshape(-1, decisions.shape[-1]))
         if isinstance(data, pd.DataFrame | pd.Series):  # pandas aligns the predictions with the examples
             return pd.DataFrame(columns, np.tile(data.index, len(devices)))
         for name, texts in examples.identifiers.items():
             columns[f"input_{name}" if name in columns else name] = [*texts] * len(devices)
         return pd.DataFrame(columns)
+
+    def _tabulate_decisions(self, decisions: np.ndarray) -> dict[str, np.ndarray]:
+        """Return the columns of `predict` for class probabilities or predicted numbers `[M, K]`."""
+        count = decisions.shape[1]
+        if not self.classes:
+            names = [f"prediction_{number}" for number in range(count)] if count > 1 else ["prediction"]
+            return dict(zip(names, decisions.T, strict=True))
+        classes = [*self.classes]
+        is_numbered = classes == [*map(str, range(len(classes)))]
+        # A model may have more outputs than the data have classes.
+        classes += [str(number) if is_numbered else f"output_{number}" for number in range(len(classes), count)]
+        integers = all(name.removeprefix("-").isdecimal() and str(int(name)) == name for name in classes)
+        columns = {"class": np.array([int(name) if integers else name for name in classes])[decisions.argmax(1)]}
+        if "next_token" in self._metadata["inputs"]:
+            return columns | {"probability": decisions.max(1)}
+        return columns | {f"probability_{name}": column for name, column in zip(classes, decisions.T, strict=True)}
 
     def state_dict(self, device: str | int = "average") -> dict[str, Any]:
         """Return the trained weights of a device as a PyTorch `state_dict`, for `load_state_dict`.

@@ -45,6 +45,8 @@ class Trained(NamedTuple):
       params: mapping from each parameter's name to its stacked values `[n, …]`, with names as in `models.by_name`.
       schema: description of the models' inputs and outputs (see `describe_schema`); `None` if an earlier version of
         ddjax wrote the file.
+      frozen: the parameters that the setting `frozen` has selected, by name. They have no axis for the devices, and are
+        not among `params`.
     """
 
     model: str
@@ -54,6 +56,7 @@ class Trained(NamedTuple):
     included: bool
     params: dict[str, np.ndarray]
     schema: dict[str, Any] | None = None
+    frozen: dict[str, np.ndarray] = {}  # noqa: RUF012 (never written to)
 
 
 class Contents(NamedTuple):
@@ -117,8 +120,12 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Se
     if score is not None and hasattr(state, "devices"):
         devices = devices[~np.isnan(score)]
     total = float(sizes[devices].sum())
-    step = max(1, math.ceil(total / limit)) if sizes.max() <= limit else len(devices) + 1
-    return Selection(devices[step - 1 :: step], len(devices), total)
+    shared = (
+        sum(array.nbytes for _, frozen in experiment.customization.frozen for array in frozen.arrays.values()) / 1e6
+    )
+    room = limit - shared
+    step = max(1, math.ceil(total / room)) if sizes.max() <= room else len(devices) + 1
+    return Selection(devices[step - 1 :: step], len(devices), total + shared)
 
 
 def _stacked_parameters(state: Any) -> list[dict[str, jax.Array]]:
@@ -149,6 +156,7 @@ def collect_models(experiment: Experiment, state: Any, selection: Selection) -> 
         numbers = selection.devices[(selection.devices >= start) & (selection.devices < stop)]
         if len(numbers) < stop - start:
             params = {name: leaf[numbers - start] for name, leaf in params.items()}
+        frozen = dict(experiment.customization.frozen).get((group.model, group.view))
         if len(numbers):
             models.append(
                 Trained(
@@ -159,6 +167,7 @@ def collect_models(experiment: Experiment, state: Any, selection: Selection) -> 
                     included=not (MODELS.is_builtin(group.model) and ACTIVATIONS.is_builtin(settings.activation)),
                     params={name: sharding.to_host(leaf) for name, leaf in params.items()},
                     schema=describe_schema(experiment.facts),
+                    frozen=frozen.arrays if frozen else {},
                 )
             )
         start = stop
@@ -178,8 +187,12 @@ def format_model_files(models: Sequence[Trained], include: Sequence[str]) -> Ite
     for number, trained in enumerate(models):
         name = trained.model.replace("/", "_")
         name = name if [m.model for m in models].count(trained.model) == 1 else f"{name}_{number}"
-        about = {field: json.dumps(value) for field, value in trained._asdict().items() if field != "params"}
-        arrays = {name: np.ascontiguousarray(array) for name, array in trained.params.items()}
+        fields = {field: value for field, value in trained._asdict().items() if field not in ("params", "frozen")}
+        if trained.frozen:
+            fields["frozen"] = [*trained.frozen]
+        about = {field: json.dumps(value) for field, value in fields.items()}
+        stacked = trained.params | {name: array[None] for name, array in trained.frozen.items()}
+        arrays = {name: np.ascontiguousarray(array) for name, array in stacked.items()}
         yield f"{_FOLDER}/{name}.safetensors", _sort_safetensors_header(save(arrays, about))
     if any(trained.included for trained in models):
         yield from ((f"{_FOLDER}/{name}", content) for name, content in read_sources(include).items())
@@ -214,7 +227,8 @@ def load_models(folder: Path) -> list[Trained]:
             with safe_open(path, "numpy") as file:
                 about: Any = {name: json.loads(text) for name, text in file.metadata().items()}
                 arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (no mapping)
-            models.append(Trained(**about | {"view": tuple(about["view"])}, params=arrays))
+            frozen = {name: arrays.pop(name)[0] for name in about.get("frozen", ())}
+            models.append(Trained(**about | {"view": tuple(about["view"]), "frozen": frozen}, params=arrays))
         except (OSError, SafetensorError, ValueError, TypeError, AttributeError, KeyError) as error:
             raise InputError(f"{str(path)!r} is damaged ({error})") from None
     return sorted(models, key=lambda trained: trained.devices)

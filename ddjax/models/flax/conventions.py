@@ -16,6 +16,7 @@ from ddjax.models.parameters import by_name
 FLAGS = dict.fromkeys(("train", "training", "is_train", "is_training", "update_stats"), True)
 FLAGS |= dict.fromkeys(("deterministic", "use_running_average", "inference"), False)
 _KEY = re.compile(r"rngs|(\w+_)?(key|rng|prng)")
+_ARRAY = re.compile(r"^(?!.*Rngs).*(Array|Key)")  # annotation of a key, such as jax.Array or chex.PRNGKey
 _EMPTY = inspect.Parameter.empty
 
 
@@ -27,12 +28,14 @@ class Convention(NamedTuple):
       inputs: name of the parameter for the inputs; empty if they go into `*args`.
       flags: names of the parameters that are in `FLAGS`.
       keys: names of the parameters for random keys.
+      has_more_keywords: whether the function takes further keywords as `**kwargs`.
     """
 
     parameters: Mapping[str, inspect.Parameter]
     inputs: str = ""
     flags: tuple[str, ...] = ()
     keys: tuple[str, ...] = ()
+    has_more_keywords: bool = False
 
     def bind(self, x: jax.Array, training: bool, key: jax.Array | None) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and the keyword arguments of a call; optional keys are given only in training."""
@@ -40,7 +43,8 @@ class Convention(NamedTuple):
         for number, name in enumerate(self.keys):
             if training or self.parameters[name].default is _EMPTY:
                 drawn = jax.random.fold_in(jax.random.key(0) if key is None else key, number)
-                values[name] = nnx.Rngs(drawn) if name == "rngs" else drawn
+                is_array = _ARRAY.search(str(self.parameters[name].annotation))
+                values[name] = nnx.Rngs(drawn) if name == "rngs" and not is_array else drawn
         positional = []
         for name, parameter in self.parameters.items():  # up to the inputs, whose name a decorator may not pass on
             if self.inputs not in values or name not in values or parameter.kind is parameter.KEYWORD_ONLY:
@@ -63,9 +67,10 @@ def read_convention(function: Callable, skipped: int = 0) -> Convention:
     Raises:
       InputError: the function needs an argument that is neither the inputs, nor a flag, nor a key.
     """
+    declared = [*inspect.signature(function).parameters.items()][skipped:]
     parameters = {
         name: parameter
-        for name, parameter in [*inspect.signature(function).parameters.items()][skipped:]
+        for name, parameter in declared
         if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     }
     flags, keys = tuple(name for name in parameters if name in FLAGS), tuple(filter(_KEY.fullmatch, parameters))
@@ -75,7 +80,8 @@ def read_convention(function: Callable, skipped: int = 0) -> Convention:
             f"the model is called with its inputs, but it also needs the argument {required[0]!r}; wrap it in a model "
             "that supplies this argument"
         )
-    return Convention(parameters, inputs, flags, keys)
+    has_more_keywords = any(parameter.kind is parameter.VAR_KEYWORD for _, parameter in declared)
+    return Convention(parameters, inputs, flags, keys, has_more_keywords)
 
 
 def read_linen_convention(module: linen.Module) -> Convention:

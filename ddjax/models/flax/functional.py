@@ -1,12 +1,15 @@
 """Linen modules and pairs of functions `(init, apply)`, as NNX modules that hold their variables."""
 
+import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
+import flax
 import jax
 import jax.numpy as jnp
 from flax import linen, nnx
+from jax.interpreters.partial_eval import dce_jaxpr
 
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import (
@@ -16,7 +19,7 @@ from ddjax.models.flax.conventions import (
     read_linen_convention,
     set_flag_fields,
 )
-from ddjax.models.parameters import by_name, from_names
+from ddjax.models.parameters import by_name, drop_empty_entries, from_names
 from ddjax.types import PyTree
 
 _DIAGNOSTICS = ("intermediates", "perturbations")
@@ -33,6 +36,7 @@ class Functions(NamedTuple):
       convention: convention of the user's function.
       fields: names of the fields that select the mode.
       is_linen: whether the variables are the collections of a Linen module.
+      has_state: whether the variables are a pair `(params, state)`.
     """
 
     init: Callable[[jax.Array, jax.Array], PyTree]
@@ -41,6 +45,7 @@ class Functions(NamedTuple):
     convention: Convention
     fields: tuple[str, ...] = ()
     is_linen: bool = False
+    has_state: bool = False
 
     def shorten(self, name: str) -> str:
         """Return ddjax's name of a variable; as in NNX, a layer has its parameters and its statistics side by side."""
@@ -49,6 +54,10 @@ class Functions(NamedTuple):
 
 def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
     """Return the functions of a Linen module, which may have been constructed separately for training."""
+    bound = None
+    if trained.scope is not None:  # as after `module.bind(variables)`
+        trained, bound = trained.unbind()
+        evaluated = evaluated.unbind()[0]
     modules = {False: set_flag_fields(evaluated, False), True: set_flag_fields(trained, True)}
     convention = read_linen_convention(modules[True])
 
@@ -61,8 +70,9 @@ def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
 
     def init(key: jax.Array, x: jax.Array) -> PyTree:
         rngs, call = prepare(x, True, key)
-        variables = linen.meta.unbox(modules[True].init(rngs, method=call, mutable=linen.DenyList(_DIAGNOSTICS)))
-        return {name: tree for name, tree in variables.items() if not _is_sown(tree)}
+        variables = bound or modules[True].init(rngs, method=call, mutable=linen.DenyList(_DIAGNOSTICS))
+        variables = jax.tree.map(_unbox, flax.core.unfreeze(variables), is_leaf=linen.meta.is_axis_metadata)
+        return {name: tree for name, tree in variables.items() if name not in _DIAGNOSTICS and not _is_sown(tree)}
 
     def apply(variables: PyTree, x: jax.Array, training: bool, key: jax.Array) -> tuple[Any, PyTree]:
         rngs, call = prepare(x, training, key)
@@ -70,7 +80,35 @@ def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
         return results if training else (results, {})
 
     fields = tuple(find_flag_fields(trained))
-    return Functions(jax.jit(init), apply, lambda name: name.startswith("params."), convention, fields, True)
+    return Functions(_trace_once(init), apply, lambda name: name.startswith("params."), convention, fields, True)
+
+
+def _unbox(leaf: Any) -> Any:
+    return linen.meta.unbox(leaf.value if isinstance(leaf, linen.Partitioned) else leaf)
+
+
+def _trace_once(init: Callable[[jax.Array, PyTree], PyTree]) -> Callable[[jax.Array, PyTree], PyTree]:
+    """Wrap Linen's initialization so that it is traced once for each shape of the inputs, and without a mesh.
+
+    Annotations such as `with_partitioning` name axes of their author's mesh, and have no effect without a mesh. The
+    forward pass, which only determines the shapes of the variables, is removed from the traced program.
+    """
+
+    @functools.cache
+    def trace(structure: Any, shapes: tuple, is_double: bool) -> tuple[Callable, Any]:
+        with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
+            traced, variables = jax.make_jaxpr(init, return_shape=True)(*structure.unflatten(shapes))
+        program, _ = dce_jaxpr(traced.jaxpr, [True] * len(traced.jaxpr.outvars), instantiate=True)
+        return functools.partial(jax.core.eval_jaxpr, program, traced.consts), jax.tree.structure(variables)
+
+    @jax.jit
+    def initialize(key: jax.Array, x: PyTree) -> PyTree:
+        leaves, structure = jax.tree.flatten((key, x))
+        shapes = tuple(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves)
+        run, variables = trace(structure, shapes, jax.enable_x64.value)
+        return variables.unflatten(run(*leaves))
+
+    return initialize
 
 
 def _is_sown(collection: PyTree) -> bool:
@@ -104,7 +142,9 @@ def wrap_pair(init: Callable, apply: Callable) -> Functions:
             raise InputError("apply takes a state, so it must return the pair (outputs, state)")
         return results[0], (None, results[1])
 
-    return Functions(initialize, call, lambda name: not has_state or name.startswith("0"), convention)
+    return Functions(
+        initialize, call, lambda name: not has_state or name.startswith("0"), convention, has_state=has_state
+    )
 
 
 class _Part(nnx.Module):
@@ -114,8 +154,8 @@ class _Part(nnx.Module):
 class FunctionalModule(nnx.Module):
     """NNX module that holds the variables of a Linen module or of a pair of functions."""
 
-    def __init__(self, functions: Functions, example: jax.ShapeDtypeStruct, rngs: nnx.Rngs):
-        variables = functions.init(rngs.params(), jnp.ones(example.shape, example.dtype))
+    def __init__(self, functions: Functions, example: PyTree, rngs: nnx.Rngs):
+        variables = functions.init(rngs.params(), jax.tree.map(jnp.ones_like, example))
         self._functions, self.deterministic = lambda: functions, False  # Flax would look for arrays in a tuple
         self._structure: Any = jax.tree.structure(variables)
         for name, value in by_name(variables).items():
@@ -151,6 +191,17 @@ class FunctionalModule(nnx.Module):
     def _arrange(self, look_up: Callable[[str], Any]) -> PyTree:
         like = self._structure.unflatten(range(self._structure.num_leaves))
         return from_names({name: look_up(name) for name in by_name(like)}, like)
+
+
+def name_trained_variables(module: FunctionalModule, omitted: Collection[str]) -> PyTree:
+    """Return the `params` of the user's own training loop, with ddjax's names as leaves, and without the `omitted`."""
+    functions = module._functions()
+    names = module._arrange(functions.shorten)
+    if functions.is_linen:
+        names = names["params"]
+    elif functions.has_state:
+        names = names[0]
+    return drop_empty_entries(jax.tree.map(lambda name: None if name in omitted else name, names)) if omitted else names
 
 
 def arrange_variables(module: FunctionalModule, arrays: Mapping[str, Any]) -> PyTree:

@@ -51,6 +51,8 @@ class SplitModule:
 
     Attributes:
       statistics: path → shape and original dtype of each running statistic.
+      narrow_types: path → dtype of each variable that the module holds in fewer than 32 bits. `params` has a master
+        copy in full precision, which is rounded for each call.
       is_random: whether the module holds random keys or takes them in its call.
       flags: names of the arguments and fields that select the mode, apart from those of Flax's own layers.
 
@@ -61,7 +63,9 @@ class SplitModule:
     def __init__(self, module: nnx.Module):
         self._chance: Any = nnx.state(module, nnx.RngState)
         self.statistics = leaves_by_path(nnx.to_pure_dict(nnx.state(module, _STATISTICS)))
-        _check_types(module, self.statistics)
+        variables = leaves_by_path(nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState))))
+        _check_types(variables, self.statistics)
+        self.narrow_types = {path: leaf.dtype for path, leaf in variables.items() if is_narrow_float(leaf)}
         conventions = [*list_conventions(module)]
         takes_keys = any(convention.keys for convention in conventions)
         self.is_random = takes_keys or bool(jax.tree.leaves(self._chance))
@@ -81,18 +85,22 @@ class SplitModule:
         ]
         self._definitions = {}
         for training in (False, True):
-            if getattr(type(module), method := "train" if training else "eval") is not getattr(nnx.Module, method):
-                getattr(module, method)()
             for layer in layers:
                 self.flags.update(_set_mode(layer, training))
+            if getattr(type(module), method := "train" if training else "eval") is not getattr(nnx.Module, method):
+                getattr(module, method)()  # last, because the user's method may exempt some layers
             self._definitions[training] = nnx.split(module)[0]
 
     def restore_types(self, params: PyTree) -> PyTree:
-        """Turn the statistics that are integers or Booleans in the module back into these types."""
-        types = {path: leaf.dtype for path, leaf in self.statistics.items() if _is_discrete(leaf)}
-        return jax.tree_util.tree_map_with_path(
-            lambda path, leaf: leaf.round().astype(types[path]) if path in types else leaf, params
-        )
+        """Turn the variables that are integers, Booleans or narrow floats in the module back into these types."""
+        discrete = {path: leaf.dtype for path, leaf in self.statistics.items() if _is_discrete(leaf)}
+
+        def restore(path: tuple, leaf: jax.Array) -> jax.Array:
+            if path in discrete:
+                return leaf.round().astype(discrete[path])
+            return leaf.astype(self.narrow_types[path]) if path in self.narrow_types else leaf
+
+        return jax.tree_util.tree_map_with_path(restore, params)
 
     def call(
         self,
@@ -155,10 +163,11 @@ def extract_params(module: nnx.Module, constant: bool) -> PyTree:
 
 
 def widen_types(state: PyTree) -> PyTree:
-    """Convert integers, which are to be averaged, and Flax's default of float32 to the precision of the run."""
+    """Convert integers, which are to be averaged, and floats of up to 32 bits to the precision of the run."""
 
     def widen(leaf: jax.Array) -> jax.Array:
-        return leaf.astype(working_dtype()) if leaf.dtype == jnp.float32 or _is_discrete(leaf) else leaf
+        is_narrow = leaf.dtype == jnp.float32 or is_narrow_float(leaf) or _is_discrete(leaf)
+        return leaf.astype(working_dtype()) if is_narrow else leaf
 
     return jax.tree.map(lambda leaf: widen(jnp.asarray(leaf)), state)
 
@@ -180,11 +189,11 @@ def call_module(module: Any, x: jax.Array, training: bool, key: jax.Array | None
     return module(*positional, **keywords)
 
 
-def initialize_bridges(module: nnx.Module, example: jax.ShapeDtypeStruct) -> None:
+def initialize_bridges(module: nnx.Module, example: PyTree) -> None:
     """Create the variables of the Linen modules inside an NNX module, unless its constructor has done so."""
     bridges = [layer for _, layer in nnx.iter_modules(module) if isinstance(layer, nnx.bridge.ToNNX)]
     if bridges and not any(jax.tree.leaves(nnx.state(bridge, nnx.Not(nnx.RngState))) for bridge in bridges):
-        x = jnp.ones(example.shape, example.dtype)
+        x = jax.tree.map(jnp.ones_like, example)
         positional, keywords = _read_module_convention(module).bind(x, False, None)
         nnx.bridge.lazy_init(module, *positional, **keywords)
 
@@ -245,12 +254,17 @@ def _set_mode(layer: nnx.Module, training: bool) -> list[str]:
     return names
 
 
+def is_narrow_float(leaf: Any) -> bool:
+    """Return whether an array has floating-point numbers of fewer than 32 bits, such as bfloat16."""
+    return jnp.issubdtype(leaf.dtype, jnp.floating) and leaf.dtype.itemsize < 4
+
+
 def _is_discrete(leaf: Any) -> bool:
     return not jnp.issubdtype(leaf.dtype, jnp.inexact)
 
 
-def _check_types(module: nnx.Module, statistics: dict[Any, Any]) -> None:
-    for path, leaf in leaves_by_path(nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState)))).items():
+def _check_types(variables: dict[Any, Any], statistics: dict[Any, Any]) -> None:
+    for path, leaf in variables.items():
         name = jax.tree_util.keystr(path, simple=True, separator=".")
         if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key) or leaf.dtype == jnp.uint32:
             raise InputError(f"the model stores the random key {name}; keep keys in nnx.Rngs, or take them in the call")
