@@ -105,6 +105,7 @@ nav:
       - Non-IID partitions: partitions.md
       - Models and local training: models.md
       - Flax models: flax.md
+      - Your own loss: own_loss.md
       - PyTorch models: pytorch.md
       - Pretrained models: pretrained.md
       - Communication: communication.md

@@ -191,6 +191,7 @@ class Learner(NamedTuple):
       forward: `(params, x [B, …]) → (outputs, [B, K])`, what a user's loss gets from the model in evaluation mode, and
         the soft decisions.
       has_own_loss: whether the private loss is a user's function in place of `task.loss`.
+      num_outputs: number `K` of values in a soft decision, if it is known without tracing the model; otherwise `None`.
       scores: names of the user's loss and metrics that each evaluation measures.
     """
 
@@ -222,6 +223,7 @@ class Learner(NamedTuple):
     is_random: bool = False
     forward: Any = None
     has_own_loss: bool = False
+    num_outputs: int | None = None
     scores: tuple[str, ...] = ()
 
 

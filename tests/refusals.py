@@ -37,6 +37,7 @@ EXPECTED = {
     "because the compression error is never sent": "gradient_tracking",
     "fixes --server_optimizer": "fedavgm fedyogi",
     "has its own loss, which cannot use": "def_kt fedct fedct_neighbors idkd",
+    "prescribes the loss on private examples": "def_kt fedct fedct_neighbors idkd",
     "needs a mixer that": "exact_diffusion gradient_tracking",
     "needs linear models that see all features": "co_regularization corlsr",
     "does not work with feature views": "fml",

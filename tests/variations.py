@@ -12,6 +12,7 @@ from pathlib import Path
 
 import jax
 import numpy as np
+import optax
 import pytest
 from flax import nnx
 from jax.extend.core import Jaxpr, Literal, jaxprs_in_params
@@ -76,6 +77,11 @@ NEEDS = {
     "dynamic_averaging": {"check_every": 1},
 }
 
+
+def _double_cross_entropy(logits, labels):
+    return 2 * optax.softmax_cross_entropy_with_integer_labels(logits, labels)
+
+
 _TABLE = {"dataset": str(FILES / "table.csv"), "target_column": "y"}
 _PRIVATE = {"epsilon": 8.0}
 # Setting → its second value, and the settings beside which it matters. Others get a value from `_guess_value`.
@@ -128,6 +134,8 @@ VARIATIONS = {
     "optimizer": ("momentum", {}),
     "learning_rate_schedule": ("cosine", {}),
     "augment": ("flip", {}),
+    "loss_function": (Settings(loss=_double_cross_entropy).loss_function, {}),
+    "frozen": ("bias", {}),
     "personal_steps": (2, {"private_test": 0.25}),
     "audit": (True, {"private_test": 0.25}),
     "clipping_norm": (0.5, _PRIVATE),

@@ -83,8 +83,8 @@ def read_named_columns(splits: Splits, train: Table, options: ReadOptions) -> Sp
         )
     owner = find_column("owner column", options.owner_key, train.names) if options.owner_key else ""
     ignored = _parse_columns(options.ignore_columns, train.names)
-    others = [name for name in train.names if name not in (*targets, owner, *ignored, *train.unnamed)]
-    inputs = requested or [name for name in others if _has_numbers(train, name)]
+    candidates = [name for name in train.names if name not in (*targets, owner, *ignored, *train.unnamed)]
+    inputs = requested or [name for name in candidates if _has_numbers(train, name)]
     if not (len(inputs) > 1 or any(_has_numbers(train, name) for name in inputs)):
         return None
 
@@ -97,7 +97,7 @@ def read_named_columns(splits: Splits, train: Table, options: ReadOptions) -> Sp
         return Examples(table.path, x, y, owners, classes=table.classes.get(targets[0], ()))
 
     note = f"the inputs are {_name_columns(inputs)}, and the targets are {_name_columns(targets)}"
-    if unused := [name for name in others if name not in inputs]:
+    if unused := [name for name in candidates if name not in inputs]:
         note += f"; not used: {join_names(unused)}"
     return splits._replace(readers={name: partial(read, name) for name in splits.readers}, notes=(*splits.notes, note))
 

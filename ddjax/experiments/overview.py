@@ -385,8 +385,8 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
         if name in ADDITIONAL_METRICS and name not in dict(experiment.customization.scores)
     }
     directions = {OWN_TASK.metric: False} | records.list_metric_directions(settings)
-    own = [name for name, _ in experiment.customization.scores if name in last.further_scores]
-    further |= {name: drop_nan(last.further_scores[name]) for name in own}
+    own_scores = [name for name, _ in experiment.customization.scores if name in last.further_scores]
+    further |= {name: drop_nan(last.further_scores[name]) for name in own_scores}
     scores |= {name: score for name, score in further.items() if len(score)}
     if last.private_score is not None:
         scores["local test set"] = drop_nan(last.private_score)
@@ -396,7 +396,7 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     lines = [f"{'':{width}}{'mean':>9}{'worst':>9}{'best':>9}{'std':>9}"]
     for name, score in scores.items():
         metric, worst, best = (name, "min", "max") if name in further else (last.metric, task.worst, task.best)
-        if name in own and not directions.get(name, True):
+        if name in own_scores and not directions.get(name, True):
             worst, best = best, worst
         figures = (getattr(score, kind)() for kind in ("mean", worst, best, "std"))
         lines.append(f"{name:{width}}" + "".join(f"{format_score(metric, figure):>9}" for figure in figures))

@@ -53,10 +53,10 @@ def list_parameter_trees(module: nnx.Module, frozen: Collection[str]) -> list[tu
     ranks = {join_path(path): len(variable.shape) for path, variable in parameters.items()}
     pairs = []
     for omitted in (frozen, ()) if frozen else ((),):
-        kept = {path: variable for path, variable in parameters.items() if join_path(path) not in omitted}
-        state = nnx.from_flat_state({path: variable.replace(join_path(path)) for path, variable in kept.items()})
-        own = name_trained_variables(module, omitted) if isinstance(module, FunctionalModule) else state
-        pairs.append((_make_tree(nnx.to_pure_dict(state), ranks), _make_tree(own, ranks)))
+        remaining = {path: variable for path, variable in parameters.items() if join_path(path) not in omitted}
+        state = nnx.from_flat_state({path: variable.replace(join_path(path)) for path, variable in remaining.items()})
+        in_loop = name_trained_variables(module, omitted) if isinstance(module, FunctionalModule) else state
+        pairs.append((_make_tree(nnx.to_pure_dict(state), ranks), _make_tree(in_loop, ranks)))
     return pairs
 
 

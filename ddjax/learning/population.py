@@ -422,6 +422,9 @@ class Population:
 
     def outputs_count(self, problem: Problem) -> int:
         """Find `K`, the number of outputs that each model gives for one input of the problem."""
+        counts = {group.learner.num_outputs for group in self.groups}
+        if len(counts) == 1 and (count := counts.pop()) is not None:
+            return count
         example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
         if example not in self._traced:
             self._traced[example] = jax.eval_shape(self.predict, self.shapes, example).shape[-1]

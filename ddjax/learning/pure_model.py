@@ -1,5 +1,6 @@
 """Flax modules as pure functions of their parameters, their running statistics, and a key."""
 
+import math
 import operator
 from collections.abc import Callable
 from typing import Any
@@ -12,6 +13,8 @@ from flax import nnx
 from ddjax.backend import sharding
 from ddjax.backend.derivatives import call_with_safe_roots
 from ddjax.backend.eager import is_eager
+from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.strategies import is_tracing_for
 from ddjax.errors import InputError
 from ddjax.learning.dataflow import returns_probabilities
 from ddjax.learning.dp_sgd import Clipped
@@ -40,7 +43,7 @@ from ddjax.models.pytorch import TorchModule
 from ddjax.models.pytorch.graph import select_last_token
 from ddjax.models.views import OnView
 from ddjax.stacked import fill_missing
-from ddjax.types import Device, PyTree
+from ddjax.types import Device, PyTree, working_dtype
 
 _SMALLEST_PROBABILITY = 1e-18  # whose reciprocal, the slope of the logarithm, can still be squared in float32
 
@@ -66,6 +69,7 @@ class PureModel:
       frozen: hash of the module's frozen parameters, which are not part of `params`; empty if there are none.
       loss: the module's replacement for `Task.loss`; usually `None`.
       has_own_loss: whether `loss` is a user's function, which gets whatever the module returns.
+      num_outputs: number `K` of outputs; `None` if only a trace would show it.
       starts: the module's value of `Learner.starts`; usually `None`.
       normalization: names of the module's normalization layers; `None` if they are not known.
       is_causal: whether the module is a language model that predicts the next token at every position (see
@@ -102,6 +106,10 @@ class PureModel:
             self.frozen += self._model.frozen.digest
         # The fast norms would count frozen layers, and a user's loss may couple the examples of a minibatch.
         clips_by_layer = not (self._model.frozen or self._keeps_outputs)
+        self.num_outputs = self._count_outputs()
+        # Tracing a user's model is slow, and a run needs these programs several times.
+        self._draw = jax.jit(self._draw_params, inline=True) if self._behavior else self._draw_params
+        self._call_in_evaluation = jax.jit(lambda params, x: self._call(params, x, False)[0], inline=True)
         self.definition = Clipped(self._outputs_for_clipping, module if clips_by_layer else None)
 
     def _call(
@@ -146,8 +154,18 @@ class PureModel:
 
     def init(self, key: jax.Array) -> PyTree:
         """Draw initial `params`."""
+        return self._draw(key)
+
+    def _draw_params(self, key: jax.Array) -> PyTree:
         params = extract_params(self._model(nnx.Rngs(key)), constant=not self.has_statistics)
         return self._model.frozen.remove_from(params) if self._model.frozen else params
+
+    def _count_outputs(self) -> int | None:
+        """Return the number `K` of values in a row of `outputs`, if the examination of a user's model has shown it."""
+        shape = getattr(self._behavior.returned[0], "shape", ()) if self._behavior else ()
+        if self._keeps_outputs and shape:
+            return math.prod(shape[1:])
+        return shape[1] if len(shape) == 2 and shape[1] > 1 else None
 
     def _prepare_inputs(self, x: jax.Array) -> PyTree:
         """Return the inputs `[B, …]` of a problem in the form that the module takes."""
@@ -159,8 +177,10 @@ class PureModel:
 
     def evaluate(self, params: PyTree, x: jax.Array) -> PyTree:
         """Compute what the loss takes in evaluation mode: with the running statistics, and without randomness."""
+        reuses_trace = self._behavior and is_tracing_for("evaluation") and not is_tracing_for("differentiation")
         with allow_kernels(self._model.allows_kernels):
-            return self._for_loss(self._call(params, x, False)[0], params, x, training=False)
+            outputs = self._call_in_evaluation(params, x) if reuses_trace else self._call(params, x, False)[0]
+            return self._for_loss(outputs, params, x, training=False)
 
     def outputs(self, params: PyTree, x: jax.Array) -> jax.Array:
         """Compute the outputs `[B, K]` in evaluation mode."""
@@ -278,6 +298,16 @@ class PureModel:
     def trained(self, params: PyTree) -> PyTree:
         """Return only the trainable parameters: `params` with each running statistic replaced by `None`."""
         return _replace_leaves(dict.fromkeys(self._split.statistics), params)
+
+
+def make_pure_model(build: Callable[[nnx.Rngs], nnx.Module], classifies: bool) -> PureModel:
+    """Return `PureModel(build, classifies)`; a run needs it many times, so that of a user's JAX model is made once."""
+    if not (isinstance(build, Constructor) and build.behavior):
+        return compute_once((PureModel, Identity(build), classifies), lambda: PureModel(build, classifies))
+    key = classifies, working_dtype()
+    if key not in build.pure_models:
+        build.pure_models[key] = PureModel(build, classifies)
+    return build.pure_models[key]
 
 
 def optimizer_steps(

@@ -46,6 +46,7 @@ class Constructor:
       loss: `(outputs, y) → [B]`, a user's loss, which a learner uses in place of that of its task; usually `None`.
       predicts_padding: whether output `k` of a language model stands for the token id `k`, so that its first output,
         for the padding, is left out.
+      pure_models: what `learning.pure_model.make_pure_model` has made of this constructor.
     """
 
     build: Callable[[nnx.Rngs], nnx.Module]
@@ -57,6 +58,7 @@ class Constructor:
     frozen: FrozenParameters | None = None
     loss: Callable[[Any, jax.Array], jax.Array] | None = None
     predicts_padding: bool = False
+    pure_models: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False, repr=False)
 
     @property
     def notes(self) -> tuple[str, ...]:

@@ -124,7 +124,7 @@ def evaluate_devices(
 
     def examine(x: jax.Array, rows: jax.Array, is_test: jax.Array, is_shared: jax.Array) -> Measures:
         y = problem.y_test[rows]
-        s, scores, own = scorer.assess(predict, x, y)
+        s, scores, further = scorer.assess(predict, x, y)
         s = s.mT  # `[N, K, B]`, because only the examples fill a CPU's vector units
         centre = mean(s)
         scores = jnp.where(is_test, scores, 0)
@@ -134,10 +134,14 @@ def evaluate_devices(
             disagreement=jnp.where(is_shared, mean(jnp.sum((s - centre) ** 2, axis=1)), 0).sum(),
             finite=jnp.sum(s**2, axis=(1, 2)),
             balanced_score=None if weights is None else (scores * weights[rows]).sum(-1),
-            own_scores={name: jnp.where(is_test, values, 0).sum(-1) for name, values in own.items()},
+            own_scores={name: jnp.where(is_test, values, 0).sum(-1) for name, values in further.items()},
         )
 
-    load, tests = decisions_per_example(predict, problem.x_test), problem.x_test.shape[0]
+    tests = problem.x_test.shape[0]
+    if scorer.num_outputs is None:
+        load = decisions_per_example(predict, problem.x_test)
+    else:
+        load = devices * max(1, scorer.num_outputs // _CLASSES)
     sums = _sum_over_examples(examine, problem, _choose_block_size(predict, load, problem.x_test))
     measures = Measures(
         score=mask_unscored(sums.score / tests, scored),
@@ -153,8 +157,8 @@ def evaluate_devices(
         scores = map_in_blocks(lambda x, y: scorer.assess(average, x, y)[1], 1, problem.x_test, problem.y_test)
         measures = measures._replace(average_score=scores.sum() / tests)
     if problem.extra_test:
-        scores, own = map_in_blocks(lambda x, y: scorer.assess(predict, x, y)[1:], load, *problem.extra_test)
-        own_scores |= {f"{name}_extra": values.mean(-1) for name, values in own.items()}
+        scores, further = map_in_blocks(lambda x, y: scorer.assess(predict, x, y)[1:], load, *problem.extra_test)
+        own_scores |= {f"{name}_extra": values.mean(-1) for name, values in further.items()}
         score = scores.sum(-1) / scores.shape[-1]
         finite = measures.finite & jnp.isfinite(score)
         measures = measures._replace(finite=finite, extra_score=mask_unscored(score, scored))
@@ -163,9 +167,11 @@ def evaluate_devices(
         measures = measures._replace(attack_success=mask_unscored(scores.mean(-1), scored))
     if problem.private_test is not None:
         x, y, holders = problem.private_test
-        scores, own = _score_held_examples(scorer, predict, devices, x, y, holders)
+        scores, further = _score_held_examples(scorer, predict, devices, x, y, holders)
         total, count = _sum_by_holder(scores, holders, devices)
-        own_scores |= {f"{name}_private": _sum_by_holder(own[name], holders, devices)[0] / count for name in own}
+        own_scores |= {
+            f"{name}_private": _sum_by_holder(further[name], holders, devices)[0] / count for name in further
+        }
         measures = measures._replace(
             finite=measures.finite & jnp.isfinite(total),
             private_score=mask_unscored(total / count, scored),
@@ -321,12 +327,12 @@ def additional_scores(measures: Measures, problem: Problem) -> dict[str, np.ndar
     `multioutput="variance_weighted"`. A score is NaN for a Byzantine device and for a device without enough examples.
     A user's loss and metrics follow these scores.
     """
-    own = {name: np.asarray(score, np.float64) for name, score in measures.own_scores.items()}
+    further = {name: np.asarray(score, np.float64) for name, score in measures.own_scores.items()}
     if infer_task(problem.y_test) is not OWN_TASK:
-        return _compute_standard_scores(measures, problem) | own
+        return _compute_standard_scores(measures, problem) | further
     if measures.extra_score is not None:
-        own[f"{OWN_TASK.metric}_extra"] = np.asarray(measures.extra_score, np.float64)
-    return own
+        further[f"{OWN_TASK.metric}_extra"] = np.asarray(measures.extra_score, np.float64)
+    return further
 
 
 def _compute_standard_scores(measures: Measures, problem: Problem) -> dict[str, np.ndarray]:

@@ -17,10 +17,12 @@ class Scorer(NamedTuple):
       task: the task, whose metric is the main score.
       names: names of the scores that the learners append to their predictions (see `own_loss.with_scores`). One with
         the name of the task's metric replaces that metric.
+      num_outputs: number `K` of values in a soft decision; `None` if only a trace would show it.
     """
 
     task: Task
     names: tuple[str, ...] = ()
+    num_outputs: int | None = None
 
     def assess(
         self, predict: Callable[[Any], jax.Array], x: jax.Array, y: jax.Array
@@ -40,7 +42,7 @@ class Scorer(NamedTuple):
 def find_scorer(algorithm: Algorithm, problem: Problem) -> Scorer:
     """Return the scorer for the learners of an algorithm; without known learners, the targets determine the task."""
     population = algorithm.extras.get("population")
-    if population is None or not population.groups[0].learner.scores:
+    if population is None:
         return Scorer(infer_task(problem.y))
     learner = population.groups[0].learner
-    return Scorer(learner.task, learner.scores)
+    return Scorer(learner.task if learner.scores else infer_task(problem.y), learner.scores, learner.num_outputs)

@@ -1,7 +1,7 @@
 """What a user has customized about the learners of a run: inputs, loss, metrics, frozen parameters and their tree."""
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import Any, NamedTuple
 
 from ddjax.backend.memo import Identity, compute_once
@@ -18,6 +18,26 @@ from ddjax.types import working_dtype
 
 # The name of a model and its feature view.
 Architecture = tuple[str, tuple[int, int]]
+
+
+@dataclasses.dataclass(frozen=True)
+class ModelCache:
+    """Constructors of one run, which builds its algorithm many times. Caches change no result, so all are equal.
+
+    Attributes:
+      built: key → constructor; `None` to keep nothing.
+    """
+
+    built: dict[Hashable, Constructor] | None = dataclasses.field(compare=False)
+
+    def recall(self, key: Hashable, build: Callable[[], Constructor]) -> Constructor:
+        """Return the constructor for `key`, which is built unless this run or another run of its sweep has it."""
+        if self.built is None:
+            return compute_once(key, build)
+        key = key, working_dtype()
+        if key not in self.built:
+            self.built[key] = compute_once(key, build)
+        return self.built[key]
 
 
 class Customization(NamedTuple):
@@ -38,6 +58,7 @@ class Customization(NamedTuple):
       frozen: the frozen parameters of each architecture that has some.
       trees: the tree in which an optimizer gets the parameters, by the optimizer's setting and the architecture,
         wherever this tree differs from ddjax's own.
+      models: the constructors that the run has built so far.
     """
 
     interface: Interface | None = None
@@ -51,6 +72,7 @@ class Customization(NamedTuple):
     has_full_batches: bool = False
     frozen: tuple[tuple[Architecture, FrozenParameters], ...] = ()
     trees: tuple[tuple[tuple[str, Architecture], ParameterTree], ...] = ()
+    models: ModelCache = ModelCache(None)
 
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any]) -> "Customization":
@@ -62,13 +84,13 @@ class Customization(NamedTuple):
         dtype = working_dtype().name if is_scaled else inputs["dtype"]
         packing = Packing.from_json(inputs[INPUT_FIELDS]) if INPUT_FIELDS in inputs else None
         interface = Interface(dtype, packing, keeps_outputs=AS_GIVEN in inputs)
-        own = metadata.get("own_loss", {})
+        record = metadata.get("own_loss", {})
         return cls(
             interface,
             inputs["tokens"],
             has_labels=metadata["classes"] is not None or AS_GIVEN not in inputs,
-            shape=None if own.get("shape") is None else tuple(own["shape"]),
-            has_logits=own.get("outputs") == "logits",
+            shape=None if record.get("shape") is None else tuple(record["shape"]),
+            has_logits=record.get("outputs") == "logits",
         )
 
     def adapt_task(self, task: Task) -> Task:
@@ -92,7 +114,7 @@ class Customization(NamedTuple):
         arguments = name, input_shape, outputs
         options = {**options, "tokens": tokens, "view": view, "interface": self.interface}
         key = build_constructor, arguments, *options.items()
-        plain = compute_once(key, lambda: build_constructor(*arguments, **options))
+        plain = self.models.recall(key, lambda: build_constructor(*arguments, **options))
         changes = {
             "frozen": dict(self.frozen).get(architecture),
             "loss": self.loss,
@@ -100,7 +122,7 @@ class Customization(NamedTuple):
         }
         if not any(changes.values()):
             return plain
-        return compute_once((Identity(plain), *changes.items()), lambda: dataclasses.replace(plain, **changes))
+        return self.models.recall((Identity(plain), *changes.items()), lambda: dataclasses.replace(plain, **changes))
 
 
 def has_output_for_each_id(model: Constructor) -> bool:

@@ -26,7 +26,7 @@ from ddjax.experiments.construction import (
 from ddjax.experiments.construction.autotuning import Strategies, Tuning, TuningOptions, autotune
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.byzantine import draw_byzantine_devices
-from ddjax.experiments.construction.customization import Customization
+from ddjax.experiments.construction.customization import Customization, ModelCache
 from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.experiments.construction.frozen import freeze_parameters
 from ddjax.experiments.construction.inputs import DeviceGroup, device_groups
@@ -367,15 +367,17 @@ def _customize_task(
         if getattr(settings, name):
             raise InputError(f"a convergence study does not take --{name}; give it a ddjax.DeviceLoss instead")
 
+    cache = ModelCache({})
+
     def build_models(custom: Customization) -> list[Constructor]:
-        customized = _customize_groups(groups, **custom._asdict())
+        customized = _customize_groups(groups, **custom._replace(models=cache)._asdict())
         return [*factory.build_models(settings, problem, facts["outputs"], customized).values()]
 
     problem, custom = attach_own_task(settings, problem, facts, build_models)
     if custom.loss:
         inputs.check_task(settings, problem, custom.has_logits)
     custom = assumptions.check_models(settings, problem, facts, custom, build_models(custom))
-    return problem, _customize_groups(groups, **custom._asdict())
+    return problem, _customize_groups(groups, **custom._replace(models=cache)._asdict())
 
 
 def _match_weights(

@@ -167,7 +167,7 @@ def _check_score(name: str, score: Score, outputs: PyTree, y: Any) -> None:
     try:
         with explain_mistakes():
             values = trace(TRACED_BATCH)
-            other = trace(_OTHER_BATCH)
+            resized = trace(_OTHER_BATCH)
     except Exception as error:  # of any type, from the user's code
         reason = " ".join(str(error).split())[:400].removesuffix("; --debug shows the traceback")
         raise InputError(f"{name} fails for {arguments}: {reason}") from error
@@ -177,7 +177,7 @@ def _check_score(name: str, score: Score, outputs: PyTree, y: Any) -> None:
             f"{name} must return one array of real values for each example, [B] or [B, …], but it returns "
             f"{format_arrays(values) or None}; ddjax takes the mean itself"
         )
-    if other.shape[1:] != values.shape[1:]:
+    if resized.shape[1:] != values.shape[1:]:
         raise InputError(
             f"{name} returns a value for each pair of examples, because {arguments} broadcast against each other; give "
             "both the same axes"

@@ -14,17 +14,17 @@ from ddjax.models.packing import Packing
 def describe_own_loss(experiment: Experiment) -> Iterator[str]:
     """Yield the lines on the task of a user's loss: its targets, and what ddjax takes the models' outputs for."""
     settings, metadata = experiment.settings, experiment.facts
-    own, inputs = metadata["own_loss"], metadata["inputs"]
+    record, inputs = metadata["own_loss"], metadata["inputs"]
     targets = f"class labels from 0 to {metadata['outputs'] - 1}"
     if metadata["classes"] is None:
         targets = str(Packing.from_json(inputs[TARGET_FIELDS]))
     yield f"task       your loss {settings.loss_function}; its targets are {targets}"
-    if own["shape"] is None:
+    if record["shape"] is None:
         yield "outputs    not one array of the same shape in all models, so there are no soft decisions and no ensemble"
         return
-    shape = ", ".join(map(str, ("B", *own["shape"])))
-    if own["outputs"] == "logits":
-        meaning, alternative = f"logits of {own['shape'][-1]:,} classes", "--task=regression says plain values"
+    shape = ", ".join(map(str, ("B", *record["shape"])))
+    if record["outputs"] == "logits":
+        meaning, alternative = f"logits of {record['shape'][-1]:,} classes", "--task=regression says plain values"
     else:
         meaning, alternative = "plain values", "--task=classification says logits of classes"
     yield (

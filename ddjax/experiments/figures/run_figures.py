@@ -247,11 +247,11 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
     for _, seeds in groups.values():
         costs |= simulated_cost_labels(seeds[0])
     rows = (len(costs) + 1) // 2
-    own = {}
+    own_scores = {}
     for _, seeds in groups.values():
-        own |= find_own_scores(seeds[0], metric)
-    fig = Figure(figsize=(10, 4 * (rows + len(own)) + 0.2 * len(groups)), layout="constrained")
-    grid = fig.subplots(rows + len(own), 2, sharey="row" if own else True, squeeze=False)
+        own_scores |= find_own_scores(seeds[0], metric)
+    fig = Figure(figsize=(10, 4 * (rows + len(own_scores)) + 0.2 * len(groups)), layout="constrained")
+    grid = fig.subplots(rows + len(own_scores), 2, sharey="row" if own_scores else True, squeeze=False)
     axes = grid[:rows].ravel()
     descriptions = [(flags["algorithm"], _format_changed_settings(flags)) for flags, _ in groups.values()]
     for label, number, (_, seeds) in zip(labels, choose_looks(descriptions), groups.values(), strict=True):
@@ -265,7 +265,7 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
                 _draw_score_band(axis, mean[cost][1:], [score[1:] for score in scores], look, label)
             elif cost in mean:
                 axis.axhline(scores[0][-1], color=look["color"], linestyle=(0, (1, 1)), linewidth=1)
-        for (name, higher_is_better), row in zip(own.items(), grid[rows:], strict=True):
+        for (name, higher_is_better), row in zip(own_scores.items(), grid[rows:], strict=True):
             _draw_own_score(row, mean, name, higher_is_better, look)
     score_label = metric_label(metric, (flags.get("evaluate_on", "test") for flags, _ in groups.values()))
     axes[0].set(xlabel="round")

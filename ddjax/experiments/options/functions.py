@@ -94,7 +94,7 @@ def _find_object(name: str, settings: Any) -> Any:
     objects = _list_passed_objects(name) or [
         namespace[str(name)] for namespace in list_included_objects(settings.include) if str(name) in namespace
     ]
-    if any(other is not objects[0] for other in objects):
+    if any(candidate is not objects[0] for candidate in objects):
         raise InputError(f"several included files define {name!r}; rename it in one of them")
     return objects[0] if objects else None
 
