@@ -1,16 +1,16 @@
 """A dataset in host memory."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from ddjax.errors import InputError
 
 # Keys of `Dataset.source`; `metadata.Inputs` describes them.
-AS_GIVEN = "as_given"
-INPUT_FIELDS = "fields"
-TARGET_FIELDS = "target_fields"
+AS_GIVEN: Final = "as_given"
+INPUT_FIELDS: Final = "fields"
+TARGET_FIELDS: Final = "target_fields"
 
 
 class Column(NamedTuple):

@@ -337,7 +337,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
 
 def _fit_inputs(
     dataset: Dataset, typical: np.ndarray, standardize: str
-) -> tuple[Scaling | None, Callable[[Any, np.ndarray], np.ndarray]]:
+) -> tuple[Scaling | None, Callable[[Any, np.ndarray], Any]]:
     """Return the scaling of the inputs, if they get one, and the function that prepares rows of them for models."""
     if dataset.tokens:
         return None, ids_reader(dataset, standardize)

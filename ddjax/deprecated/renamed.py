@@ -237,7 +237,7 @@ NAMES: dict[str, dict[str, str]] = {
         "mixer": "build_mixer",
         "population": "build_population",
         "topology": "build_run_topology",
-        "weight_facts": "weight_metadata",
+        "weight_facts": "match_weights",
     },
     "experiments.construction.inputs": {
         "all_devices": "count_all_devices",

@@ -99,7 +99,8 @@ def returns_probabilities(program: Jaxpr) -> bool:
 def only_compares_inputs(program: Jaxpr) -> bool:
     """Return whether a program uses its last input but one only in tests for equality, as `jax.nn.one_hot` does."""
     outputs: list[Any] = []
-    computed, is_compared = {len(program.invars) - 2}, False
+    computed = {len(program.invars) - 2}
+    is_compared = False
     for name, operands, results in _inline_calls(program, range(len(program.invars)), outputs):
         if computed.isdisjoint(operands):
             continue

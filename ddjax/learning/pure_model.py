@@ -162,7 +162,7 @@ class PureModel:
 
     def _count_outputs(self) -> int | None:
         """Return the number `K` of values in a row of `outputs`, if the examination of a user's model has shown it."""
-        shape = getattr(self._behavior.returned[0], "shape", ()) if self._behavior else ()
+        shape: Any = getattr(self._behavior.returned[0], "shape", ()) if self._behavior else ()
         if self._keeps_outputs and shape:
             return math.prod(shape[1:])
         return shape[1] if len(shape) == 2 and shape[1] > 1 else None

@@ -307,8 +307,9 @@ def _choose_block_size(function: Callable, devices: int, *examples: jax.Array) -
         # A block takes half of the memory that a chunk of devices may take in a round; a larger block is no faster.
         block = strategies.chunk_size_that_fits(platform, size, 2 * peak / sharding.shard_count() / _SAMPLE)
     elif block > _IMAGES:
-        sample = [jax.ShapeDtypeStruct((_IMAGES, *example.shape[1:]), example.dtype) for example in examples]
-        block = _IMAGES if _convolves(jax.make_jaxpr(function)(*sample).jaxpr) else block
+        # Slices have the very types of the blocks, so that the evaluation can reuse this trace of the models.
+        program = jax.make_jaxpr(lambda *arrays: function(*(array[:_IMAGES] for array in arrays)))(*examples)
+        block = _IMAGES if _convolves(program.jaxpr) else block
     return block
 
 

@@ -115,7 +115,7 @@ class Customization(NamedTuple):
         options = {**options, "tokens": tokens, "view": view, "interface": self.interface}
         key = build_constructor, arguments, *options.items()
         plain = self.models.recall(key, lambda: build_constructor(*arguments, **options))
-        changes = {
+        changes: dict[str, Any] = {
             "frozen": dict(self.frozen).get(architecture),
             "loss": self.loss,
             "predicts_padding": self.outputs_by_id and has_output_for_each_id(plain),

@@ -84,7 +84,7 @@ def _choose_tree(responses: Mapping[ParameterTree, Mapping[str, float]], name: s
     """Choose between nested dictionaries, which come first, and the tree of the user's own loop."""
     trees = [*responses]
     sizes = [np.array([*responses[tree].values()]) for tree in trees]
-    if len(trees) == 1 or (sizes[0].shape == sizes[1].shape and np.allclose(*sizes, rtol=1e-4, atol=0)):
+    if len(trees) == 1 or (sizes[0].shape == sizes[1].shape and np.allclose(sizes[0], sizes[1], rtol=1e-4, atol=0)):
         return trees[0], []
     kinds = [len({f"{size:.3g}" for size in part}) for part in sizes]
     if kinds[0] > kinds[1]:

@@ -14,17 +14,18 @@ from ddjax.models.packing import Packing
 def describe_own_loss(experiment: Experiment) -> Iterator[str]:
     """Yield the lines on the task of a user's loss: its targets, and what ddjax takes the models' outputs for."""
     settings, metadata = experiment.settings, experiment.facts
-    record, inputs = metadata["own_loss"], metadata["inputs"]
+    record = metadata["own_loss"]
     targets = f"class labels from 0 to {metadata['outputs'] - 1}"
     if metadata["classes"] is None:
-        targets = str(Packing.from_json(inputs[TARGET_FIELDS]))
+        targets = str(Packing.from_json(metadata["inputs"][TARGET_FIELDS]))
     yield f"task       your loss {settings.loss_function}; its targets are {targets}"
     if record["shape"] is None:
         yield "outputs    not one array of the same shape in all models, so there are no soft decisions and no ensemble"
         return
     shape = ", ".join(map(str, ("B", *record["shape"])))
     if record["outputs"] == "logits":
-        meaning, alternative = f"logits of {record['shape'][-1]:,} classes", "--task=regression says plain values"
+        meaning = f"logits of {record['shape'][-1]:,} classes"
+        alternative = "--task=regression says plain values"
     else:
         meaning, alternative = "plain values", "--task=classification says logits of classes"
     yield (

@@ -247,7 +247,7 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
     for _, seeds in groups.values():
         costs |= simulated_cost_labels(seeds[0])
     rows = (len(costs) + 1) // 2
-    own_scores = {}
+    own_scores: dict[str, bool] = {}
     for _, seeds in groups.values():
         own_scores |= find_own_scores(seeds[0], metric)
     fig = Figure(figsize=(10, 4 * (rows + len(own_scores)) + 0.2 * len(groups)), layout="constrained")

@@ -28,7 +28,7 @@ class Convention(NamedTuple):
       inputs: name of the parameter for the inputs; empty if they go into `*args`.
       flags: names of the parameters that are in `FLAGS`.
       keys: names of the parameters for random keys.
-      has_more_keywords: whether the function takes further keywords as `**kwargs`.
+      has_more_keywords: whether a user's function takes further keywords as `**kwargs`.
     """
 
     parameters: Mapping[str, inspect.Parameter]
@@ -80,7 +80,8 @@ def read_convention(function: Callable, skipped: int = 0) -> Convention:
             f"the model is called with its inputs, but it also needs the argument {required[0]!r}; wrap it in a model "
             "that supplies this argument"
         )
-    has_more_keywords = any(parameter.kind is parameter.VAR_KEYWORD for _, parameter in declared)
+    is_users = not getattr(function, "__module__", "").startswith("flax.")
+    has_more_keywords = is_users and any(parameter.kind is parameter.VAR_KEYWORD for _, parameter in declared)
     return Convention(parameters, inputs, flags, keys, has_more_keywords)
 
 

@@ -70,7 +70,7 @@ def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
 
     def init(key: jax.Array, x: jax.Array) -> PyTree:
         rngs, call = prepare(x, True, key)
-        variables = bound or modules[True].init(rngs, method=call, mutable=linen.DenyList(_DIAGNOSTICS))
+        variables: Any = bound or modules[True].init(rngs, method=call, mutable=linen.DenyList(_DIAGNOSTICS))
         variables = jax.tree.map(_unbox, flax.core.unfreeze(variables), is_leaf=linen.meta.is_axis_metadata)
         return {name: tree for name, tree in variables.items() if name not in _DIAGNOSTICS and not _is_sown(tree)}
 
