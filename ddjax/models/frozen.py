@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
@@ -33,7 +32,9 @@ class FrozenParameters:
             checksum.update(f"{name} {array.shape} {array.dtype}".encode())
             checksum.update(array.tobytes())
         self.digest = checksum.hexdigest()
-        self._constants: dict[str, jax.Array] = {}
+        # All programs share this copy. An array that is made under a mesh could not be used under another one.
+        with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())), jax.ensure_compile_time_eval():
+            self._constants = jax.device_put(self.arrays)
 
     def __hash__(self) -> int:
         return hash(self.digest)
@@ -54,9 +55,6 @@ class FrozenParameters:
 
     def insert_into(self, params: PyTree, paths: Collection[Path]) -> dict:
         """Return a copy of `params` with the frozen parameters; `paths` are those of all parameters of the model."""
-        if not self._constants:  # all programs then share one copy
-            with jax.ensure_compile_time_eval():
-                self._constants = {name: jnp.asarray(array) for name, array in self.arrays.items()}
         complete = jax.tree.map(lambda leaf: leaf, params)
         for path in paths:
             if join_path(path) in self._constants:

@@ -64,6 +64,7 @@ def label_body(params):
 @pytest.mark.parametrize(
     "settings",
     [
+        {"algorithm": "fedavg", "compressor": "bits:4", "host_devices": 2},
         {"algorithm": "choco", "compressor": "sign", "weight_decay": 0.1},
         {"algorithm": "student_distillation", "reference_batch_size": 4, "fit_iterations": 1},
     ],
