@@ -19,6 +19,7 @@ _COMMANDS = {
     "predict": "apply the trained models of a run to new examples",
     "features": "turn a dataset into the features of a pretrained model",
     "sweep": "run a grid of configurations and seeds, and tune hyperparameters",
+    "status": "list the finished, failed and unfinished runs of a sweep",
     "advise": "recommend an algorithm, given limits on traffic and time",
     "report": "write an HTML report with the figures and tables of sweeps",
     "plots": "plot learning curves, or the graph or data partition of a run",

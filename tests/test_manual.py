@@ -70,6 +70,8 @@ def check_command(command, arguments):
         parse_command_line(advice_fields(), line)
     elif command == "convergence":
         assert plan_study_runs(parse_command_line(study_fields(), line))
+    elif command == "status":
+        assert len(parse_command_line({}, line).arguments) == 1
     elif command == "new":
         assert new.main(["ddjax new", *arguments]) == 0
     elif command == "benchmark":

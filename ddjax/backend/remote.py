@@ -1,27 +1,31 @@
 """Files behind fsspec URLs, such as `gs://bucket/name`; every transfer has a time limit."""
 
+import collections
 import hashlib
 import os
 import re
 import shutil
+import threading
 import uuid
+import warnings
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 from ddjax.backend.host import cache_folder
-from ddjax.backend.waits import waiting_for
+from ddjax.backend.retries import RemoteError, TransferQueue, TransientError
 from ddjax.errors import InputError, missing_file_error
 
 _SECONDS, _BYTES_PER_SECOND = 60.0, 2e5  # a request may take these seconds, and the time of its bytes at this rate
+_LISTING_BYTES = 2**26  # assumed for the time limit of a listing
 _TRANSFERS = 8  # at the same time
 
 
 def as_url(location: object) -> str:
     """Return the URL that a text or a path stands for; empty for a local path."""
     text = os.fspath(location) if isinstance(location, str | os.PathLike) else ""
-    if not (match := re.match(r"([a-z][a-z0-9+]+):/(/?)", text)):
+    if not (match := re.match(r"(?:[a-z]+::)*([a-z][a-z0-9+]+):/(/?)", text)):
         return ""
     import fsspec  # slow to import
 
@@ -29,10 +33,6 @@ def as_url(location: object) -> str:
         return text
     # `pathlib` merges the two slashes. `hf:/folder` is no URL, but a local dataset for the package `datasets`.
     return text.replace(":/", "://", 1) if match[1] in {*fsspec.available_protocols()} - {"hf"} else ""
-
-
-class RemoteError(InputError):
-    """Failure of a request to a remote file system."""
 
 
 class Remote:
@@ -48,15 +48,25 @@ class Remote:
         try:
             self._files, root = fsspec.url_to_fs(url)
         except Exception as error:  # of many types, from the package of the protocol
-            raise RemoteError(f"{typed or url!r} cannot be opened: {_describe_error(error)}") from None
+            raise InputError(f"{typed or url!r} cannot be opened: {_describe_error(error)}") from None
         self._root = root.rstrip("/")
 
+    @property
+    def is_object_store(self) -> bool:
+        """Whether the file system replaces a file atomically, and has no folders."""
+        return self._files.async_impl
+
     def _request(self, method: str, *arguments: Any, size: int = 0, **options: Any) -> Any:
+        seconds = _SECONDS + size / _BYTES_PER_SECOND
         if self._files.async_impl:
-            options["timeout"] = _SECONDS + size / _BYTES_PER_SECOND
-        try:
+            options["timeout"] = seconds
+
+        def request() -> Any:
             self._files.invalidate_cache()
             return getattr(self._files, method)(*arguments, **options)
+
+        try:
+            return _call_in_background(request).result(seconds)
         except Exception as error:  # of many types, from the package of the protocol
             raise RemoteError(_describe_error(error)) from error
 
@@ -70,17 +80,48 @@ class Remote:
     def list_files(self, folder: str) -> dict[str, dict[str, Any]]:
         """Return name within `folder` → fsspec's information, for all files below that folder."""
         prefix = self._join(folder) + "/"
-        try:
-            files = self._request("find", prefix[:-1], detail=True, size=2**26)
-        except RemoteError as error:
-            if not isinstance(error.__cause__, FileNotFoundError):
-                raise
-            files = {}
+        files = self._walk(prefix[:-1]) if self._hides_errors() else self._find(prefix[:-1])
         return {
             path.removeprefix(prefix): info
             for path, info in files.items()
             if path.startswith(prefix) and info["type"] == "file" and not path.endswith("/")
         }
+
+    def _hides_errors(self) -> bool:
+        """Return whether the file system has fsspec's generic `find`, which omits the folders that it cannot list.
+
+        Its option `on_error` does not reach subfolders.
+        """
+        from fsspec.asyn import AbstractFileSystem, AsyncFileSystem
+
+        kind = type(self._files)
+        if isinstance(self._files, AsyncFileSystem):
+            return kind._find is AsyncFileSystem._find
+        return kind.find is AbstractFileSystem.find
+
+    def _find(self, path: str) -> dict[str, dict[str, Any]]:
+        try:
+            return self._request("find", path, detail=True, size=_LISTING_BYTES)
+        except RemoteError as error:
+            if not error.is_missing:
+                raise
+            return {}
+
+    def _walk(self, path: str) -> dict[str, dict[str, Any]]:
+        try:
+            entries = self._request("ls", path, detail=True)
+        except RemoteError as error:
+            if not error.is_missing:
+                raise
+            return {}
+        files = {}
+        for info in entries:
+            name = info["name"].rstrip("/")
+            if info["type"] != "directory":
+                files[info["name"]] = info
+            elif name != path:
+                files |= self._walk(name)
+        return files
 
     def download(self, name: str, path: Path, size: int) -> None:
         """Copy a file of `size` bytes to a local path."""
@@ -88,22 +129,28 @@ class Remote:
         self._request("get_file", self._join(name), str(path), size=size)
 
     def upload(self, name: str, path: Path) -> None:
-        """Copy a local file, completely or not at all."""
+        """Copy a local file, completely or not at all; raise `FileNotFoundError` if there is none."""
         target = self._join(name)
-        if self._files.async_impl:  # object stores replace a file atomically, and have no folders
-            self._request("put_file", str(path), target, size=path.stat().st_size)
+        size = path.stat().st_size
+        if self.is_object_store:
+            self._request("put_file", str(path), target, size=size)
             return
         temporary = f"{target.rpartition('/')[0]}/.{uuid.uuid4().hex}"
         self._request("makedirs", target.rpartition("/")[0], exist_ok=True)
-        self._request("put_file", str(path), temporary)
-        self._request("mv", temporary, target)
+        self._request("put_file", str(path), temporary, size=size)
+        try:
+            self._request("mv", temporary, target, size=size)
+        except RemoteError as error:
+            if error.is_refusal:
+                self.delete(temporary.removeprefix(f"{self._root}/"))
+            raise
 
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
         try:
             self._request("rm_file", self._join(name))
         except RemoteError as error:
-            if not isinstance(error.__cause__, FileNotFoundError):
+            if not error.is_missing:
                 raise
 
 
@@ -115,19 +162,48 @@ def _describe_error(error: Exception) -> str:
     return " ".join(str(error).split())[:200] or repr(error)
 
 
+def _call_in_background(function: Callable[[], Any]) -> Future:
+    """Call a function in a daemon thread; at the end of a process, Python would wait for the threads of an executor."""
+    future: Future = Future()
+
+    def call() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=call, daemon=True).start()
+    return future
+
+
 def transfer_all(transfer: Callable[[str], None], names: Iterable[str]) -> None:
     """Call `transfer` for several files at a time; after an error, no further transfer begins."""
-    threads = ThreadPoolExecutor(_TRANSFERS)
-    try:
-        [*threads.map(transfer, names)]
-    finally:
-        threads.shutdown(cancel_futures=True)
+    waiting = collections.deque(names)
+
+    def transfer_next() -> None:
+        while True:
+            try:
+                name = waiting.popleft()
+            except IndexError:
+                return
+            try:
+                transfer(name)
+            except Exception:
+                waiting.clear()
+                raise
+
+    threads = [_call_in_background(transfer_next) for _ in range(min(_TRANSFERS, len(waiting)))]
+    errors = [thread.exception() for thread in threads]
+    for error in errors:
+        if error:
+            raise error
 
 
 def find_local_copy(location: Any, refresh: bool = True) -> Any:
     """Return the path of a cached copy if `location` is the URL of a file, and otherwise `location` itself.
 
-    The file is downloaded if it is new or has changed. If `refresh` is false, any earlier copy suffices.
+    The file is downloaded if it is new or has changed. If `refresh` is false, any earlier copy suffices. During an
+    outage, an earlier copy is used with a warning.
 
     Raises:
       InputError: the URL names no readable file, or there is no cache folder.
@@ -136,26 +212,53 @@ def find_local_copy(location: Any, refresh: bool = True) -> Any:
         return location
     if not (cache := cache_folder()):
         raise InputError(f"{url!r} needs a cache folder for its local copy; set XDG_CACHE_HOME to a private folder")
-    folder, name = cache / "downloads" / _hash(url), url.partition("?")[0].rstrip("/").rpartition("/")[2]
-    if not refresh and (copies := [*folder.glob("[!.]*/*")]):
-        return str(copies[0])
-    remote, staging = Remote(url), folder / f".{uuid.uuid4().hex}"
+    folder = cache / "downloads" / _hash(url)
+    if not refresh and (copy := _find_copy(folder)):
+        return copy
+    remote = Remote(url)
+    failures: list[RemoteError] = []
+
+    def update() -> None:
+        try:
+            _update_copy(remote, folder)
+        except RemoteError as error:
+            if error.is_refusal or not _find_copy(folder):
+                raise
+            failures.append(error)
+
     try:
-        if (info := remote.describe())["type"] != "file":
-            raise InputError(f"{url!r} is a folder; a URL must name a dataset in one file, so copy the folder here")
-        if not (path := folder / _hash(sorted(info.items())) / name).exists():
-            with waiting_for(f"downloading {url}"):
-                remote.download("", staging, info["size"] or 2**32)
+        TransferQueue().run(update, f"downloading {url}")
+    except RemoteError as error:
+        if error.is_missing:
+            raise missing_file_error(url) from None
+        raise TransientError(f"{url!r} cannot be read: {error}") from None
+    if failures:
+        warnings.warn(f"{url!r} cannot be read ({failures[0]}), so its cached copy is used", stacklevel=2)
+    return _find_copy(folder)
+
+
+def _find_copy(folder: Path) -> str:
+    """Return the path of the file that `_update_copy` has put into a folder; empty if there is none."""
+    return str(next(folder.glob("[!.]*/*"), ""))
+
+
+def _update_copy(remote: Remote, folder: Path) -> None:
+    """Download a file into a subfolder that is named after its version, and delete its other versions."""
+    info = remote.describe()
+    if info["type"] != "file":
+        raise InputError(f"{remote.url!r} is a folder; a URL must name a dataset in one file, so copy the folder here")
+    name = remote.url.partition("?")[0].rstrip("/").rpartition("/")[2]
+    path = folder / _hash(sorted(info.items())) / name
+    if not path.exists():
+        staging = folder / f".{uuid.uuid4().hex}"
+        try:
+            remote.download("", staging, info["size"] or 2**32)
             path.parent.mkdir(exist_ok=True)
             staging.replace(path)
-            for outdated in {*folder.glob("[!.]*")} - {path.parent}:
-                shutil.rmtree(outdated, ignore_errors=True)
-    except RemoteError as error:
-        missing = isinstance(error.__cause__, FileNotFoundError)
-        raise missing_file_error(url) if missing else InputError(f"{url!r} cannot be read: {error}") from None
-    finally:
-        staging.unlink(missing_ok=True)
-    return str(path)
+        finally:
+            staging.unlink(missing_ok=True)
+    for outdated in {*folder.glob("[!.]*")} - {path.parent}:
+        shutil.rmtree(outdated, ignore_errors=True)
 
 
 def _hash(value: object) -> str:

@@ -1,7 +1,7 @@
-"""Handling of the signals SIGINT, SIGTERM, SIGHUP and SIGUSR1, which ask a command to end.
+"""Handling of the signals SIGINT, SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2, which ask a command to end.
 
 They come from Ctrl-C, the end of a batch job, the preemption of a spot instance, or a closed terminal. Slurm can be
-told to send SIGUSR1 some time before a job ends.
+told to send SIGUSR1 some time before a job ends, and submitit asks it for SIGUSR2.
 """
 
 import contextlib
@@ -13,7 +13,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-_NUMBERS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1") if hasattr(signal, name)]
+from ddjax.backend.retries import AFTER_SIGNAL, is_transient
+
+_NAMES = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")
+_NUMBERS = [getattr(signal, name) for name in _NAMES if hasattr(signal, name)]
+_LIMIT = AFTER_SIGNAL + 20  # seconds after a scheduler's signal at which a command ends, whatever it is waiting for
 _ECHO = 0.5  # seconds within which a second signal is ignored, because shells and schedulers send some signals twice
 _PATIENCE = 3.0  # seconds after a signal that the main thread may spend in a long call, such as a compilation
 
@@ -59,10 +63,16 @@ def pending_signal() -> int:
 
 @contextlib.contextmanager
 def defer_signals() -> Iterator[Callable[[], bool]]:
-    """Yield a function that says whether a signal has arrived; `Interrupted` is raised only after the `with` block."""
+    """Yield a function that says whether a signal has arrived; `Interrupted` is raised only after the `with` block.
+
+    It also replaces a failure of storage that follows the signal, because a job is requeued by its exit code.
+    """
     polls, _state.polls = _state.polls, True
     try:
         yield lambda: bool(_state.number)
+    except Exception as error:
+        if not (_state.number and is_transient(error)):
+            raise
     finally:
         _state.polls = polls
     if _state.number:
@@ -92,7 +102,7 @@ def handle_signals(script: str, ends: bool, second_raises: bool = False) -> Iter
       script: name of the command, for use in error messages.
       ends: whether the process ends after the command. If so, a second signal ends the process immediately. The first
         signal also ends the process, after a few seconds, if the command does not poll and the main thread is stuck in
-        a long call.
+        a long call. Except after Ctrl-C, the process ends within two minutes in any case.
       second_raises: whether a second signal raises `Interrupted` even if the caller polls.
     """
     if threading.current_thread() is not threading.main_thread():
@@ -138,8 +148,11 @@ def _watch_signals(script: str, event: threading.Event, handlers: Mapping[int, A
     def watch() -> None:
         number, start = heard(), time.monotonic()
         if number and (event.wait(_PATIENCE) or _state.polls):
-            while (number := heard()) and time.monotonic() - start < _ECHO:
-                pass
+            if number != signal.SIGINT:
+                inbox.settimeout(_LIMIT)
+            with contextlib.suppress(TimeoutError):
+                while (number := heard()) and time.monotonic() - start < _ECHO:
+                    pass
         if number:
             line = (
                 f"{script}: {describe_signal(number)}; ended immediately; {_state.hint or 'what was written is kept'}\n"

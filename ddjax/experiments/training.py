@@ -121,11 +121,23 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
         if not mirror.url:
             return _open_and_train(request, mirror, callbacks, caller, clock)
         # A new run needs only to see that the folder is not empty.
-        mirror.attach(Path(mirror.local), r"config\.json", ".*" if request.values["resume"] else r"[^/]*\.json")
+        pattern = ".*" if request.values["resume"] else r"[^/]*\.json"
+        mirror.attach(Path(mirror.local), r"config\.json", pattern)
         request = request._replace(values=request.values | {"output_dir": mirror.local})
-        say, warn = caller.say, caller.warn
-        caller = caller._replace(say=lambda text: say(mirror.locate(text)), warn=lambda text: warn(mirror.locate(text)))
-        return _open_and_train(request, mirror, callbacks, caller, clock)._replace(folder=mirror.url)
+        outcome = _open_and_train(request, mirror, callbacks, _adapt_caller(caller, mirror), clock)
+        if outcome.status == "interrupted" and mirror.queue.has_given_up() and not caller.interrupted():
+            mirror.flush()  # raises the error of the outage
+    status = "interrupted" if mirror.is_behind else outcome.status
+    return outcome._replace(status=status, folder=mirror.url)
+
+
+def _adapt_caller(caller: Caller, mirror: Mirror) -> Caller:
+    """Let messages name URLs instead of their local copies, and let the run stop if the bucket stays away."""
+    return caller._replace(
+        say=lambda text: caller.say(mirror.locate(text)),
+        warn=lambda text: caller.warn(mirror.locate(text)),
+        interrupted=partial(mirror.should_stop, caller.interrupted),
+    )
 
 
 def _open_and_train(
@@ -180,7 +192,8 @@ def _open_and_train(
                 return _train(settings, request, folder, callbacks, caller, clock)
         finally:
             if folder:
-                folder.close()
+                with contextlib.closing(folder):
+                    folder.upload()
 
 
 def _train(

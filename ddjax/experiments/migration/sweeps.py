@@ -48,6 +48,12 @@ def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]
     return used_values(Settings(**settings)) | label | {"target_accuracy": saved.get("target_accuracy", "")}
 
 
+def needs_config(saved: Mapping[str, Any]) -> bool:
+    """Return whether `upgrade_run_values` reads the `config.json` of a run with these stored settings."""
+    flags = {"algorithm": "", **saved}
+    return flags["algorithm"] == "fedmd" or bool(reset_replaced_settings(flags))
+
+
 def _run_flags(folder: Path) -> dict[str, Any]:
     """Return the flags from a run's `config.json` if it has the earliest storage format; otherwise an empty mapping.
 

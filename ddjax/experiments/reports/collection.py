@@ -33,7 +33,7 @@ from ddjax.experiments.reports.panels import build_panels, has_different_devices
 from ddjax.experiments.reports.read import Sweep, read_example_counts
 from ddjax.experiments.reports.tables import build_tables
 from ddjax.experiments.storage.files import write_atomically
-from ddjax.experiments.storage.mirror import open_mirror
+from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.sweeps.tables import csv_text
 
 
@@ -205,10 +205,10 @@ class Report:
         """
         with open_mirror(folder, warnings.warn) as mirror:
             mirror.attach(output := Path(mirror.local).expanduser(), r".*\.(html|tex|png|pdf)", "[^/]*")
-            page = self._write_files(output, width, options)
+            page = self._write_files(output, width, options, mirror)
         return mirror.locate(page) if mirror.url else page
 
-    def _write_files(self, output: Path, width: str | float, options: dict[str, Any]) -> Path:
+    def _write_files(self, output: Path, width: str | float, options: dict[str, Any], mirror: Mirror) -> Path:
         sweep, curves = self._sweep, self._curves
         comparison, inches, previous_files = (
             self._compare(**options),
@@ -230,10 +230,14 @@ class Report:
         files |= {f"{panel.name}.{end}": data for panel, drawing in drawings for end, data in drawing.files.items()}
         output.mkdir(parents=True, exist_ok=True)
         # In this order, the page always names all files in the folder, so that an interrupted report can be repeated.
-        for name in previous_files - {*files}:
+        outdated = sorted(previous_files - {*files})
+        for name in outdated:
             (output / name).unlink()
         for name, content in files.items():
             write_atomically(output / name, content)
+        mirror.remove(output, outdated)
+        mirror.push(output, ["report.html"])
+        mirror.push(output, [*files])
         return output / "report.html"
 
     def _repr_html_(self) -> str:

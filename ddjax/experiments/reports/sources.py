@@ -17,9 +17,10 @@ from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage.mirror import download_folder
+from ddjax.experiments.storage.mirror import Mirror, download_folder
+from ddjax.experiments.sweeps.inventory import Inventory
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED
-from ddjax.experiments.sweeps.tables import csv_text, read_configs
+from ddjax.experiments.sweeps.tables import csv_text, read_configs, read_plan, read_tables
 from ddjax.experiments.trained.run import TrainedRun
 
 _ENVIRONMENT = {"versions": {}, "backend": "unknown", "accelerators": []}
@@ -59,13 +60,13 @@ def attach_sweep_files(results: pd.DataFrame, folder: Path, permanent: bool) -> 
 def as_sweep_files(source: Any) -> tuple[Path, dict[str, str]]:
     """Return the folder of `source`, and its results in the format of a sweep's files, as file name → content.
 
-    The mapping is empty if `source` is the folder of a sweep, which already holds these files. Otherwise, it may
+    The mapping is empty if `source` is the folder of a sweep whose tables are up to date. Otherwise, it may
     also have the result of `summarize_configs`, under the name `configs`.
     """
     if isinstance(source, str | os.PathLike):
-        folder = download_folder(source, r"[^/]*\.(csv|json)|cells/[^/]+/[^/]+")
+        folder = download_folder(source, r"[^/]*\.(csv|json)|failed/.*|cells/[^/]+/[^/]+")
         if not (folder / "config.json").exists():
-            return folder, {}
+            return folder, {} if _has_current_tables(folder) else _derive_tables(folder)
         source = TrainedRun(folder, say=lambda text: None)
     if isinstance(source, TrainedRun):
         return source.path or Path("run"), _run_as_sweep(source)
@@ -80,6 +81,45 @@ def as_sweep_files(source: Any) -> tuple[Path, dict[str, str]]:
     diverged["reason"] = diverged["cell"].map(failures.set_index("cell")["reason"])
     texts["failures.csv"] = csv_text(pd.concat([diverged, failures[failures["status"] == "failed"]]))
     return Path(texts.pop("folder", "") or "results"), texts
+
+
+def _has_current_tables(folder: Path) -> bool:
+    """Return whether the tables of a sweep show all its finished and failed runs.
+
+    They lag while the sweep is running, and after it was killed. A damaged table counts as current, so that its reader
+    reports it.
+    """
+    inventory = Inventory(folder, Mirror())
+    finished = inventory.list_finished()
+    failed = inventory.list_failed()
+    if not (inventory.has_plan() and finished):
+        return True
+    options: dict[str, Any] = {"dtype": str, "skipinitialspace": True}
+    try:
+        results = pd.read_csv(folder / "results.csv", usecols=["cell", "status"], **options)
+        failures = pd.read_csv(folder / "failures.csv", usecols=["cell", "status"], **options)
+        timings = pd.read_csv(folder / "timings.csv", usecols=["cell"], **options)
+    except FileNotFoundError:
+        return False
+    except (OSError, ValueError):
+        return True
+    diverged = {*results.loc[results["status"] == "diverged", "cell"]}
+    listed = {*failures.loc[failures["status"] == "failed", "cell"]}
+    has_runs = finished <= {*results["cell"]} and finished <= {*timings["cell"]}
+    return has_runs and diverged <= {*failures["cell"]} and listed == failed
+
+
+def _derive_tables(folder: Path) -> dict[str, str]:
+    """Return the files of a sweep as `as_sweep_files` does, with tables that are made from its runs."""
+    texts = {
+        path.name: path.read_text("utf-8") for name in ("sweep.json", "selection.csv") for path in folder.glob(name)
+    }
+    tables = read_tables(
+        read_plan(folder), lambda name: folder / "cells" / name, lambda name: folder / "failed" / f"{name}.json"
+    )
+    texts |= zip(("results.csv", "timings.csv", "failures.csv"), map(csv_text, tables), strict=True)
+    texts["configs"] = json.dumps(summarize_configs(str(folder), read_configs(folder)))
+    return texts
 
 
 def _run_as_sweep(run: TrainedRun) -> dict[str, str]:

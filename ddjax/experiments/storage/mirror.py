@@ -1,33 +1,174 @@
-"""Folders at fsspec URLs: ddjax works in a temporary local copy, and uploads what has changed.
+"""Folders at fsspec URLs: ddjax works in a temporary local copy, and uploads what it writes.
 
-A bucket replaces single files atomically, but not folders. While the files of a *unit*, such as `checkpoints/500` or
-`cells/NAME`, are uploaded or deleted, the unit therefore holds the file `.incomplete`, and downloads ignore it.
+The bucket is the truth, and the local copy may vanish at any time. A file that is missing locally therefore means
+nothing: only `Mirror.remove` and the arrival of a newer checkpoint delete anything in the bucket.
 """
 
 import atexit
 import contextlib
+import functools
+import os
 import re
 import shutil
 import tempfile
-import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from ddjax.backend.remote import Remote, RemoteError, as_url, transfer_all
-from ddjax.backend.waits import waiting_for
+from ddjax.backend import retries
+from ddjax.backend.remote import Remote, as_url, transfer_all
+from ddjax.backend.retries import OutageError, RemoteError, TransferQueue, TransientError
 from ddjax.errors import InputError
+from ddjax.experiments.formatting.units import format_duration
+from ddjax.experiments.storage import layout
+from ddjax.experiments.storage.layout import MARKER, SUMMARY
 
-_INCOMPLETE = ".incomplete"
-_LAST = "summary.json"  # says that a run is complete
-_PAUSES = (0, 2, 8)  # seconds before each attempt at the first download, and at the last upload
+
+class _Folder:
+    """A folder in a bucket and its local copy. Each method is one attempt at a transfer, and may be repeated.
+
+    Args:
+      remote: the parent of the folder in the bucket.
+      path: the local copy.
+      note_progress: function that is called after each file.
+
+    Attributes:
+      files: name → fsspec's information, for the files in the bucket, from the last listing and from later transfers.
+    """
+
+    def __init__(self, remote: Remote, path: Path, note_progress: Callable[[], None]):
+        self._remote, self._path, self._note_progress = remote, path, note_progress
+        self.files: dict[str, Any] = {}
+        self._synced: dict[str, Any] = {}  # name → version of the local file that was last transferred
+        self._downloaded: dict[str, Any] = {}  # name → information on the remote file that was last downloaded
+
+    def is_changed(self, name: str) -> bool:
+        """Return whether a local file exists, and was written after its last transfer."""
+        version = _read_version(self._path / name)
+        return version is not None and version != self._synced.get(name)
+
+    def update_listing(self) -> None:
+        """List the bucket, and drop the copies of files that other processes have deleted there."""
+        self.files = self._remote.list_files(self._path.name)
+        for name in self._synced.keys() - self.files.keys():
+            if not layout.find_unit(name) and not self.is_changed(name):
+                (self._path / name).unlink(missing_ok=True)
+
+    def download(self, names: Iterable[str]) -> None:
+        """Download those of these files whose copies are missing or outdated; skip files that have been deleted."""
+        transfer_all(self._download_file, [name for name in names if self._is_outdated(name)])
+
+    def _is_outdated(self, name: str) -> bool:
+        if name not in self.files:
+            return False
+        if not (self._path / name).exists():
+            return True
+        if layout.find_unit(name) or self.is_changed(name):  # a unit never changes, and a local change is newer
+            return False
+        return self.files[name] != self._downloaded.get(name)
+
+    def _download_file(self, name: str) -> None:
+        info, path = self.files[name], self._path / name
+        staging = self._path.with_name(f".{uuid.uuid4().hex}")
+        try:
+            self._remote.download(f"{self._path.name}/{name}", staging, info.get("size") or 0)
+            self._note_progress()
+            version = _read_version(staging)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            staging.replace(path)
+        except RemoteError as error:
+            if not error.is_missing:
+                raise
+        except FileNotFoundError:  # the local copy is being deleted, which the caller notices
+            pass
+        else:
+            self._synced[name], self._downloaded[name] = version, info
+        finally:
+            staging.unlink(missing_ok=True)
+
+    def upload(self, names: Sequence[str]) -> None:
+        """Upload files in an order in which the folder can be opened after each step.
+
+        The settings come first, rows precede their checkpoint, and the summary is the last. A unit that has lost a
+        local file stays incomplete.
+
+        Raises:
+          FileNotFoundError: a local file outside the units is missing.
+        """
+        units = layout.group_by_unit(names)
+        loose = [name for name in units.pop("", []) if name != SUMMARY]
+        transfer_all(self._upload_file, [name for name in loose if re.fullmatch(r"\w+\.json", name)])
+        transfer_all(self._upload_file, loose)
+        transfer_all(lambda unit: self._upload_unit(unit, units[unit]), units)
+        if SUMMARY in names:
+            self._upload_file(SUMMARY)
+        if not all(map(layout.is_run, units)):
+            for unit in layout.list_outdated_checkpoints(self.files):
+                self._delete_unit(unit)
+
+    def _upload_unit(self, unit: str, names: Sequence[str]) -> None:
+        if all(name in self.files and name in self._synced for name in names) and layout.is_complete(unit, self.files):
+            return
+        with contextlib.suppress(FileNotFoundError):
+            if layout.is_run(unit):
+                self._upload_run(unit, names)
+            else:
+                self._mark_incomplete(unit)
+                transfer_all(self._upload_file, names)
+                self._delete_file(f"{unit}/{MARKER}")
+
+    def _upload_run(self, unit: str, names: Sequence[str]) -> None:
+        listing = self._remote.list_files(f"{self._path.name}/{unit}")
+        self.files.update({f"{unit}/{name}": info for name, info in listing.items()})
+        if SUMMARY in listing and MARKER not in listing:  # another process has finished the run first
+            self.files.pop(f"{unit}/{MARKER}", None)
+            return
+        summary = f"{unit}/{SUMMARY}"
+        transfer_all(self._upload_file, [name for name in names if name != summary])
+        self._upload_file(summary)
+        self._delete_file(f"{unit}/{MARKER}")
+
+    def _upload_file(self, name: str) -> None:
+        path = self._path / name
+        version = _read_version(path)
+        if name in self.files and name in self._synced and version in (self._synced[name], None):
+            return
+        self._remote.upload(f"{self._path.name}/{name}", path)
+        self.files[name], self._synced[name] = {}, version
+        self._note_progress()
+
+    def _mark_incomplete(self, unit: str) -> None:
+        self.files[f"{unit}/{MARKER}"] = {}  # even a request that fails may have its effect
+        _upload_empty_file(self._remote, f"{self._path.name}/{unit}/{MARKER}", self._path.parent)
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Delete files and checkpoints."""
+        units = layout.group_by_unit(names)
+        transfer_all(self._delete_file, units.pop("", []))
+        transfer_all(self._delete_unit, units)
+
+    def _delete_unit(self, unit: str) -> None:
+        assert not layout.is_run(unit)
+        marker = f"{unit}/{MARKER}"
+        if names := [name for name in list(self.files) if name.startswith(f"{unit}/") and name != marker]:
+            self._mark_incomplete(unit)
+            transfer_all(self._delete_file, names)
+        self._delete_file(marker)
+
+    def _delete_file(self, name: str) -> None:
+        if name in self.files:
+            self._remote.delete(f"{self._path.name}/{name}")
+            del self.files[name]
+            self._note_progress()
 
 
 class Mirror:
     """Local copy of a folder at a URL, and of folders beside it. For a local folder, all methods do nothing.
 
-    Methods take the local path of a folder.
+    Methods take the local path of a folder, and names of files within it. Transfers are executed in order, in the
+    background, and are repeated if they fail. A method that waits for them raises `OutageError` if the bucket stays
+    away (see `TransferQueue`).
 
     Args:
       location: URL or path of the folder.
@@ -36,42 +177,62 @@ class Mirror:
     Attributes:
       url: URL of the folder; empty if it is local.
       local: path of the local copy, or of the local folder.
+      queue: the transfers that are not done yet.
+      is_behind: whether the mirror was closed before all uploads had arrived.
     """
 
     def __init__(self, location: Any = "", warn: Callable[[str], None] = lambda text: None):
-        self.url, self.local, self._warn = as_url(location).rstrip("/"), str(location), warn
-        self._patterns: dict[Path, str] = {}  # folder → pattern of the names that are downloaded
-        self._synced: dict[Path, dict[str, Any]] = {}  # folder → name → version of the local file that the URL has
-        self._seen: dict[Path, dict[str, Any]] = {}  # folder → name → version of the remote file in the last listing
-        self._error: RemoteError | None = None  # of the last transfer
+        self.url = as_url(location).rstrip("/")
+        self.local, self._warn = str(location), warn
+        self.queue = TransferQueue(self._announce_outage)
+        self.is_behind = False
+        self._folders: dict[Path, _Folder] = {}
+        self._sent_units: set[Path] = set()
         if not self.url:
             return
+        if re.search(r"^\w+::|::\w+:/", self.url):
+            raise InputError(f"a folder cannot be a chained URL, got {self.url!r}; give only the part after '::'")
         parent, _, name = self.url.rpartition("/")
-        if not parent.partition("://")[2] or _is_hidden(name):
+        if not parent.partition("://")[2] or layout.is_hidden(name):
             raise InputError(f"{self.url!r} is not a folder within a bucket; add a name, as in {self.url}/first")
         self._remote = Remote(parent, self.url)
         self._root = Path(tempfile.mkdtemp(prefix="ddjax-")).resolve()
-        self._empty, self.local = self._root / ".empty", str(self._root / name)
-        self._empty.touch()
+        self.local = str(self._root / name)
+
+    def _announce_outage(self, error: RemoteError) -> None:
+        patience = format_duration(retries.OUTAGE)
+        self._warn(f"{self.url!r} is not up to date ({error}); ddjax continues, and retries for up to {patience}")
+
+    def _find_folder(self, folder: Path) -> _Folder:
+        if folder not in self._folders:
+            self._folders[folder] = _Folder(self._remote, folder, self.queue.note_progress)
+        return self._folders[folder]
 
     def locate(self, text: object) -> str:
         """Replace the paths of local copies in a text by their URLs."""
         return str(text).replace(f"{self._root}/", f"{self._remote.url}/") if self.url else str(text)
 
     def check_writable(self) -> None:
-        """Raise `InputError` unless a file can be written at the URL, and deleted again."""
-        try:
-            self._remote.upload(probe := f"{Path(self.local).name}/.{uuid.uuid4().hex}", self._empty)
-            self._remote.delete(probe)
-        except RemoteError as error:
-            raise InputError(f"cannot write to {self.url!r}: {error}") from None
+        """Raise `InputError` unless a file can be written at the URL, replaced and deleted."""
+        probe = f"{Path(self.local).name}/.{uuid.uuid4().hex}"
 
-    def track(self, folder: Path, pattern: str = ".*") -> None:
-        """Attach a folder that is known to be empty, which needs no request."""
-        self._patterns[folder], self._synced[folder], self._seen[folder] = pattern, {}, {}
+        def write_and_delete() -> None:
+            _upload_empty_file(self._remote, probe, self._root)
+            try:
+                if not self._remote.is_object_store:
+                    _upload_empty_file(self._remote, probe, self._root)
+            finally:
+                self._remote.delete(probe)
+
+        try:
+            self.queue.run(write_and_delete, f"connecting to {self.url}")
+        except RemoteError as error:
+            reason = "it cannot replace a file" if isinstance(error.__cause__, FileExistsError) else error
+            raise InputError(f"cannot write to {self.url!r}: {reason}") from None
+        self.queue.is_connected = True
 
     def attach(self, folder: Path, index: str, pattern: str = ".*") -> None:
-        """Download a folder, whose changes later calls upload.
+        """List a folder for the first time, and download some of its files.
 
         Args:
           folder: the local copy.
@@ -81,174 +242,207 @@ class Mirror:
         Raises:
           InputError: the folder cannot be read, or it has files but no `index`.
         """
-        if not self.url:
-            return
-        self.track(folder, pattern)
-        for pause in _PAUSES:  # another process may delete a file between the listing and the download
-            time.sleep(pause)
-            try:
-                files = self._remote.list_files(folder.name)
-                if (names := _select_complete(files)) and not any(re.fullmatch(index, name) for name in names):
-                    raise InputError(
-                        f"{self.locate(folder)!r} holds other files than ddjax writes; name another folder"
-                    )
-                return self._download(folder, files)
-            except RemoteError as error:
-                reason = str(error)
-        raise InputError(f"cannot read {self.locate(folder)!r}: {reason}")
+        self.pull(folder, pattern, index=index)
 
-    def drop_incomplete(self, folder: Path) -> None:
-        """Let the next upload delete the units that earlier uploads left incomplete; no other process may write."""
-        files, self._seen[folder] = self._seen.get(folder, {}), {}
-        for name in filter(_find_unit, files.keys() - {*_select_complete(files)}):
-            self._synced[folder].setdefault(name, None)
+    def pull(self, folder: Path, pattern: str, *, index: str = ".*", patient: bool = True) -> bool:
+        """Wait for the uploads, list a folder, and bring the copies of the files that match `pattern` up to date.
 
-    def list_names(self, folder: Path) -> list[str]:
-        """Return the names of the files at the URL when it was last listed, including those not downloaded."""
-        return [*self._seen.get(folder, ())]
-
-    def pull(self, folder: Path) -> None:
-        """Download the files that other processes have added or changed; after a failure, only warn."""
-        self._attempt(lambda: self._download(folder, self._remote.list_files(folder.name)))
-
-    def push(self, folder: Path) -> bool:
-        """Upload the changes, and return whether that succeeded; after a failure, the next call tries again."""
-        return self._attempt(lambda: self._upload(folder))
-
-    def remove(self, folder: Path, names: Sequence[str]) -> None:
-        """Delete files at the URL that were not downloaded."""
-        if names:
-            self._attempt(lambda: transfer_all(self._remote.delete, [f"{folder.name}/{name}" for name in names]))
-
-    def _attempt(self, transfer: Callable[[], None]) -> bool:
+        Returns:
+          Whether that has succeeded; unless `patient`, the method gives up at the first failure.
+        """
         if not self.url:
             return True
+        files = self._find_folder(folder)
+
+        def list_and_download() -> None:
+            files.update_listing()
+            names = layout.select_complete(files.files)
+            if names and not any(re.fullmatch(index, name) for name in names):
+                raise InputError(f"{self.locate(folder)!r} holds other files than ddjax writes; name another folder")
+            names = [name for name in names if re.fullmatch(pattern, name)]
+            files.download(names)
+            if not all((folder / name).exists() for name in names):
+                raise RemoteError("a file was deleted during the download")
+
+        return self._download(list_and_download, folder, patient)
+
+    def fetch(self, folder: Path, names: Sequence[str]) -> None:
+        """Download files of the last listing; a file that has been deleted since then is skipped."""
+        if self.url and names:
+            self._download(functools.partial(self._find_folder(folder).download, names), folder)
+
+    def _download(self, transfer: Callable[[], None], folder: Path, patient: bool = True) -> bool:
+        if not self._wait_for_uploads(patient):
+            return False
         try:
-            transfer()
-            self._error = None
+            return self.queue.run(transfer, f"downloading {self.locate(folder)}", patient)
         except RemoteError as error:
-            if not self._error:
-                self._warn(f"{self.url!r} is not up to date ({error}); ddjax continues in {self.local!r}, and retries")
-            self._error = error
-        return not self._error
+            raise OutageError(f"cannot read {self.locate(folder)!r} ({error}); repeat the command later") from None
 
-    def _download(self, folder: Path, files: dict[str, Any]) -> None:
-        synced, seen, local = self._synced[folder], self._seen[folder], _list_versions(folder)
-        names = [name for name in _select_complete(files) if re.fullmatch(self._patterns[folder], name)]
-        # A unit never changes, and a local change takes precedence.
-        names = [
-            name
-            for name in names
-            if local.get(name) == synced.get(name)
-            and (name not in local or (not _find_unit(name) and files[name] != seen.get(name)))
-        ]
-        with tempfile.TemporaryDirectory(dir=self._root) as staging, waiting_for(f"downloading {self.locate(folder)}"):
-            transfer_all(
-                lambda name: self._remote.download(f"{folder.name}/{name}", Path(staging, name), files[name]["size"]),
-                names,
-            )
-            for name in names:
-                (folder / name).parent.mkdir(parents=True, exist_ok=True)
-                synced[name] = _read_version(Path(staging, name).replace(folder / name))
-        self._seen[folder] = files
+    def list_names(self, folder: Path, complete: bool = True) -> list[str]:
+        """Return the files that the last listing and later uploads have shown to be at the URL.
 
-    def _upload(self, folder: Path) -> None:
-        synced, local = self._synced[folder], _list_versions(folder)
-        changed, gone = {name for name in local if local[name] != synced.get(name)}, synced.keys() - local.keys()
+        Unless `complete` is false, hidden files and those of incomplete units are left out.
+        """
+        if not self.url:
+            return []
+        files = self._find_folder(folder).files.copy()
+        return layout.select_complete(files) if complete else list(files)
 
-        def update(names: set[str]) -> None:
-            transfer_all(lambda name: self._remote.upload(f"{folder.name}/{name}", folder / name), names & changed)
-            transfer_all(lambda name: self._remote.delete(f"{folder.name}/{name}"), names & gone)
+    @contextlib.contextmanager
+    def guard(self, folder: Path, names: Iterable[str]) -> Iterator[None]:
+        """Raise `TransientError` if the copy of one of these files is missing after the `with` block has read them.
 
-        def record(names: set[str]) -> None:
-            synced.update({name: local[name] for name in names & changed})
-            for name in names & gone:
-                del synced[name]
+        The error replaces any error of the block, which may take a missing file for a damaged one.
+        """
+        try:
+            yield
+        except Exception:
+            self.require(folder, names)
+            raise
+        self.require(folder, names)
 
-        def update_units(names: set[str]) -> None:
-            markers = {f"{folder.name}/{_find_unit(name)}/{_INCOMPLETE}" for name in names}
-            transfer_all(lambda name: self._remote.upload(name, self._empty), markers)
-            update({name for name in names if not name.endswith(_INCOMPLETE)})
-            transfer_all(self._remote.delete, markers)
+    def require(self, folder: Path, names: Iterable[str]) -> None:
+        """Raise `TransientError` if the local copy of one of these files is missing."""
+        if self.url and not all((folder / name).exists() for name in names):
+            raise self.explain_loss()
 
-        # After each step, the folder can be opened: its settings come first, and rows precede their checkpoint.
-        loose, living = {name for name in changed | gone if not _find_unit(name)}, {*map(_find_unit, local)}
-        in_units = (changed | gone) - loose
-        steps = [
-            (update, gone & {_LAST}),
-            (update, settings := {name for name in loose - {_LAST} if re.fullmatch(r"\w+\.json", name)}),
-            (update, loose - settings - {_LAST}),
-            (update_units, new := {name for name in in_units if _find_unit(name) in living}),
-            (update, changed & {_LAST}),
-            (update_units, in_units - new),
-        ]
-        with waiting_for(f"uploading to {self.locate(folder)}"):
-            for transfer, names in steps:
-                transfer(names)
-                record(names)
-
-    def finish(self) -> None:
-        """Upload the last changes, with retries; raise `InputError` if that fails."""
-        self._warn = lambda text: None
-        for pause in _PAUSES:
-            time.sleep(pause)
-            if all(map(self.push, self._synced)):
-                return
-        raise InputError(
-            f"cannot write to {self.url!r} ({self._error}); everything is kept in {self.local!r}, so copy that folder "
-            "there"
+    def explain_loss(self) -> TransientError:
+        """Make the error for a local copy from which files have vanished."""
+        return TransientError(
+            f"files were deleted from the local copy of {self.url!r} in {str(self._root.parent)!r}; the bucket is "
+            "intact, so continue from there, and set TMPDIR to a folder that is not cleaned during a job"
         )
 
+    def list_changes(self, folder: Path, within: str = "") -> list[str]:
+        """Return the local files that were written after their last transfer, in a folder or its subfolder `within`.
+
+        A unit is listed only until it is pushed, because it might later have lost files.
+        """
+        if not self.url:
+            return []
+        names = []
+        for parent, subfolders, files in os.walk(folder / within):
+            subfolders[:] = [name for name in subfolders if Path(parent, name) not in self._sent_units]
+            names += [Path(parent, name).relative_to(folder).as_posix() for name in files]
+        names = [name for name in names if not layout.is_hidden(name)]
+        # Orbax writes a checkpoint under another name first.
+        names = [name for name in names if layout.find_unit(name) or not name.startswith("checkpoints/")]
+        return [name for name in names if self._find_folder(folder).is_changed(name)]
+
+    def push(self, folder: Path, names: Sequence[str]) -> None:
+        """Begin to upload files, which must include all files of their units; a finished run is never replaced."""
+        if not (self.url and names):
+            return
+        files = self._find_folder(folder)
+        self._sent_units.update(folder / unit for unit in layout.group_by_unit(names) if unit)
+
+        def upload() -> None:
+            try:
+                files.upload(names)
+            except FileNotFoundError:
+                raise self.explain_loss() from None
+
+        self.queue.submit(upload)
+
+    def remove(self, folder: Path, names: Sequence[str]) -> None:
+        """Begin to delete files of the last listing, after the earlier transfers; a checkpoint is deleted whole."""
+        if self.url and names:
+            self.queue.submit(functools.partial(self._find_folder(folder).delete, names))
+
+    def flush(self, patient: bool = True) -> bool:
+        """Wait for the uploads, and return whether they are done; unless `patient`, do not wait during an outage."""
+        return not self.url or self._wait_for_uploads(patient)
+
+    def _wait_for_uploads(self, patient: bool) -> bool:
+        try:
+            return self.queue.wait(f"uploading to {self.url}", patient)
+        except RemoteError as error:
+            raise OutageError(f"cannot write to {self.url!r} ({error}); repeat the command later") from None
+
+    def should_stop(self, interrupted: Callable[[], bool]) -> bool:
+        """Return whether training must stop, because of a signal or because the bucket has stayed away.
+
+        From the first call on, waits poll `interrupted` too.
+        """
+        self.queue.interrupted = interrupted
+        if interrupted():
+            self.queue.hurry()
+            return True
+        return self.queue.has_given_up()
+
     def discard(self) -> None:
-        """Delete the local copies."""
+        """Cancel the transfers, and delete the local copies."""
         if self.url:
+            self.queue.cancel()
             shutil.rmtree(self._root, ignore_errors=True)
 
+    def close(self) -> None:
+        """Wait for the uploads, and delete the local copies; raise `OutageError` if they hold more than the URL."""
+        try:
+            if self.url:
+                self.queue.wait(f"uploading to {self.url}")
+        except RemoteError as error:
+            if len(self.queue):
+                raise OutageError(
+                    f"cannot write to {self.url!r} ({error}); continue later from what has arrived there; everything "
+                    f"is kept in {self.local!r}"
+                ) from None
+        finally:
+            self.is_behind = len(self.queue) > 0
+            if self.is_behind:
+                self.queue.cancel()
+            else:
+                self.discard()
 
-def _find_unit(name: str) -> str:
-    """Return the unit to which a file belongs: the first two folders in its name; empty if it has fewer."""
-    return "/".join(parts[:2]) if len(parts := name.split("/")) > 2 else ""
+
+def _upload_empty_file(remote: Remote, name: str, scratch: Path) -> None:
+    try:
+        scratch.mkdir(mode=0o700, exist_ok=True)
+        (scratch / ".empty").touch()
+        remote.upload(name, scratch / ".empty")
+    except FileNotFoundError:
+        raise RemoteError("the local copy was deleted during an upload") from None
 
 
-def _is_hidden(name: str) -> bool:
-    """Return whether a file is a lock, a marker or unfinished; this also holds for a name that leaves its folder."""
-    return any(part[:1] in (".", "") or "\\" in part for part in name.split("/"))
-
-
-def _select_complete(files: dict[str, Any]) -> list[str]:
-    incomplete = {_find_unit(name) for name in files if name.endswith(f"/{_INCOMPLETE}")} - {""}
-    return [name for name in files if not _is_hidden(name) and _find_unit(name) not in incomplete]
-
-
-def _read_version(path: Path) -> tuple[int, ...]:
-    status = path.stat()
+def _read_version(path: Path) -> tuple[int, ...] | None:
+    try:
+        status = path.stat()
+    except FileNotFoundError:
+        return None
     return status.st_ino, status.st_size, status.st_mtime_ns
 
 
-def _list_versions(folder: Path) -> dict[str, Any]:
-    paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*")}
-    return {name: _read_version(path) for name, path in paths.items() if not _is_hidden(name) and path.is_file()}
-
-
 @contextlib.contextmanager
-def open_mirror(location: Any, warn: Callable[[str], None], probe: bool = True) -> Iterator[Mirror]:
-    """Yield the `Mirror` of a folder; afterwards, upload the last changes, and delete the copy if that succeeds.
+def open_mirror(location: Any, warn: Callable[[str], None]) -> Iterator[Mirror]:
+    """Yield the `Mirror` of a folder; afterwards, wait for its uploads, and delete the copy if they succeed.
+
+    After a signal, an upload that fails causes only a warning, so that the process ends with the signal's exit code.
 
     Raises:
-      InputError: the URL cannot be written. With `probe`, this is tried at the start.
+      InputError: the URL cannot be written, which is tried at the start.
     """
     mirror = Mirror(location, warn)
     try:
-        if mirror.url and probe:
-            with waiting_for(f"connecting to {mirror.url}"):
-                mirror.check_writable()
+        if mirror.url:
+            mirror.check_writable()
         yield mirror
+        if len(mirror.queue):  # a signal during this wait must still leave time for the uploads
+            with contextlib.suppress(RemoteError):
+                mirror.queue.wait(f"uploading to {mirror.url}")
+    except KeyboardInterrupt:
+        mirror.queue.hurry()
+        raise
     except InputError as error:
         error.args = (mirror.locate(error),)
         raise
     finally:
-        mirror.finish()
-        mirror.discard()
+        try:
+            mirror.close()
+        except TransientError as error:
+            if not mirror.queue.is_hurried:
+                raise
+            warn(str(error))
 
 
 def download_folder(location: Any, pattern: str) -> Path:

@@ -60,6 +60,8 @@ class RunFolder:
         self._settings, self._mirror = settings, mirror or Mirror()
         self._writes = jax.process_index() == 0
         self._lock: FolderLock | None = None
+        self._has_rows = False  # whether this process has opened the tables, so that they must exist
+        self._is_repeated = False  # whether the folder held this run as finished, with the same number of rounds
         self.path = Path(broadcast_from_first_process(self._acquire))
         self.path = Path(settings.output_dir) if self._mirror.url else self.path  # each process has its own copy
         is_apart = self._mirror.url and jax.process_count() > 1
@@ -129,9 +131,23 @@ class RunFolder:
         return None
 
     def upload(self) -> None:
-        """Bring the folder at the user's URL up to date, if there is one."""
-        if self._writes:
-            self._mirror.push(self.path)
+        """Bring the folder at the user's URL up to date, if there is one; during an outage, only begin to do so.
+
+        Raises:
+          TransientError: the local tables have vanished, so that a checkpoint would lack its rows.
+        """
+        if not (self._writes and self._mirror.url):
+            return
+        if self._is_repeated and not (self.path / "summary.json").exists():
+            return
+        names = self._mirror.list_changes(self.path)
+        self._require_tables()
+        self._mirror.push(self.path, names)
+        self._mirror.flush(patient=False)
+
+    def _require_tables(self) -> None:
+        if self._has_rows:
+            self._mirror.require(self.path, [self._metrics.name, self._devices.name])
 
     def close(self) -> None:
         """Release the folder, and remove it if nothing was written into it."""
@@ -172,7 +188,6 @@ class RunFolder:
         """
         if not self._writes:
             return
-        self._mirror.drop_incomplete(self.path)
         config = records.build_config(experiment)
         if self._settings.resume:
             keep_origin(config, saved_config(self.path))
@@ -180,20 +195,38 @@ class RunFolder:
         try:
             write_atomically(self.path / "config.json", json.dumps(config, indent=2) + "\n")
             if self._settings.resume:
-                remove_models(self.path)
-                for name in ("summary.json", "links.csv", "confusion.csv", "timeline.csv"):
-                    (self.path / name).unlink(missing_ok=True)
+                self._remove_results()
+                self._has_rows = all(self._starts.values())
                 for path, starts in self._starts.items():
                     if starts:
                         truncate_file(path, min(start for round, start in starts.items() if round >= resumed_round))
         except OSError as error:
             raise InputError(f"cannot write to output_dir {str(self.path)!r}: {error.strerror}") from None
 
+    def _remove_results(self) -> None:
+        """Delete the final results of a run that continues.
+
+        At a URL, a finished run stays as it is until its repetition has ended, unless the user asks for more rounds.
+        """
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            summary = json.loads((self.path / "summary.json").read_text("utf-8"))
+            self._is_repeated = summary["rounds"] == self._settings.rounds
+        tables = ["links.csv", "confusion.csv", "timeline.csv"]
+        remove_models(self.path)
+        for name in ("summary.json", *tables):
+            (self.path / name).unlink(missing_ok=True)
+        if not self._is_repeated:
+            models = [name for name in self._mirror.list_names(self.path) if name.endswith(".safetensors")]
+            self._mirror.remove(self.path, ["summary.json"])
+            self._mirror.remove(self.path, [*tables, *models])
+
     def add(self, row: dict, devices: Sequence[dict]) -> None:
         """Append one evaluation: `row` to `metrics.csv`, and the rows `devices` (one per device) to `devices.csv`."""
         if self._writes:
+            self._require_tables()
             _append_rows(self._metrics, [row])
             _append_rows(self._devices, devices)
+            self._has_rows = True
 
     def replace_last(self, row: dict, devices: Sequence[dict]) -> None:
         """Replace the rows of the last evaluation with `row` in `metrics.csv` and with `devices` in `devices.csv`."""

@@ -49,6 +49,7 @@ from ddjax.experiments.studies.wording import QUANTITIES
 from ddjax.experiments.sweeps import course, plan
 from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.context import Context
+from ddjax.experiments.sweeps.inventory import Inventory
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import Reporter
 from ddjax.experiments.sweeps.tables import read_configs
@@ -198,9 +199,10 @@ def prepare_study(request: GivenSettings, folder: Path, reporter: Reporter) -> G
     )
     if "precision" in request.present:
         return request
-    if {run.get("precision") for run in _read_stored_runs(folder)} == {"float32"}:
+    precisions = {run.get("precision") for run in _read_stored_runs(folder)}
+    if precisions == {"float32"}:
         reporter.say("note: this study continues in float32, in which it began")
-    elif _call_with_jax(request, reporter, jax.default_backend) == "tpu":
+    elif precisions != {"float64"} and _call_with_jax(request, reporter, jax.default_backend) == "tpu":
         reporter.say("note: this study uses float32, because TPUs support float64 only in part")
     else:
         return request
@@ -219,6 +221,7 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     """
     study, sweep, reporter = request.take(StudySettings), request.take(plan.SweepSettings), context.reporter
     runs = plan_study(request, reporter.warn)
+    context = context.place_shard(folder)
     for note in describe_grids(request.grids, request.present - request.inherited):
         reporter.say(note)
     if folder.is_dir() and any(folder.glob("[!.]*")) and not (folder / "sweep.json").exists():
@@ -229,7 +232,12 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     with waiting_for("planning the runs"):
         stored = _read_stored_runs(folder)
         derives = not study.target_error and not all(run.settings.learning_rate and run.settings.rounds for run in runs)
-        drafts = _call_with_jax(request, reporter, plan_curves, runs, study) if derives else plan_curves(runs, study)
+        if derives and not _is_finished(runs, stored, Inventory(folder, context.mirror)):
+            drafts = _call_with_jax(request, reporter, plan_curves, runs, study)
+        else:
+            if derives:  # no worker is needed, so none is waited for
+                execution.configure_jax(process, own_process=reporter.own_process, shares_run=False)
+            drafts = plan_curves(runs, study)
         planned = [_name_runs(_keep_derived(curve, stored), study) for curve in drafts]
     runs, job = [run for curve in planned for run in curve.cells], StudyJob(study, sweep.runs_at_once)
     try:
@@ -237,8 +245,10 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     except InputError as error:
         raise InputError(str(error).replace("sweep_dir", "output_dir")) from None
     except BaseException:
-        if context.shard.total == 1:  # another shard may be writing the complete tables
-            _collect_curves(planned, study, folder, reporter.command)
+        # Another shard may be writing the complete tables, and a bucket may have more runs than its local copy.
+        copied = {path.parent.name for path in folder.glob("cells/*/devices.json")}
+        if context.shard.total == 1 and Inventory(folder, context.mirror).list_finished() <= copied:
+            _write_tables(folder, *_collect_curves(planned, study, folder, reporter.command))
         raise
     if waiting := store.count_waiting():
         reporter.say(f"the last shard to end writes the tables; others have {format_count(waiting, 'run')} left")
@@ -250,11 +260,24 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
             f"{str(folder)!r} has runs of an earlier version of ddjax, whose objective may differ from the printed one "
             "(see CHANGELOG.md); repeat them in a new folder"
         )
-    curves, summary = _collect_curves(planned, study, folder, reporter.command)
+    with store.reading_runs():
+        curves, summary = _collect_curves(planned, study, folder, reporter.command)
+    _write_tables(folder, curves, summary)
     if not curves:
         reason = json.loads(min(folder.glob("failed/*.json")).read_text("utf-8"))["reason"]
         raise InputError(f"no configuration has finished, because a run failed: {reason}")
     return curves, summary, code
+
+
+def _name_before_study(values: dict[str, Any]) -> str:
+    """Return the name that a stored run had before `_name_runs`."""
+    return plan.hashed_run_name(values | {"study_settings": None, "target_accuracy": None})
+
+
+def _is_finished(runs: Sequence[SweepRun], stored: list[dict[str, Any]], inventory: Inventory) -> bool:
+    """Return whether a folder has planned all these runs as `stored`, and has finished all that it has planned."""
+    names = {plan.split_copy(run.name)[0] for run in runs}
+    return names <= {*map(_name_before_study, stored)} and len(inventory.list_finished()) >= len(stored)
 
 
 def _keep_derived(curve: PlannedCurve, stored: list[dict[str, Any]]) -> PlannedCurve:
@@ -262,8 +285,7 @@ def _keep_derived(curve: PlannedCurve, stored: list[dict[str, Any]]) -> PlannedC
     names = {plan.split_copy(run.name)[0] for run in curve.cells}
     for values in stored if curve.derived else ():
         texts = dict(part.partition("=")[::2] for part in values.get("study_settings", "").split())
-        name = plan.hashed_run_name(values | {"study_settings": None, "target_accuracy": None})
-        if name in names and curve.derived.keys() <= texts.keys():
+        if _name_before_study(values) in names and curve.derived.keys() <= texts.keys():
             derived = {name: plan.LISTED[name].parse(texts[name]) for name in curve.derived}
             runs = [run._replace(settings=dataclasses.replace(run.settings, **derived)) for run in curve.cells]
             return curve._replace(cells=runs, derived=derived)
@@ -291,9 +313,13 @@ def _collect_curves(
         if all(path.is_dir() for path in paths):
             curves.append(assemble_curve(runs, _label_curve(runs[0]), derived, study, [*map(read_measured, paths)]))
     summary = {"command": command, **_summarize_study(curves, len(planned), study)}
+    return curves, summary
+
+
+@waiting_for("writing the tables")
+def _write_tables(folder: Path, curves: list[Curve], summary: dict[str, Any]) -> None:
     if curves:
         page.write_tables(folder, curves, summary)
-    return curves, summary
 
 
 def _preset_rate(run: SweepRun, study: StudySettings) -> SweepRun:

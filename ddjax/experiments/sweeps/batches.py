@@ -1,12 +1,13 @@
 """Division of a sweep into batches, whose runs are computed in one program.
 
 Batching changes results by rounding. The division therefore depends only on the whole list of runs and on the kind of
-accelerator, and never on timings, free memory, the number of workers or the runs that have finished.
+accelerator, and never on timings, free memory, the number of workers or the runs that have finished. Only a batch that
+has a checkpoint outlives its division, as when the sweep grows.
 """
 
 import hashlib
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from ddjax.errors import InputError
@@ -31,12 +32,14 @@ class RunBatch(NamedTuple):
       width: number of runs for which that program is compiled; at least the number of `runs`.
       is_spread: whether the batch uses all accelerators of its process.
       work: nominal seconds of the batch, by which shards divide a sweep (see `Estimate.work`).
+      saved_key: the `key`, if the batch continues the checkpoint of an earlier division.
     """
 
     runs: Sequence[SweepRun]
     width: int = 1
     is_spread: bool = False
     work: float = 0.0
+    saved_key: str = ""
 
     @property
     def name(self) -> str:
@@ -46,12 +49,52 @@ class RunBatch(NamedTuple):
     @property
     def key(self) -> str:
         """Name of the batch's checkpoints, which another batch with the same first run must not continue."""
-        return f"{self.name}-{hashlib.sha256(repr([run.name for run in self.runs]).encode()).hexdigest()[:6]}"
+        digest = hashlib.sha256(repr([run.name for run in self.runs]).encode()).hexdigest()
+        return self.saved_key or f"{self.name}-{digest[:6]}"
 
     @property
     def label(self) -> str:
         """Label of the first run, with the number of further runs."""
         return self.runs[0].label + f" and {len(self.runs) - 1} more" * (len(self.runs) > 1)
+
+
+class SavedBatch(NamedTuple):
+    """Batch that has a checkpoint.
+
+    Attributes:
+      key: its `RunBatch.key`.
+      rounds: name → round, for its runs in their order; `None` for a run that has ended.
+      width: its `RunBatch.width`.
+    """
+
+    key: str
+    rounds: dict[str, int | None]
+    width: int
+
+
+def find_first_run(key: str) -> str:
+    """Return the name of the first run of the batch with this `RunBatch.key`."""
+    return key.rpartition("-")[0]
+
+
+def restore_batch(batches: Sequence[RunBatch], saved: SavedBatch) -> list[RunBatch]:
+    """Take the runs of a checkpoint out of `batches`, and put them first, as the batch that continues it."""
+    runs = {run.name: run for batch in batches for run in batch.runs}
+    work = batches[0].work * saved.width / batches[0].width
+    restored = RunBatch([runs[name] for name in saved.rounds], saved.width, batches[0].is_spread, work, saved.key)
+    return [restored, *select_runs(batches, runs.keys() - saved.rounds.keys())]
+
+
+def select_runs(batches: Iterable[RunBatch], names: Collection[str]) -> list[RunBatch]:
+    """Keep only the runs with these names; a batch that loses runs keeps its program, but not its checkpoint."""
+    selected = []
+    for batch in batches:
+        runs = [run for run in batch.runs if run.name in names]
+        if len(runs) == len(batch.runs):
+            selected.append(batch)
+        elif runs:
+            selected.append(batch._replace(runs=runs, saved_key=""))
+    return selected
 
 
 def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested: int, total: int) -> list[RunBatch]:

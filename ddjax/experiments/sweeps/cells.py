@@ -5,6 +5,7 @@ import traceback
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from ddjax.backend.retries import is_transient
 from ddjax.errors import InputError
 
 
@@ -22,6 +23,7 @@ class Report(NamedTuple):
       compiling: seconds that the run or its batch has spent on compiling.
       position: position in its batch of the run to which `row` belongs.
       resumes: whether the run continues from a checkpoint of this round.
+      is_saved: whether the report only says that a new checkpoint has reached the sweep's folder.
     """
 
     round: int
@@ -30,6 +32,7 @@ class Report(NamedTuple):
     compiling: float = 0.0
     position: int = 0
     resumes: bool = False
+    is_saved: bool = False
 
 
 class Outcome(NamedTuple):
@@ -42,6 +45,7 @@ class Outcome(NamedTuple):
       reason: why the run failed; empty if it did not fail.
       trace: traceback of an error that is not the user's mistake; otherwise empty.
       trained: seconds of training; `None` if the run did not finish.
+      is_postponed: whether storage or a worker has failed for that `reason`, and not the run itself.
     """
 
     result: str
@@ -50,6 +54,7 @@ class Outcome(NamedTuple):
     reason: str = ""
     trace: str = ""
     trained: float | None = None
+    is_postponed: bool = False
 
     def to_json(self) -> dict[str, Any]:
         """Return the outcome as JSON, in which it waits in a checkpoint for the rest of its batch."""
@@ -65,6 +70,8 @@ class Outcome(NamedTuple):
 def failed_outcome(error: Exception) -> Outcome:
     """Make the outcome of a run that could not be executed because of an error."""
     reason = describe_failure(error)
+    if is_transient(error):
+        return Outcome(f"postponed: {reason}", reason=reason, is_postponed=True)
     trace = "" if isinstance(error, InputError) else "".join(traceback.format_exception(error))
     return Outcome(f"failed: {reason}", reason=reason, trace=trace)
 

@@ -6,16 +6,17 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ddjax.backend.retries import TransientError
 from ddjax.errors import InputError
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.options.objects import code_fingerprints
 from ddjax.experiments.runner import Run
-from ddjax.experiments.storage.mirror import Mirror, open_mirror
+from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.sweeps.batches import RunBatch
+from ddjax.experiments.sweeps.cells import Stopped
+from ddjax.experiments.sweeps.inventory import UNFINISHED
 from ddjax.simulation import Checkpoints, Evaluation, Snapshot, checkpoint
-
-UNFINISHED = "unfinished"
 
 
 class BatchCheckpoints:
@@ -23,40 +24,47 @@ class BatchCheckpoints:
 
     Args:
       location: path or URL of the batch's folder.
-      mirrors: stack that closes the mirror of a URL.
+      width: the batch's `RunBatch.width`.
       warn: function that is told if a checkpoint cannot be written.
+
+    Attributes:
+      mirror: mirror of that folder.
     """
 
-    def __init__(self, location: str, mirrors: contextlib.ExitStack, warn: Callable[[str], None]):
-        self.location, self._mirrors, self._warn = location, mirrors, warn
+    def __init__(self, location: str, width: int, warn: Callable[[str], None]):
+        self.location, self._width, self._warn = location, width, warn
+        self.mirror = Mirror(location, warn)
+        self.mirror.queue.is_connected = True  # the sweep has tried the bucket
+        self._path = Path(self.mirror.local)
         self._arrays: dict[str, Any] = {}
         self._runs: dict[str, Any] = {}
+        self._step = 0
 
-    @functools.cached_property
-    def _mirror(self) -> Mirror:
-        mirror = self._mirrors.enter_context(open_mirror(self.location, self._warn, probe=False))
-        mirror.track(Path(mirror.local))
-        return mirror
-
-    @functools.cached_property
-    def _manager(self) -> Any:
-        return checkpoint.open_manager(Path(self._mirror.local, "checkpoints"), alone=True)
+    def _open_manager(self) -> Any:
+        """Open Orbax's manager for one operation, because the local copy may vanish between two."""
+        return contextlib.closing(checkpoint.open_manager(self._path / "checkpoints", alone=True))
 
     def _find_latest(self) -> int:
-        return Checkpoints(Path(self._mirror.local, "checkpoints")).latest() or 0
+        return Checkpoints(self._path / "checkpoints").latest() or 0
 
     def load(self) -> None:
-        """Read the last checkpoint, if there is one; raise `InputError` if it is damaged."""
-        self._mirror.attach(Path(self._mirror.local), ".*")
-        if step := self._find_latest():
+        """Read the last checkpoint, if there is one; raise `TransientError` if it is unreadable or damaged."""
+        self.mirror.attach(self._path, ".*")
+        with self.mirror.guard(self._path, self.mirror.list_names(self._path)):
+            self._step = self._find_latest()
+            if not self._step:
+                return
             try:
-                self._arrays, content = checkpoint.read_checkpoint(self._manager, step)
+                with self._open_manager() as manager:
+                    self._arrays, content = checkpoint.read_checkpoint(manager, self._step)
                 self._runs = content["runs"]
             except Exception as error:  # Orbax and TensorStore raise many kinds of errors
                 raise self._make_error(f"is damaged ({str(error).partition(chr(10))[0][:120]})") from None
 
-    def _make_error(self, reason: str) -> InputError:
-        return InputError(f"the checkpoint in {self.location!r} {reason}; without that folder, the run begins again")
+    def _make_error(self, reason: str) -> TransientError:
+        return TransientError(
+            f"the checkpoint in {self.location!r} {reason}; without that folder, the run begins again"
+        )
 
     def find(self, name: str) -> Mapping[str, Any]:
         """Return what `save` has recorded about a run; empty if the checkpoint lacks the run."""
@@ -66,7 +74,7 @@ class BatchCheckpoints:
         """Return the snapshot and the last evaluation of a run; `None` if it had ended or not begun.
 
         Raises:
-          InputError: the data or the user's code have changed since the checkpoint.
+          TransientError: the checkpoint does not fit the run, as when the data or the user's code have changed.
         """
         if (record := self.find(name)) and record["inputs"] != _identify_inputs(experiment):
             raise self._make_error("was written with other data or other code, which you can restore")
@@ -75,10 +83,15 @@ class BatchCheckpoints:
         arrays = {path: self._arrays.pop(f"{record['number']}{path}") for path in record["progress"]["shapes"]}
         place = functools.partial(checkpoint.place_arrays, arrays)
         source = f"the checkpoint in {self.location!r}"
-        return checkpoint.rebuild_checkpoint(source, record["progress"], experiment.simulation, place)
+        try:
+            return checkpoint.rebuild_checkpoint(source, record["progress"], experiment.simulation, place)
+        except InputError as error:
+            raise TransientError(f"{error}; without that folder, the run begins again") from None
 
-    def save(self, runs: Mapping[str, Run], outcomes: Mapping[str, Any]) -> None:
-        """Write a checkpoint of the runs that have begun; if that fails, only warn.
+    def save(self, runs: Mapping[str, Run], outcomes: Mapping[str, Any]) -> bool:
+        """Write a checkpoint of the runs that have begun, and return whether it has reached the sweep's folder.
+
+        A failure causes only a warning. During an outage, the upload goes on in the background.
 
         Args:
           runs: name → run.
@@ -94,15 +107,19 @@ class BatchCheckpoints:
                 record["outcome"] = outcomes[name]
             elif run.checkpoint:
                 record["progress"] = checkpoint.describe_checkpoint(*run.checkpoint)
+                record["round"] = int(run.state.snapshot.state.round)
                 record["rows"] = [row for row in run.state.rows if row["round"] < run.state.evaluation.round]
                 leaves = checkpoint.arrays_by_path(run.state.snapshot)
                 arrays |= {f"{number}{path}": checkpoint.copy_to_host(leaf) for path, leaf in leaves.items()}
+        self._step = max(self._step, self._find_latest()) + 1
         try:
-            checkpoint.write_checkpoint(self._manager, self._find_latest() + 1, arrays, {"runs": records})
-            self._mirror.drop_incomplete(Path(self._mirror.local))
-            self._mirror.push(Path(self._mirror.local))
-        except (OSError, InputError) as error:
+            with self._open_manager() as manager:
+                checkpoint.write_checkpoint(manager, self._step, arrays, {"runs": records, "width": self._width})
+        except OSError as error:
             self._warn(f"cannot write a checkpoint into {self.location!r}: {error}")
+            return False
+        self.mirror.push(self._path, self.mirror.list_changes(self._path, f"checkpoints/{self._step}"))
+        return self.mirror.flush(patient=False)
 
 
 def _identify_inputs(experiment: Experiment) -> dict[str, Any]:
@@ -123,16 +140,24 @@ class CheckpointFolder(NamedTuple):
     begun: frozenset[str] | None = None
 
     @contextlib.contextmanager
-    def open(self, batch: RunBatch, warn: Callable[[str], None]) -> Iterator[BatchCheckpoints]:
-        """Yield the loaded checkpoints of a batch; raise `InputError` if they cannot be read."""
-        mirrors = contextlib.ExitStack()
+    def open(
+        self, batch: RunBatch, warn: Callable[[str], None], is_stopped: Callable[[], bool]
+    ) -> Iterator[BatchCheckpoints]:
+        """Yield the loaded checkpoints of a batch; if the `with` block raises `Stopped`, wait for their uploads.
+
+        Waits for a bucket poll `is_stopped`, which says whether the sweep is ending.
+
+        Raises:
+          TransientError: the checkpoints cannot be read, or the last one cannot be uploaded.
+        """
+        checkpoints = BatchCheckpoints(f"{self.sweep}/{UNFINISHED}/{batch.key}", batch.width, warn)
+        checkpoints.mirror.queue.interrupted = is_stopped
         try:
-            checkpoints = BatchCheckpoints(f"{self.sweep}/{UNFINISHED}/{batch.key}", mirrors, warn)
             if self.begun is None or batch.key in self.begun:
                 checkpoints.load()
             yield checkpoints
+        except Stopped:
+            checkpoints.mirror.flush()
+            raise
         finally:
-            try:
-                mirrors.close()
-            except InputError as error:  # the results count more than their checkpoint
-                warn(str(error))
+            checkpoints.mirror.discard()

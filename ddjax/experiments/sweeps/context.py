@@ -11,10 +11,11 @@ from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.runner import Callback
 from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.sweeps import plan
+from ddjax.experiments.sweeps.inventory import Inventory
 from ddjax.experiments.sweeps.plan import SweepRun, SweepSettings
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
 from ddjax.experiments.sweeps.shards import Shard, find_shard
-from ddjax.experiments.sweeps.store import attach_sweep
+from ddjax.experiments.sweeps.store import attach_sweep, upload_tables
 
 
 class Context(NamedTuple):
@@ -34,6 +35,16 @@ class Context(NamedTuple):
     is_temporary: bool = False
     make_callbacks: Callable[[SweepRun], Sequence[Callback]] | None = None
 
+    def place_shard(self, *folders: Path) -> "Context":
+        """Complete the shard by the division in the first of these folders that records one; see `Shard.place`."""
+        if self.shard.tasks or not (self.shard.array or self.shard.total > 1):
+            return self
+        inventories = [Inventory(folder, self.mirror) for folder in folders]
+        divisions = [inventory.read_division() for inventory in inventories]
+        division = next(filter(None, divisions), None)
+        has_begun = any(inventory.has_plan() for inventory in inventories)
+        return self._replace(shard=self.shard.place(division, has_begun, self.reporter.warn))
+
 
 @contextlib.contextmanager
 def open_sweep(
@@ -51,12 +62,19 @@ def open_sweep(
     if shard.total == 1 and jax.distributed.is_initialized() and jax.process_count() > 1:
         reporter.warn(f"each of the {jax.process_count()} processes executes all runs; --shard=auto divides them")
     with open_mirror(request.values[folder], reporter.warn) as mirror:
+        copies = []
         if mirror.url:
             request = _replace_value(request, folder, mirror.local)
-            attach_sweep(mirror, Path(mirror.local))
+            copies.append(Path(mirror.local))
             if settings.select:
-                attach_sweep(mirror, Path(f"{mirror.local}-trials"))
-        yield request, Context(reporter, shard, mirror, **attributes)
+                copies.append(Path(f"{mirror.local}-trials"))
+        for path in copies:
+            attach_sweep(mirror, path)
+        try:
+            yield request, Context(reporter, shard, mirror, **attributes)
+        finally:
+            for path in copies:
+                upload_tables(mirror, path)
 
 
 def _replace_value(request: GivenSettings, name: str, value: Any) -> GivenSettings:

@@ -7,7 +7,7 @@ import hashlib
 import itertools
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,15 +28,18 @@ from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage import files
+from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import check_tensorboard
 from ddjax.experiments.sweeps import estimates, plan
+from ddjax.experiments.sweeps.batches import find_first_run, restore_batch, select_runs
 from ddjax.experiments.sweeps.checkpoints import CheckpointFolder
 from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.context import Context
+from ddjax.experiments.sweeps.inventory import Division, Inventory
 from ddjax.experiments.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings
 from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
+from ddjax.experiments.sweeps.shards import Shard
 from ddjax.experiments.sweeps.store import Store
 from ddjax.experiments.sweeps.tables import csv_text, read_configs
 from ddjax.experiments.sweeps.training_job import TrainingJob
@@ -191,15 +194,15 @@ def _list_candidate_folders(settings: SweepSettings) -> list[Path]:
     return [_find_first_folder(settings, [])]
 
 
-def _continues_stored_sweep(request: GivenSettings) -> bool:
+def _continues_stored_sweep(request: GivenSettings, mirror: Mirror) -> bool:
     """Return whether the folder of a request holds a sweep; raise `InputError` if that has other runs."""
     from ddjax.experiments.sweeps.selection import plan_trials  # slow to import
 
     settings = request.take(SweepSettings)
     stored = functools.partial(read_stored_runs, settings)
     runs = plan_from_command_line(request, settings, warn=lambda text: None, stored=stored)
-    store = Store(_find_first_folder(settings, runs), plan_trials(runs, settings) if settings.select else runs)
-    return (store.path / "sweep.json").exists()
+    first_runs = plan_trials(runs, settings) if settings.select else runs
+    return Store(_find_first_folder(settings, runs), first_runs, mirror).inventory.has_plan()
 
 
 def run_sweep(command_line: GivenSettings, context: Context) -> int:
@@ -207,7 +210,8 @@ def run_sweep(command_line: GivenSettings, context: Context) -> int:
     reporter = context.reporter
     with waiting_for("planning the runs"):
         folders = _list_candidate_folders(command_line.take(SweepSettings))
-        command_line = restore_presets(command_line, folders, _continues_stored_sweep, reporter.say)
+        continues = functools.partial(_continues_stored_sweep, mirror=context.mirror)
+        command_line = restore_presets(command_line, folders, continues, reporter.say)
         settings, runs = plan_or_continue(command_line, command_line.take(SweepSettings), reporter)
     for note in describe_grids(command_line.grids, command_line.present - command_line.inherited):
         reporter.say(note)
@@ -263,7 +267,8 @@ def select(
 
     path, trials_path = _selection_folders(settings, cells)
     trials, reporter, locate = selection.plan_trials(cells, settings), context.reporter, context.mirror.locate
-    if not (is_selected := (path / "sweep.json").exists()):
+    context = context.place_shard(path, trials_path)
+    if not (is_selected := Inventory(path, context.mirror).has_plan()):
         Store(path, [])  # raises an error if the folder cannot hold a sweep
     elif missing := Store(trials_path, trials, context.mirror).count_waiting():
         raise InputError(
@@ -286,19 +291,18 @@ def select(
     seeds = selection.seeds_of(cells)
     reporter.say(f"selected settings on the test set, written to {locate(path)}")
     tests = selection.plan_test_runs(choices, seeds)
-    code, store = execute(tests, path, command_line, settings, context, " for the test runs")
+    selected = selection.selection_table(choices)
+    tables = {"selection.csv": csv_text(selected)}  # a report on the first test runs needs it
+    code, store = execute(tests, path, command_line, settings, context, " for the test runs", tables=tables)
     if waiting := store.count_waiting():
         reporter.warn(
             f"other shards have {format_count(waiting, 'test run')} left, and the last to end writes tested.csv; if "
             "they have ended already, submit them again"
         )
         return Selected(code, path, choices, pd.DataFrame())
-    selected = selection.selection_table(choices)
     results = selection.test_table(choices, seeds, store.read_results(), column)
-    files.write_atomically(path / "selection.csv", csv_text(selected))
-    files.write_atomically(path / "tested.csv", csv_text(results))
-    for name, content in draw_frontier(results, selection.metric_of(column)).items():
-        files.write_atomically(path / name, content)
+    store.write_files({"tested.csv": csv_text(results)})
+    store.write_files(draw_frontier(results, selection.metric_of(column)))
     for table in (selected, results):
         reporter.say(selection.format_full_run_rows(table))
     without_results = sorted(
@@ -331,6 +335,7 @@ def execute(
     stage: str = "",
     job: Job | None = None,
     retries: bool = True,
+    tables: Mapping[str, str] = {},
 ) -> tuple[int, Store]:
     """Execute the unfinished runs of this process's shard, and store their results.
 
@@ -346,7 +351,12 @@ def execute(
         runs are the whole sweep.
       job: what to do with each run; `None` to train it.
       retries: whether runs that have failed earlier are executed again.
+      tables: file name → content, for further files to write before the first run.
+
+    Raises:
+      TransientError: storage or workers have failed, so that runs of this shard are left.
     """
+    context = context.place_shard(path)
     reporter, shard, mirror = context.reporter, context.shard, context.mirror
     precision, began = plan.process_precision(cells), reporter.began or time.monotonic()
     with waiting_for("checking the settings and the stored runs"):
@@ -356,11 +366,14 @@ def execute(
         corrections = describe_corrections(mirror.locate(path), read_configs(path).values())
     for warning in corrections:
         reporter.warn(warning)
-    shard_runs = cells = store.distinct
+    cells = store.distinct
     todo = [run for run in cells if not store.holds(run) and (retries or not store.has_failed(run))]
     reporter.say(f"{format_count(len(cells), 'run')}; {sum(map(store.holds, cells))} done already")
     if settings.model_megabytes and (count := store.count_runs_without_models()):
         reporter.warn(f"{count} of the finished runs kept no models; to get them, repeat these runs in a new folder")
+    division = store.inventory.read_division() if shard.total > 1 else None
+    if is_divided := _is_divided(cells, shard, division):
+        todo = _select_shard(todo, shard, division)
     threads = command_line.values["host_devices"]
     if settings.scheduler and todo:
         opened = connect_cluster(
@@ -369,34 +382,39 @@ def execute(
     else:
         opened = open_local_workers(Settings(host_devices=threads, precision=precision), reporter)
     with opened as pool:
-        begun = None if settings.scheduler else store.list_checkpoints()
-        folder = None if context.is_temporary else CheckpointFolder(mirror.locate(path.absolute()), begun)
-        pool.job = job or TrainingJob(settings, folder, context.make_callbacks)
+        pool.job = job or TrainingJob(settings)
         with waiting_for("loading the data and checking each program"):
-            # All shards must count the same batches, whenever they start.
-            programs = group_programs(cells if shard.total > 1 and todo else todo, store, pool, reporter)
-            environment = next(iter(pool.processes.values())).greeting.environment
+            # Shards that divide the sweep must count the same batches, whenever they start.
+            programs = group_programs(cells if todo and not is_divided else todo, store, pool, reporter)
+        with waiting_for("writing the list of runs"):
+            store.create(reporter.command, {"presets": command_line.presets or {}, **pool.environment}, tables)
+            _restore_batches(programs, store.inventory, settings.runs_at_once, reporter.warn)
+            if shard.total > 1 and todo:
+                division = _update_division(programs, store, shard, division if is_divided else None)
+        shard_runs = _select_shard(cells, shard, division)
         if shard.total > 1 and todo:
-            shard_runs = [run for batch in shard.select_batches(programs) for run in batch.runs]
-            names = {run.name for run in shard_runs}
-            todo = [run for run in todo if run.name in names]
             reporter.say(f"{len(shard_runs)} of them in shard {shard}")
-        programs = _select_batches(programs, {run.name for run in todo})
+        todo = [run for run in _select_shard(todo, shard, division) if not store.holds(run)]
+        finished = {run.name for run in cells if store.holds(run)}
+        programs = _select_batches(programs, {run.name for run in todo}, {run.name for run in shard_runs} | finished)
         if todo:
             reporter.say(_describe_execution(programs, todo, pool.count(), 1 if job else settings.runs_at_once))
-        with waiting_for("writing the list of runs"):
-            store.create(reporter.command, {"presets": command_line.presets or {}, **environment})
+        begun = None if settings.scheduler else frozenset(store.inventory.list_checkpoints())
+        folder = None if context.is_temporary else CheckpointFolder(mirror.locate(path.absolute()), begun)
+        pool.job = job or TrainingJob(settings, folder, context.make_callbacks)
         with reporter.defer_interrupts() as interrupted:
+            should_stop = functools.partial(mirror.should_stop, interrupted)
             try:
-                if todo:
+                if not should_stop() and todo:
                     works = {batch.name: program.seconds for program in programs for batch in program.cells}
                     with reporter.display(len(shard_runs), len(shard_runs) - len(todo), works, stage) as display:
                         for program in programs:
                             display.expect_program([*program.cells], program.compiling)
-                        pool.run(programs, store, display, interrupted)
+                        pool.run(programs, store, display, should_stop)
             finally:
                 with waiting_for("writing the tables"):
                     failures = store.collect(lambda: time.monotonic() - began - pool.seconds_busy)
+    store.check_ended(todo)
     if shard.is_joined:
         shard.wait_for_others(stage)
         failures = store.collect(lambda: time.monotonic() - began - pool.seconds_busy)
@@ -409,10 +427,66 @@ def execute(
     return 3 if len(failed) else 0, store
 
 
-def _select_batches(programs: list[Program], names: set[str]) -> list[Program]:
-    """Keep only the batches that contain one of the runs with these names."""
+def _is_divided(cells: Sequence[SweepRun], shard: Shard, division: Division | None) -> bool:
+    """Return whether it is known which of these runs belong to the shard."""
+    if shard.total == 1:
+        return True
+    return division is not None and division.total == shard.total and all(run.name in division.runs for run in cells)
+
+
+def _select_shard(cells: Sequence[SweepRun], shard: Shard, division: Division | None) -> list[SweepRun]:
+    """Return those of these runs that belong to the shard; all, if they are not divided."""
+    if division is None or not _is_divided(cells, shard, division):
+        return [*cells]
+    return [run for run in cells if division.runs[run.name] == shard.number]
+
+
+def _update_division(programs: Sequence[Program], store: Store, shard: Shard, valid: Division | None) -> Division:
+    """Return the division into shards, and record it; if there is no `valid` one yet, `programs` must have all runs.
+
+    The finished runs are listed before the record is read. Runs that a faster shard has finished are therefore never
+    seen without its division, which this shard then adopts.
+    """
+    finished = store.inventory.list_finished()
+    recorded = store.inventory.read_division()
+    if valid and recorded != valid:  # another array has divided the sweep in the meantime
+        return valid
+    division = shard.divide(programs, finished, recorded)
+    if division != recorded:
+        store.record_division(division)
+    return division
+
+
+def _restore_batches(
+    programs: Sequence[Program], inventory: Inventory, runs_at_once: int, warn: Callable[[str], None]
+) -> None:
+    """Keep together the runs of each checkpoint that an earlier division into batches has left."""
+    keys = inventory.list_checkpoints().keys()
+    batches = [batch for program in programs for batch in program.cells]
+    program_of = {run.name: program for program in programs for batch in program.cells for run in batch.runs}
+    continued = {run.name for batch in batches if batch.key in keys for run in batch.runs}
+    earlier = {key for key in keys - {batch.key for batch in batches} if find_first_run(key) in program_of}
+    finished = inventory.list_finished()
+    for saved in inventory.read_checkpoints(earlier):
+        names = saved.rounds.keys()
+        if names <= finished or names & continued:
+            continue
+        program = program_of[find_first_run(saved.key)]
+        if 0 < runs_at_once < saved.width or any(program_of.get(name) is not program for name in names):
+            warn(
+                f"the checkpoint {saved.key} belongs to a batch of {format_count(saved.width, 'run')}, which this "
+                "command does not train together, so they begin again"
+            )
+        else:
+            program.cells = collections.deque(restore_batch(program.cells, saved))
+            continued |= names
+
+
+def _select_batches(programs: list[Program], todo: Collection[str], allowed: Collection[str]) -> list[Program]:
+    """Keep only the batches that contain a run of `todo`, and in them only the `allowed` runs; both are names."""
     for program in programs:
-        program.cells = collections.deque(b for b in program.cells if any(run.name in names for run in b.runs))
+        batches = [batch for batch in program.cells if any(run.name in todo for run in batch.runs)]
+        program.cells = collections.deque(select_runs(batches, allowed))
     return [program for program in programs if program.cells]
 
 

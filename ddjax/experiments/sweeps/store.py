@@ -1,24 +1,26 @@
 """Folder of a sweep, which holds the list of its runs, a subfolder per finished run, and tables of all results.
 
 Each file or folder is written under another name and then renamed, so that it is always complete. A sweep may therefore
-be killed at any time, and several processes may share the folder.
+be killed at any time, and several processes may share the folder. The finished runs are the truth, and are only
+ever added; the tables are derived from them.
 """
 
+import contextlib
 import io
 import json
-import math
 import os
+import re
 import shutil
-import time
 import uuid
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 
 from ddjax.backend.remote import as_url, find_local_copy
+from ddjax.backend.retries import TransientError
 from ddjax.data import digest_path
 from ddjax.errors import InputError
 from ddjax.experiments.migration import sweeps as legacy
@@ -26,18 +28,18 @@ from ddjax.experiments.migration.runs import describe_incomparable, list_incompa
 from ddjax.experiments.options.code_digests import OPAQUE
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.objects import code_fingerprints
-from ddjax.experiments.storage import files
+from ddjax.experiments.storage import files, layout
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import Scalars
-from ddjax.experiments.sweeps.batches import RunBatch
+from ddjax.experiments.sweeps.batches import RunBatch, find_first_run
 from ddjax.experiments.sweeps.cells import Outcome, failed_outcome
-from ddjax.experiments.sweeps.checkpoints import UNFINISHED
+from ddjax.experiments.sweeps.inventory import DIVISION, INDEX, UNFINISHED, Division, Inventory
 from ddjax.experiments.sweeps.plan import SweepRun, hashed_run_name, split_copy
-from ddjax.experiments.sweeps.tables import csv_text, read_tables
+from ddjax.experiments.sweeps.tables import csv_text, read_plan, read_tables
 from ddjax.phrases import format_count
 
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
-_UPLOAD_AFTER = 5.0  # seconds for which finished runs are collected before they are uploaded together
+_RESULTS = rf"{INDEX}|timings\.csv|cells/[^/]+/[^/]+"  # what tables are made from, which leaves out the models
 
 
 class Store:
@@ -52,6 +54,8 @@ class Store:
       cells: the given runs, each with the name under which the folder stores it. This name can differ from the given
         one if an earlier version of ddjax began the sweep.
       distinct: the `cells` that have to be executed. A run with a further label gets a copy of the results.
+      inventory: what the folder holds.
+      postponed: name → reason, for the runs that a failure of storage or of a worker has left unfinished.
 
     Raises:
       InputError: the path is a file or a broken link, or the folder holds another sweep, other files, or a damaged
@@ -60,14 +64,26 @@ class Store:
 
     def __init__(self, path: Path, cells: Sequence[SweepRun], mirror: Mirror | None = None):
         self.path, self._mirror = path, mirror or Mirror()
-        self._next_upload, self._released = math.inf, set[str]()  # keys of batches whose checkpoints can go
+        self.inventory = Inventory(path, self._mirror)
+        self.postponed: dict[str, str] = {}
+        self._released: list[RunBatch] = []  # whose checkpoints can go
+        self._finished: set[str] = set()  # at a URL: the runs that it has, or that are on their way
+        self._unsent: list[str] = []  # files of finished runs
+        self._outdated: list[str] = []  # files to delete at the URL once those have arrived
+        self._executed: list[str] = []
+        self._refresh(INDEX)
+        with self._mirror.guard(path, _fetch_configs(self._mirror, path, {run.name for run in cells})):
+            self._open(cells)
+
+    def _open(self, cells: Sequence[SweepRun]) -> None:
+        path = self.path
         if path.exists() and not path.is_dir():
             raise InputError(f"sweep_dir {str(path)!r} is a file")
         if path.is_symlink() and not path.exists():
             raise InputError(f"sweep_dir {str(path)!r} is a link to {os.readlink(path)!r}, which does not exist")
         if path.is_dir() and any(path.glob("[!.]*")) and not (path / "sweep.json").exists():
             raise InputError(f"sweep_dir {str(path)!r} holds something other than a sweep; name a new folder")
-        saved = self._plan()
+        saved = read_plan(self.path)
         names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}
         renamed = [run._replace(name=names.get(run.name, run.name)) for run in cells]
         self.cells, self._earlier = legacy.match_stored_runs(path, saved, renamed)
@@ -80,14 +96,37 @@ class Store:
         copies = {run.name for _, run in self._copies}
         self.distinct = [run for run in self.cells if run.name not in copies]
         self._check()
-        read_tables(self._plan(), self._folder, self._failure)  # reports damaged files before any run starts
+        if not self._mirror.url:  # a bucket has only whole files, and need not send all runs to each shard
+            read_tables(
+                read_plan(self.path), self._folder, self._failure
+            )  # reports damaged files before any run starts
         self._incomparable: set[str] = set()
         self._digests = self._saved_digests()
-        self._executed: list[str] = []
+
+    def _refresh(self, pattern: str, patient: bool = True) -> bool:
+        """At a URL, upload what has ended, and download the files that match `pattern`; see `Mirror.pull`."""
+        if not self._mirror.url:
+            return True
+        self._upload()
+        if not self._mirror.pull(self.path, pattern, patient=patient):
+            return False
+        finished = self.inventory.list_finished()
+        for name in self._finished - finished:  # its local files have vanished before their upload
+            shutil.rmtree(self._folder(name), ignore_errors=True)
+        self._finished = finished
+        return True
+
+    @contextlib.contextmanager
+    def reading_runs(self, pattern: str = _RESULTS) -> Iterator[None]:
+        """Let the `with` block read the finished runs; raise `TransientError` if their copies vanish meanwhile."""
+        names = [name for name in self._mirror.list_names(self.path) if re.fullmatch(pattern, name)]
+        self._mirror.fetch(self.path, [name for name in names if not (self.path / name).exists()])
+        with self._mirror.guard(self.path, names):
+            yield
 
     def _check(self) -> None:
         path = self.path
-        saved, names = self._plan(), {*self._earlier, *(run.name for run in self.cells)}
+        saved, names = read_plan(self.path), {*self._earlier, *(run.name for run in self.cells)}
         foreign = [settings for name, settings in saved.items() if name not in names and not split_copy(name)[1]]
         if foreign and names < set(saved):
             raise InputError(
@@ -101,22 +140,13 @@ class Store:
                 "keeps its runs)"
             )
 
-    def _plan(self) -> dict[str, dict[str, Any]]:
-        """Read run name → settings from the folder's `sweep.json`; empty if that file does not exist yet."""
-        try:
-            plan = json.loads((self.path / "sweep.json").read_text("utf-8"))["cells"]
-            return {name: legacy.upgrade_run_values(settings, self._folder(name)) for name, settings in plan.items()}
-        except FileNotFoundError:
-            return {}
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
-            path_text = str(self.path / "sweep.json")
-            raise InputError(f"{path_text!r} is damaged; restore it, or name a new sweep_dir") from None
-
     def _saved_digests(self) -> dict[str, str]:
         """Return the digests of input files and the fingerprints of users' code that the finished runs recorded."""
         digests: dict[str, str] = {}
         for run in filter(self.holds, self.cells):
             config_path = self._folder(run.name) / "config.json"
+            if self._mirror.url and not config_path.exists():  # see `_fetch_configs`
+                continue
             try:
                 config = json.loads(config_path.read_text(encoding="utf-8"))
                 names = list_incomparable_objects(config, vars(run.settings))
@@ -161,60 +191,76 @@ class Store:
 
     def holds(self, cell: SweepRun) -> bool:
         """Return whether a run is finished."""
-        return self._folder(cell.name).is_dir()
+        return cell.name in self._finished if self._mirror.url else self._folder(cell.name).is_dir()
 
     def has_failed(self, cell: SweepRun) -> bool:
         """Return whether the last attempt at a run has failed."""
         return not self.holds(cell) and self._failure(cell.name).exists()
 
     def count_waiting(self) -> int:
-        """Count the runs that have neither finished nor failed, including those that other processes have stored."""
-        self._mirror.pull(self.path)
-        return sum(not (self.holds(run) or self.has_failed(run)) for run in self.cells)
+        """Count the runs that have neither finished nor failed, including those of other processes."""
+        ended = self.inventory.list_finished() | self.inventory.list_failed()
+        return sum(run.name not in ended for run in self.cells)
 
     def count_runs_without_models(self) -> int:
         """Count the finished runs that were not asked to keep their models."""
-        folders = [self._folder(run.name) for run in self.cells if self.holds(run)]
-        summaries = [json.loads((folder / "summary.json").read_text("utf-8")) for folder in folders]
+        with_models = {name.split("/")[1] for name in self._mirror.list_names(self.path) if "/models/" in name}
+        runs = [run for run in self.cells if self.holds(run) and run.name not in with_models]
+        names = [f"cells/{run.name}/summary.json" for run in runs]
+        self._mirror.fetch(self.path, names)
+        with self._mirror.guard(self.path, names):
+            summaries = [json.loads((self.path / name).read_text("utf-8")) for name in names]
         return sum(summary["status"] == "done" and "models" not in summary for summary in summaries)
 
     def read_results(self) -> pd.DataFrame:
         """Return the table of `results.csv` for the runs that are stored now; another process may be replacing it."""
-        return pd.read_csv(io.StringIO(csv_text(read_tables(self._plan(), self._folder, self._failure)[0])))
-
-    def list_checkpoints(self) -> frozenset[str]:
-        """Return the `RunBatch.key` of each batch that has a checkpoint."""
-        names = [name.split("/") for name in self._mirror.list_names(self.path)]
-        keys = {parts[1] for parts in names if parts[0] == UNFINISHED}
-        return frozenset(keys | {path.name for path in self.path.glob(f"{UNFINISHED}/*")})
+        with self.reading_runs():
+            results = read_tables(read_plan(self.path), self._folder, self._failure)[0]
+        return pd.read_csv(io.StringIO(csv_text(results)))
 
     def release_checkpoints(self, batch: RunBatch) -> None:
         """Delete the checkpoints of a batch if all its runs are stored; at a URL, only once they are there too."""
         if all(map(self.holds, batch.runs)):
             shutil.rmtree(self.path / UNFINISHED / batch.key, ignore_errors=True)
-            self._released.add(batch.key)
+            self._released.append(batch)
 
-    def upload_if_due(self) -> None:
-        """Upload the runs that have ended, once enough time has passed since the first of them."""
-        if (start := time.monotonic()) > self._next_upload:
-            is_uploaded = self._mirror.push(self.path)
-            self._next_upload = math.inf if is_uploaded else start + COLLECT_EVERY + 10 * (time.monotonic() - start)
+    def upload_if_idle(self) -> None:
+        """Begin to upload the runs that have ended; while earlier ones are on their way, more can gather."""
+        if not len(self._mirror.queue):
+            self._upload()
 
-    def create(self, command: str, environment: Mapping[str, Any]) -> None:
-        """Create the folder and list the runs in `sweep.json`.
+    def _upload(self) -> None:
+        self._mirror.push(self.path, self._unsent)
+        self._mirror.remove(self.path, self._outdated)
+        self._unsent, self._outdated = [], []
+
+    def create(self, command: str, environment: Mapping[str, Any], tables: Mapping[str, str]) -> None:
+        """Create the folder, list the runs in `sweep.json`, and write `tables`, which maps file names to contents.
 
         Raise `InputError` if another process has begun a different sweep in the folder.
         """
-        self._mirror.pull(self.path)
-        self._check()
-        self.path.mkdir(parents=True, exist_ok=True)
+        self._refresh(INDEX)
+        with self._mirror.guard(self.path, _fetch_configs(self._mirror, self.path, {run.name for run in self.cells})):
+            self._check()
+            began = {"began": legacy.FIRST} if legacy.is_legacy_sweep(self.path) else {}
         runs = {run.name: run.values | {"target_accuracy": run.settings.target_accuracy} for run in self.cells}
         runs |= self._earlier
-        began = {"began": legacy.FIRST} if legacy.is_legacy_sweep(self.path) else {}
         plan = {"command": command, "cells": runs, **began, **environment}
-        files.write_atomically(self.path / "sweep.json", json.dumps(plan, indent=1) + "\n")
+        self.write_files({"sweep.json": json.dumps(plan, indent=1) + "\n", **tables})
         (self.path / "cells").mkdir(exist_ok=True)
-        self._mirror.push(self.path)
+        self._mirror.flush()
+
+    def record_division(self, division: Division) -> None:
+        """Write the division into shards; it precedes the runs, so that a shard that starts later finds it."""
+        self.write_files({DIVISION: json.dumps(division._asdict(), indent=1) + "\n"})
+        self._mirror.flush()
+
+    def write_files(self, contents: Mapping[str, str | bytes]) -> None:
+        """Write files that belong to no finished run, and begin to upload them; `contents` maps name → content."""
+        for name, content in contents.items():
+            (self.path / name).parent.mkdir(parents=True, exist_ok=True)
+            files.write_atomically(self.path / name, content)
+        self._mirror.push(self.path, [*contents])
 
     def scalars(self, cell: SweepRun) -> Scalars:
         """Return the TensorBoard writer of a run, after deleting any logs from an earlier attempt at the run.
@@ -223,6 +269,10 @@ class Store:
         """
         folder = self.path / "tensorboard" / cell.name
         shutil.rmtree(folder, ignore_errors=True)
+        if cell.settings.tensorboard:
+            prefix = f"tensorboard/{cell.name}/"
+            names = self._mirror.list_names(self.path, complete=False)
+            self._mirror.remove(self.path, [name for name in names if name.startswith(prefix)])
         return Scalars(folder if cell.settings.tensorboard else None, cell.values)
 
     def keep(self, cell: SweepRun, outcome: Outcome) -> str:
@@ -234,34 +284,60 @@ class Store:
         if outcome.texts:
             self.put(cell, outcome.texts)
             self._executed.append(cell.name)
+        elif outcome.is_postponed:
+            self.postponed[cell.name] = outcome.reason
+            self._forget_failure(cell)  # other shards must not take the run for failed
         else:
             self.fail(cell, outcome.reason, outcome.trace)
-        self._next_upload = min(self._next_upload, time.monotonic() + _UPLOAD_AFTER)
+        self._mirror.push(self.path, self._mirror.list_changes(self.path, f"tensorboard/{cell.name}"))
         return outcome.result
 
     def put(self, cell: SweepRun, texts: Mapping[str, str | bytes]) -> None:
         """Store the files of a finished run, either all or none; `texts` maps file names to contents."""
         temporary = self.path / "cells" / f".{cell.name}-{uuid.uuid4().hex[:8]}"
         try:
-            temporary.mkdir()
+            temporary.mkdir(parents=True)
             for name, text in texts.items():
                 (temporary / name).parent.mkdir(parents=True, exist_ok=True)
                 files.write_and_sync(temporary / name, text)
             try:
                 temporary.rename(self._folder(cell.name))
             except OSError:
-                if not self.holds(cell):  # otherwise, another process stored the same results first
+                if not self._folder(cell.name).is_dir():  # otherwise, another process stored the same results first
                     raise
         finally:
             shutil.rmtree(temporary, ignore_errors=True)
+        self._finished.add(cell.name)
+        self._unsent += [f"cells/{cell.name}/{name}" for name in texts]
+        self._forget_failure(cell)
+
+    def _forget_failure(self, cell: SweepRun) -> None:
         self._failure(cell.name).unlink(missing_ok=True)
+        self._outdated.append(f"failed/{cell.name}.json")
 
     def fail(self, cell: SweepRun, reason: str, trace: str) -> None:
         """Record why a run could not be executed; it is tried again when the sweep is continued."""
-        self._failure(cell.name).parent.mkdir(exist_ok=True)
-        files.write_atomically(
-            self._failure(cell.name), json.dumps({"reason": reason, "trace": trace}, indent=1) + "\n"
-        )
+        record = json.dumps({"reason": reason, "trace": trace}, indent=1) + "\n"
+        self.write_files({f"failed/{cell.name}.json": record})
+
+    def check_ended(self, runs: Sequence[SweepRun]) -> None:
+        """After `collect`, raise `TransientError` unless the folder has each of these runs as finished or as failed."""
+        ended = self.inventory.list_finished() | self.inventory.list_failed()
+        missing = [run.name for run in runs if run.name not in ended]
+        if not missing:
+            return
+        if self.postponed:
+            reason = next(iter(self.postponed.values()))
+        elif self._mirror.url:
+            reason = str(self._mirror.explain_loss())
+        else:
+            reason = f"{str(self.path)!r} has no result of {missing[0]}"
+        raise TransientError(f"the same command continues {format_count(len(missing), 'unfinished run')}: {reason}")
+
+    def update_tables(self) -> None:
+        """Write the tables while runs are active; if storage fails, leave them to a later call."""
+        with contextlib.suppress(TransientError):
+            self._collect(lambda: 0.0, patient=False)
 
     def collect(self, overhead: Callable[[], float] = lambda: 0.0) -> pd.DataFrame:
         """Write the sweep's tables of results, timings and failures from all stored runs, and return the failures.
@@ -270,40 +346,64 @@ class Store:
         them complete. `overhead` returns the seconds that this process has spent outside of runs, which `timings.csv`
         divides among the runs that the process has executed.
         """
-        self._copy_shared_runs()
-        if self._mirror.push(self.path):
-            self._mirror.pull(self.path)
-            self._remove_checkpoints()
+        failures = self._collect(overhead, patient=True)
+        assert failures is not None
+        return failures
+
+    def _collect(self, overhead: Callable[[], float], patient: bool) -> pd.DataFrame | None:
+        if not self._refresh(_RESULTS, patient):
+            return None
+        if self._copy_shared_runs() and not self._refresh(_RESULTS, patient):
+            return None
+        self._remove_checkpoints()
         while True:
-            before = self._present()
-            results, timings, failures = read_tables(self._plan(), self._folder, self._failure)
-            for name, frame in (("results", results), ("failures", failures)):
-                files.write_atomically(self.path / f"{name}.csv", csv_text(frame))
-            files.write_atomically(self.path / "results.parquet", results.to_parquet(index=False))
-            shares = self._read_overheads() | dict.fromkeys(self._executed, overhead() / max(len(self._executed), 1))
+            before = self._list_ended()
+            with self.reading_runs():
+                results, timings, failures = read_tables(read_plan(self.path), self._folder, self._failure)
+                shares = self._read_overheads()
+            shares |= dict.fromkeys(self._executed, overhead() / max(len(self._executed), 1))
             timings["seconds_overhead"] = timings["cell"].map(shares).astype(float).round(5)
-            files.write_atomically(self.path / "timings.csv", csv_text(timings))
-            if self._mirror.push(self.path):
-                self._mirror.pull(self.path)
-            if before == self._present():
+            tables = {"results.csv": results, "failures.csv": failures, "timings.csv": timings}
+            texts = {name: csv_text(table) for name, table in tables.items()}
+            self.write_files({**texts, "results.parquet": results.to_parquet(index=False)})
+            if not self._refresh(_RESULTS, patient) or before == self._list_ended():
                 return failures
 
-    def _copy_shared_runs(self) -> None:
-        for original, copy in (pair for pair in self._copies if not self.holds(pair[1])):
+    def _copy_shared_runs(self) -> bool:
+        """Copy the outcomes of runs for their further labels, and return whether there were any."""
+        pairs = [(original, copy) for original, copy in self._copies if not self.holds(copy)]
+        pairs = [(original, copy) for original, copy in pairs if self.holds(original) or self.has_failed(original)]
+        for original, copy in pairs:
             if self.holds(original):
-                paths = filter(Path.is_file, (folder := self._folder(original.name)).rglob("*"))
-                self.put(copy, {str(path.relative_to(folder)): path.read_bytes() for path in paths})
-            elif self.has_failed(original):
+                folder = self._folder(original.name)
+                with self.reading_runs(f"cells/{re.escape(original.name)}/.*"):
+                    paths = [path for path in folder.rglob("*") if path.is_file()]
+                    contents = {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
+                self.put(copy, contents)
+            else:
                 self.fail(copy, **json.loads(self._failure(original.name).read_text("utf-8")))
+        return bool(pairs)
 
     def _remove_checkpoints(self) -> None:
-        """Delete the released checkpoints or, if the sweep is complete, all; it may have grown into other batches."""
-        if is_complete := all(map(self.holds, self.cells)):
-            shutil.rmtree(self.path / UNFINISHED, ignore_errors=True)
-        prefixes = tuple(f"{UNFINISHED}/{key}/" for key in self._released) + (f"{UNFINISHED}/",) * is_complete
-        self._mirror.remove(
-            self.path, [name for name in self._mirror.list_names(self.path) if name.startswith(prefixes)]
-        )
+        """Delete the checkpoints of this process's finished batches or, if the sweep is complete, of all its runs.
+
+        Another process may have extended the sweep, so the folder's list of runs decides whether it is complete.
+        """
+        finished = self.inventory.list_finished()
+        keys = {batch.key for batch in self._released if all(run.name in finished for run in batch.runs)}
+        names = [
+            name for name in self._mirror.list_names(self.path, complete=False) if name.startswith(f"{UNFINISHED}/")
+        ]
+        planned = read_plan(self.path).keys()
+        if planned and planned <= finished:
+            stored = {name.split("/")[1] for name in names} | {path.name for path in self.path.glob(f"{UNFINISHED}/*")}
+            keys |= {key for key in stored if find_first_run(key) in finished}
+        for key in keys:
+            shutil.rmtree(self.path / UNFINISHED / key, ignore_errors=True)
+        if planned <= finished:
+            with contextlib.suppress(OSError):  # it is missing or not empty
+                (self.path / UNFINISHED).rmdir()
+        self._mirror.remove(self.path, [name for name in names if name.split("/")[1] in keys])
         self._released.clear()
 
     def _read_overheads(self) -> dict[str, float]:
@@ -313,8 +413,8 @@ class Store:
         except (OSError, ValueError, KeyError):  # there is no such table, or an earlier version wrote it
             return {}
 
-    def _present(self) -> set[Path]:
-        return {path for kind in ("cells", "failed") for path in self.path.glob(f"{kind}/[!.]*")}
+    def _list_ended(self) -> tuple[set[str], set[str]]:
+        return self.inventory.list_finished(), self.inventory.list_failed()
 
     def _folder(self, name: str) -> Path:
         return self.path / "cells" / name
@@ -324,8 +424,38 @@ class Store:
 
 
 def attach_sweep(mirror: Mirror, path: Path) -> None:
-    """Download what a `Store` reads, which leaves out the tables, the models and the checkpoints."""
-    mirror.attach(path, r"sweep\.json", r"sweep\.json|timings\.csv|(failed|tensorboard)/.*|cells/[^/]+/[^/]+")
+    """Download what the planning of a sweep reads, which leaves out the tables, the results and the checkpoints."""
+    mirror.attach(path, r"sweep\.json", INDEX)
+    _fetch_configs(mirror, path)
+
+
+def upload_tables(mirror: Mirror, path: Path) -> None:
+    """Begin to upload what was written beside the runs, such as figures; `Store` uploads the runs themselves."""
+    mirror.push(path, [name for name in mirror.list_changes(path) if not layout.find_unit(name)])
+
+
+def _fetch_configs(mirror: Mirror, path: Path, planned: Collection[str] | None = None) -> list[str]:
+    """Download enough `config.json` of finished runs to check that a sweep may continue; return the files to read.
+
+    Only a text can name a file or a user's code, so one run stands for all that differ from it only in numbers. A run
+    that is not among the `planned` names may come from an earlier release, and is needed to find its new name.
+    """
+    stored = {*mirror.list_names(path)}
+    if "sweep.json" not in stored:
+        return []
+    try:
+        runs = dict(json.loads((path / "sweep.json").read_text("utf-8"))["cells"])
+    except (OSError, ValueError, KeyError, TypeError):  # `Store` reports damage
+        return ["sweep.json"]
+    samples: dict[object, str] = {}
+    for name, values in runs.items():
+        if (config := f"cells/{name}/config.json") not in stored:
+            continue
+        is_needed = legacy.needs_config(values) or (planned is not None and name not in planned)
+        texts = tuple((key, value) for key, value in values.items() if isinstance(value, str))
+        samples.setdefault(name if is_needed else texts, config)
+    mirror.fetch(path, [*samples.values()])
+    return ["sweep.json", *samples.values()]
 
 
 def _identifying_flags(saved: dict[str, Any]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import Any
 import pandas as pd
 
 from ddjax.errors import InputError
+from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 
@@ -18,6 +19,22 @@ _CLOCK = ["seconds_train", "rounds_per_second"]  # columns that differ when a ru
 _TIMES = ["cell", "seconds_compile", "seconds_train", "us_per_device_step"]
 _TIMES += ["seconds_prepare", "seconds_evaluate", "seconds_overhead", "runs_at_once"]
 _TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean", object: "Float64"}
+
+
+def read_plan(folder: Path) -> dict[str, dict[str, Any]]:
+    """Read run name → settings from the `sweep.json` in a folder; empty if that file does not exist yet.
+
+    Raises:
+      InputError: the file is damaged.
+    """
+    path = folder / "sweep.json"
+    try:
+        plan = json.loads(path.read_text("utf-8"))["cells"]
+        return {name: legacy.upgrade_run_values(settings, folder / "cells" / name) for name, settings in plan.items()}
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        raise InputError(f"{str(path)!r} is damaged; restore it, or name a new sweep_dir") from None
 
 
 def read_tables(

@@ -37,12 +37,22 @@ class _Channel:
 
     def __init__(self, report: Callable[[Report], None]):
         self._report, self.is_stopped = report, False
+        self._progress = Report(0)
 
     def send(self, report: Report) -> None:
         try:
             self._report(report)
         except Stopped:
             self.is_stopped = True
+
+    def send_progress(self, round: int, compiling: float) -> None:
+        self._progress = Report(round, compiling=compiling)
+        self.send(self._progress)
+
+    def poll(self) -> bool:
+        """Return whether the sweep is ending, which a batch learns only when it reports."""
+        self.send(self._progress)
+        return self.is_stopped
 
     def warn(self, text: str) -> None:
         self.send(Report(0, note=text))
@@ -107,7 +117,7 @@ class TrainingJob(NamedTuple):
         if folder and not (as_url(folder.sweep) or Path(folder.sweep, "sweep.json").exists()):
             channel.warn(f"a worker cannot see {folder.sweep!r}, so its runs have no checkpoints")
             folder = None
-        with folder.open(batch, channel.warn) if folder else contextlib.nullcontext() as checkpoints:
+        with folder.open(batch, channel.warn, channel.poll) if folder else contextlib.nullcontext() as checkpoints:
             return _Training(self, batch, channel, checkpoints).execute(mesh, like)
 
 
@@ -206,23 +216,27 @@ class _Training:
             self._began = time.perf_counter()
 
     def _train_and_save(self, group: list[Run], train: Callable[[Callable[[], bool]], None]) -> None:
-        channel = self._channel
-        while (runs := self._list_active(group)) and not self._timer.train_until_due(
-            runs, train, lambda: channel.is_stopped
-        ):
-            is_stopped = channel.is_stopped
+        while (runs := self._list_active(group)) and not self._timer.train_until_due(runs, train, self._should_stop):
+            is_stopped = self._should_stop()
             if self._checkpoints and any(run.state.progress.round for run in self._runs.values()):
                 outcomes = {name: outcome.to_json() for name, outcome in self._outcomes.items() if outcome.texts}
                 begun = {name: run for name, run in self._runs.items() if name in outcomes or run.checkpoint}
-                self._checkpoints.save(begun, outcomes)
+                if self._checkpoints.save(begun, outcomes):
+                    self._channel.send(Report(0, is_saved=True))
             if is_stopped:
                 for run in self._list_active(group):
                     run.notify("on_interrupt")
                 raise Stopped
 
+    def _should_stop(self) -> bool:
+        """Return whether the sweep is ending, or the bucket for the checkpoints has stayed away."""
+        if self._checkpoints and self._checkpoints.mirror.queue.has_given_up():
+            return True
+        return self._channel.is_stopped
+
     def _train_alone(self, run: Run, pauses: Callable[[], bool]) -> None:
         def report_and_poll() -> bool:
-            self._channel.send(Report(run.state.progress.round, compiling=run.state.progress.seconds_compile))
+            self._channel.send_progress(run.state.progress.round, run.state.progress.seconds_compile)
             return pauses()
 
         with self._record_failure(run.state.name):
@@ -233,7 +247,7 @@ class _Training:
         experiments, settings = [run.state.experiment for run in group], group[0].state.experiment.settings
 
         def follow(progress: Progress) -> None:
-            self._channel.send(Report(progress.round, compiling=progress.seconds_compile))
+            self._channel.send_progress(progress.round, progress.seconds_compile)
             share = Progress(progress.round, progress.seconds_train / len(group), progress.seconds_compile / len(group))
             for run in self._list_active(group):
                 with self._record_failure(run.state.name):
