@@ -13,7 +13,7 @@ from commands import FAST, call, one_line, posix_only, rows, sweep
 from test_sweep_checkpoints import signal_at
 
 import ddjax
-from ddjax.backend import remote
+from ddjax.backend import remote, retries
 from ddjax.experiments.storage import mirror
 from ddjax.simulation import runner
 
@@ -26,7 +26,7 @@ def bucket(tmp_path, monkeypatch):
     files = fsspec.filesystem("memory")
     monkeypatch.setattr(type(files), "store", {})
     monkeypatch.setattr(type(files), "pseudo_dirs", [""])
-    monkeypatch.setattr(mirror, "_PAUSES", (0, 0))
+    monkeypatch.setattr(retries, "_PAUSES", (0.01,))
     monkeypatch.setattr(remote, "cache_folder", lambda: tmp_path / "cache")
     for name in ("here", "temporary"):
         (tmp_path / name).mkdir()
@@ -82,7 +82,7 @@ def test_wherever_an_upload_is_cut_off_the_last_good_state_remains(bucket, monke
 @pytest.mark.parametrize(("command", "flag"), [(call, "output_dir"), (sweep, "sweep_dir")])
 def test_an_unsuitable_url_is_refused_before_training(bucket, monkeypatch, capsys, command, flag):
     def refuse(name):
-        raise remote.RemoteError("permission denied")
+        raise retries.RemoteError("permission denied") from PermissionError()
 
     bucket.pipe("b/mine/photo.jpg", b"precious")
     for url, message in (
@@ -104,17 +104,23 @@ def test_training_outlasts_an_outage_and_keeps_the_local_copy(monkeypatch):
 
     def fail(name):
         if outage[-1:] == [True]:
-            raise remote.RemoteError("service unavailable")
+            raise retries.RemoteError("service unavailable")
 
     intercept(monkeypatch, fail)
     settings = SMALL | {"rounds": 9, "checkpoint_every": 3}
-    with pytest.warns(UserWarning, match=r"not up to date \(service unavailable\); ddjax continues in '/"):
+    with pytest.warns(UserWarning, match=r"not up to date \(service unavailable\); ddjax continues, and retries"):
         run = ddjax.train(
             **settings, output_dir="memory://b/short", callbacks=[lambda row: outage.append(row["round"] < 6)]
         )
     pd.testing.assert_frame_equal(ddjax.load_run("memory://b/short").metrics, run.metrics)
+
+    def fail_for_good(row):
+        outage.append(True)
+        if row["round"] == 9:
+            monkeypatch.setattr(retries, "OUTAGE", 0)
+
     with pytest.warns(UserWarning, match="not up to date"), pytest.raises(ddjax.InputError) as raised:
-        ddjax.train(**settings, output_dir="memory://b/long", callbacks=[lambda row: outage.append(True)])
+        ddjax.train(**settings, output_dir="memory://b/long", callbacks=[fail_for_good])
     local = re.search("everything is kept in '(.*)'", str(raised.value))[1]
     assert ddjax.load_run(local).summary["loss"] == run.summary["loss"]
 

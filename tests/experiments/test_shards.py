@@ -1,7 +1,11 @@
 """Processes that divide a sweep or a study; test_cluster.py runs them as jobs of a real Slurm."""
 
+import functools
+import itertools
+import re
 import shutil
 import sys
+from types import SimpleNamespace
 from unittest import mock
 
 import jax
@@ -12,9 +16,11 @@ from commands import sweep as call
 from jax.experimental import multihost_utils
 
 import ddjax
+from ddjax.cli import status
 from ddjax.errors import InputError
 from ddjax.experiments.sweeps import estimates, shards
 from ddjax.experiments.sweeps.batches import RunBatch
+from ddjax.experiments.sweeps.inventory import Division
 from ddjax.experiments.sweeps.pool import Program
 
 TINY = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=4", "--eval_every=2"]
@@ -22,13 +28,36 @@ TUNED = [*TINY, "--learning_rate=0.01,0.1,0.5", "--seeds=2", "--trial_seeds=1", 
 TUNED += ["--select=accuracy_mean@validation", "--select_megabytes=inf"]
 
 
+def make_program(work, seeds):
+    return Program(RunBatch([SimpleNamespace(name=(work, seed))], work=work) for seed in seeds)
+
+
+def enter_array(patch, task, tasks):
+    """Set the variables that Slurm gives to one of these tasks."""
+    steps = {after - before for before, after in itertools.pairwise(tasks)}
+    step = steps.pop() if len(steps) == 1 else 1
+    for name, value in {"ID": task, "MIN": tasks[0], "MAX": tasks[-1], "STEP": step, "COUNT": len(tasks)}.items():
+        patch.setenv(f"SLURM_ARRAY_TASK_{name}", str(value))
+
+
 def test_shards_get_equal_work_although_the_largest_runs_dominate():
     """Taking every fourth run would give one shard all the largest runs, and three quarters of the work."""
     works = [100.0, 400.0, 1600.0, 6400.0]
-    programs = [Program(RunBatch([(work, seed)], work=work) for seed in range(4)) for work in works]
-    parts = [shards.Shard(number, 4).select_batches(programs) for number in range(4)]
-    assert sorted(batch.runs for part in parts for batch in part) == [b.runs for p in programs for b in p.cells]
-    assert [sum(batch.work for batch in part) for part in parts] == [sum(works)] * 4
+    programs = [make_program(work, range(4)) for work in works]
+    division = shards.Shard(0, 4).divide(programs, (), None)
+    assert len(division.runs) == 16
+    for number in range(4):
+        assert sum(work for (work, _), shard in division.runs.items() if shard == number) == sum(works)
+
+
+def test_a_division_stays_when_the_sweep_grows_and_another_size_divides_the_remaining_runs():
+    first = shards.Shard(0, 4).divide([make_program(100.0, range(16))], (), None)
+    finished = {name for name, shard in first.runs.items() if shard != 3}
+    grown = shards.Shard(0, 4).divide([make_program(500.0, range(4)), make_program(100.0, range(16))], finished, first)
+    assert first.runs.items() < grown.runs.items()
+    assert sorted(grown.runs[500.0, seed] for seed in range(4)) == [0, 1, 2, 3]
+    halves = shards.Shard(0, 2).divide([make_program(100.0, range(16))], finished, first)
+    assert sorted(halves.runs[name] for name in halves.runs.keys() - finished) == [0, 0, 1, 1]
 
 
 @pytest.mark.slow
@@ -41,16 +70,64 @@ def test_the_work_follows_the_devices_and_no_execution_strategy():
     assert work("--convolution=native", "--mixing_product=dense") == work("--convolution=products", "--device_chunk=1")
 
 
-@pytest.mark.parametrize(("index", "last", "step", "shard"), [(0, 3, 1, "0/4"), (5, 7, 2, "2/4"), (1, 7, 1, None)])
-def test_an_array_job_gives_the_numbers_of_the_shard(monkeypatch, index, last, step, shard):
-    first = last % step
-    for name, value in {"ID": index, "MIN": first, "MAX": last, "STEP": step, "COUNT": 4}.items():
-        monkeypatch.setenv(f"SLURM_ARRAY_TASK_{name}", str(value))
+@pytest.mark.parametrize(
+    ("recorded", "task", "tasks", "shard", "warning"),
+    [
+        ((), 0, range(4), "0/4", ""),
+        ((), 5, range(1, 8, 2), "2/4", ""),
+        ((), 1, [1, 2, 7], None, ""),
+        ((), 3, [3], "0/1", "records no shards"),
+        (range(8), 3, [3], "3/8", ""),
+        (range(8), 0, [0], "0/8", ""),
+        (range(8), 7, [3, 7], "7/8", ""),
+        (range(8), 2, [0, 2], "2/8", ""),
+        (range(1, 9), 4, [1, 4, 5], "3/8", ""),
+        (range(8), 9, [1, 2, 9], None, ""),
+        (range(8), 1, range(2), "1/2", "divided anew"),
+        (range(4), 3, range(6), "3/6", "divided anew"),
+        (range(4), 4, range(1, 5), "3/4", ""),
+    ],
+)
+def test_an_array_job_gives_the_numbers_of_the_shard(monkeypatch, recorded, task, tasks, shard, warning):
+    enter_array(monkeypatch, task, tasks)
+    division = Division(len(recorded), tuple(recorded), {}) if recorded else None
+    warnings = []
+    place = functools.partial(shards.find_shard("auto", 1, print).place, division, True, warnings.append)
     if shard:
-        assert str(shards.find_shard("auto", 1, print)) == shard
+        assert str(place()) == shard
     else:
         with pytest.raises(InputError, match="without gaps"):
-            shards.find_shard("auto", 1, print)
+            place()
+    assert [warning in text for text in warnings] == ([True] if warning else [])
+
+
+@pytest.mark.slow
+def test_status_names_the_tasks_to_resubmit_and_they_run_only_their_shards(tmp_path, monkeypatch, capsys):
+    def submit(task, tasks, callbacks=()):
+        enter_array(monkeypatch, task, tasks)
+        seeds = set()
+        ddjax.sweep(**settings, callbacks=[lambda row: seeds.add(row["seed"]), *callbacks])
+        return seeds
+
+    def read_status():
+        assert status.main(["status", str(tmp_path)]) == 0
+        return capsys.readouterr().out
+
+    settings = {"algorithm": "local", "devices": 2, "models": "linear", "rounds": 2, "seeds": 4, "runs_at_once": 1}
+    settings |= {"shard": "auto", "output_dir": tmp_path, "verbose": False}
+    assert status.main(["status", str(tmp_path)]) == 2
+    assert "holds no sweep" in one_line(capsys)
+    assert len(submit(1, range(1, 5))) == 1
+    with pytest.warns(UserWarning, match="1 of 4 runs failed"):
+        submit(3, range(1, 5), [lambda row: 1 / 0])
+    text = read_status()
+    assert re.search(r"^failed +3 +2/4 .*seed=\d +a callback raised ZeroDivisionError", text, re.MULTILINE)
+    assert "1 finished, 1 failed, 2 unfinished" in text
+    assert "the unfinished runs belong to --array=2,4" in text
+    left = {int(task): int(seed) for task, seed in re.findall(r"^\w+ +(\d) .*seed=(\d)", text, re.MULTILINE)}
+    for task, tasks in ((4, [2, 4]), (2, [2, 4]), (3, [3])):
+        assert submit(task, tasks) == {left[task]}
+    assert "4 finished, 0 failed, 0 unfinished" in read_status()
 
 
 def test_a_process_without_a_job_has_no_automatic_shard(tmp_path, capsys, monkeypatch):

@@ -85,7 +85,9 @@ def test_a_signal_before_the_first_round_ends_the_process(tmp_path, start):
     assert "no round is lost; repeat the command" in error
 
 
-@pytest.mark.parametrize("number", [n for n in signal.Signals if n.name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGINT")])
+@pytest.mark.parametrize(
+    "number", [n for n in signal.Signals if n.name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGINT")]
+)
 def test_each_signal_has_its_exit_code(tmp_path, monkeypatch, capsys, number):
     monkeypatch.setattr("ddjax.experiments.training.build", lambda *arguments, **others: signal.raise_signal(number))
     former = signal.signal(number, signal.default_int_handler)  # these tests may run under nohup
@@ -95,6 +97,26 @@ def test_each_signal_has_its_exit_code(tmp_path, monkeypatch, capsys, number):
         signal.signal(number, former)
     said = f"train.py: interrupted ({number.name}); no round is lost; repeat the command\n"
     assert capsys.readouterr().err == said
+
+
+STUCK = """
+import signal, sys, time
+from ddjax.cli import signals
+
+signals._LIMIT = 0.1
+with signals.handle_signals("stuck", ends=True), signals.defer_signals():
+    signal.raise_signal(signal.SIGUSR1)
+    time.sleep(300)
+    sys.exit(1)
+"""
+
+
+@pytest.mark.slow
+@posix_only
+def test_a_command_that_is_stuck_still_ends_with_the_code_of_its_signal(launch):
+    process = launch([sys.executable, "-c", STUCK])
+    assert "ended immediately" in process.communicate()[1]
+    assert process.returncode == 128 + signal.SIGUSR1
 
 
 @pytest.mark.slow

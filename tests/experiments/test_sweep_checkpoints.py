@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import sys
@@ -17,6 +18,7 @@ from commands import posix_only, rows
 from commands import sweep as call
 
 import ddjax
+from ddjax.cli import status
 from ddjax.errors import InputError
 from ddjax.experiments.sweeps import checkpoints, pool
 from ddjax.simulation import Checkpoints, batch, checkpoint, runner
@@ -84,17 +86,46 @@ def test_a_killed_sweep_loses_only_the_rounds_since_its_last_checkpoint(tmp_path
     whole, saving, killed, save = (*(tmp_path / name for name in "abc"), checkpoints.BatchCheckpoints.save)
 
     def save_and_copy(self, runs, outcomes):
-        save(self, runs, outcomes)
+        is_saved = save(self, runs, outcomes)
         if not killed.exists() and max(run.state.progress.round for run in runs.values()) == 5:
             shutil.copytree(saving, killed)
+        return is_saved
 
     monkeypatch.setattr(checkpoints.BatchCheckpoints, "save", save_and_copy)
     call(*flags, f"--sweep_dir={whole}")
     assert not killed.exists()
     call(*flags, f"--sweep_dir={saving}", "--checkpoint_minutes=1e-9")
+    damaged = shutil.copytree(killed, tmp_path / "damaged")
     call(*flags, f"--sweep_dir={killed}")
     assert "resumed at round 5" in capsys.readouterr().err
     assert read_results(killed) == read_results(saving) == read_results(whole)
+    if flags is TINY:
+        next(damaged.glob("unfinished/*/checkpoints/5/progress/metadata")).write_text("{")
+        call(*flags, f"--sweep_dir={damaged}")
+        assert re.search("(?s)so the one before it is used.*resumed at round 4", capsys.readouterr().err)
+        assert read_results(damaged) == read_results(whole)
+
+
+@posix_only
+def test_a_sweep_that_grows_continues_its_checkpoints(tmp_path, capsys):
+    whole, cut, narrow = tmp_path / "whole", tmp_path / "cut", tmp_path / "narrow"
+    flags = [*TINY, "--runs_at_once=3", "--learning_rate=0.3,0.1,0.2"]
+    with pytest.MonkeyPatch.context() as patch:
+        signal_at(patch, 4)
+        assert call(*flags, "--learning_rate=0.1,0.2", f"--sweep_dir={cut}") == 143
+    shutil.copytree(cut, narrow)
+    capsys.readouterr()
+    assert status.main(["status", str(cut)]) == 0
+    assert len(re.findall(r"unfinished +round 4/9 ", capsys.readouterr().out)) == 2
+    for shard in ("1/2", "0/2"):
+        assert call(*flags, f"--sweep_dir={cut}", f"--shard={shard}") == 0
+    assert "learning_rate=0.1 and 1 more: resumed at round 4" in capsys.readouterr().err
+    assert not (cut / "unfinished").exists()
+    assert call(*flags, f"--sweep_dir={whole}") == 0
+    tables = [pd.read_csv(folder / "results.csv") for folder in (cut, whole)]
+    pd.testing.assert_frame_equal(*tables, rtol=1e-4)  # other batches round differently
+    assert call(*flags, "--runs_at_once=1", f"--sweep_dir={narrow}") == 0
+    assert "so they begin again" in capsys.readouterr().err
 
 
 def test_a_single_run_saves_itself_between_evaluations(tmp_path, monkeypatch):

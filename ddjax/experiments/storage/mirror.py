@@ -108,15 +108,14 @@ class _Folder:
                 self._delete_unit(unit)
 
     def _upload_unit(self, unit: str, names: Sequence[str]) -> None:
-        if all(name in self.files and name in self._synced for name in names) and layout.is_complete(unit, self.files):
-            return
+        is_sent = all(name in self.files and name in self._synced for name in names)
         with contextlib.suppress(FileNotFoundError):
-            if layout.is_run(unit):
+            if layout.is_run(unit) and not is_sent:
                 self._upload_run(unit, names)
-            else:
+            elif not is_sent:  # a repetition must not hide a checkpoint that has arrived
                 self._mark_incomplete(unit)
                 transfer_all(self._upload_file, names)
-                self._delete_file(f"{unit}/{MARKER}")
+            self._delete_file(f"{unit}/{MARKER}")
 
     def _upload_run(self, unit: str, names: Sequence[str]) -> None:
         listing = self._remote.list_files(f"{self._path.name}/{unit}")
@@ -127,7 +126,6 @@ class _Folder:
         summary = f"{unit}/{SUMMARY}"
         transfer_all(self._upload_file, [name for name in names if name != summary])
         self._upload_file(summary)
-        self._delete_file(f"{unit}/{MARKER}")
 
     def _upload_file(self, name: str) -> None:
         path = self._path / name

@@ -18,6 +18,8 @@ from ddjax.experiments.sweeps.cells import Stopped
 from ddjax.experiments.sweeps.inventory import UNFINISHED
 from ddjax.simulation import Checkpoints, Evaluation, Snapshot, checkpoint
 
+_SENTINEL = ".sentinel"
+
 
 class BatchCheckpoints:
     """Checkpoints of one batch, each of which holds all its runs. Nothing is read or written before it is needed.
@@ -48,18 +50,32 @@ class BatchCheckpoints:
         return Checkpoints(self._path / "checkpoints").latest() or 0
 
     def load(self) -> None:
-        """Read the last checkpoint, if there is one; raise `TransientError` if it is unreadable or damaged."""
+        """Read the last checkpoint that is not damaged, if there are any.
+
+        Raises:
+          TransientError: the checkpoints cannot be read, or all are damaged.
+        """
         self.mirror.attach(self._path, ".*")
-        with self.mirror.guard(self._path, self.mirror.list_names(self._path)):
-            self._step = self._find_latest()
-            if not self._step:
-                return
-            try:
-                with self._open_manager() as manager:
-                    self._arrays, content = checkpoint.read_checkpoint(manager, self._step)
-                self._runs = content["runs"]
-            except Exception as error:  # Orbax and TensorStore raise many kinds of errors
-                raise self._make_error(f"is damaged ({str(error).partition(chr(10))[0][:120]})") from None
+        names = self.mirror.list_names(self._path)
+        with self.mirror.guard(self._path, names):
+            steps = [int(path.name) for path in self._path.glob("checkpoints/*") if path.name.isdecimal()]
+            self._step = max(steps, default=0)
+            damage = ""
+            for step in sorted(steps, reverse=True):
+                try:
+                    self._read(step)
+                    break
+                except Exception as error:  # Orbax and TensorStore raise many kinds of errors
+                    damage = f"is damaged ({str(error).partition(chr(10))[0][:120]})"
+            if damage and not self._runs:
+                raise self._make_error(damage)
+        if damage:
+            self._warn(f"the last checkpoint in {self.location!r} {damage}, so the one before it is used")
+
+    def _read(self, step: int) -> None:
+        with self._open_manager() as manager:
+            self._arrays, content = checkpoint.read_checkpoint(manager, step)
+        self._runs = content["runs"]
 
     def _make_error(self, reason: str) -> TransientError:
         return TransientError(
@@ -113,13 +129,22 @@ class BatchCheckpoints:
                 arrays |= {f"{number}{path}": checkpoint.copy_to_host(leaf) for path, leaf in leaves.items()}
         self._step = max(self._step, self._find_latest()) + 1
         try:
-            with self._open_manager() as manager:
-                checkpoint.write_checkpoint(manager, self._step, arrays, {"runs": records, "width": self._width})
-        except OSError as error:
+            names = self._write(arrays, {"runs": records, "width": self._width})
+        except (OSError, TransientError) as error:
             self._warn(f"cannot write a checkpoint into {self.location!r}: {error}")
             return False
-        self.mirror.push(self._path, self.mirror.list_changes(self._path, f"checkpoints/{self._step}"))
+        self.mirror.push(self._path, names)
         return self.mirror.flush(patient=False)
+
+    def _write(self, arrays: dict[str, Any], content: dict[str, Any]) -> list[str]:
+        """Write the next checkpoint, and return the files to upload."""
+        if self.mirror.url:
+            # Whatever deletes a part of the new checkpoint will have deleted this file too.
+            self._path.mkdir(parents=True, exist_ok=True)
+            (self._path / _SENTINEL).touch()
+        with self.mirror.guard(self._path, [_SENTINEL]), self._open_manager() as manager:
+            checkpoint.write_checkpoint(manager, self._step, arrays, content)
+            return self.mirror.list_changes(self._path, f"checkpoints/{self._step}")
 
 
 def _identify_inputs(experiment: Experiment) -> dict[str, Any]:
