@@ -18,6 +18,7 @@ NOT_RUN = {
     r"^#SBATCH": "needs Slurm; test_cluster.py submits it",
     r"^dask |--scheduler=HOST": "needs a cluster; test_dask.py starts one",
     r"--flagfile=counts.flags": "is a batch job, which test_cluster.py runs",
+    r"^ddjax status gs:": "needs the bucket of a batch job, with which test_cluster.py runs it",
     r"^python device_sweep.py": "is a user's script, which test_manual.py runs separately",
     r"^(ddjax|python) \S+ --flagfile=\w+( |$)": "is an experiment on real data; test_docs.py checks its settings",
 }

@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif("DDJAX_TEST_CLUSTER" not in os.environ, reason="it needs the cluster of .ci/with_cluster"),
 ]
-GPUS, ARRAY, LONG_RUN, _, POD = blocks(ROOT / "docs/clusters.md", "bash")
+GPUS, ARRAY, STATUS, LONG_RUN, _, POD = blocks(ROOT / "docs/clusters.md", "bash")
 # While the file `slow` exists, a run takes minutes, and leaves a file that names its process.
 SLOW = """
 import os, pathlib, time
@@ -132,9 +132,11 @@ def test_an_array_job_survives_time_limits_preemptions_kills_and_lost_disks(undi
     assert "the selection waits for" in read_logs()
     shutil.rmtree("local")
     Path("local").mkdir()
-    job = submit(script, "--array=0-1")
-    submit(script, f"--array=0-1 --dependency=afterany:{job}")
+    assert re.search(r"unfinished +1 +1/2 +round [1-9]", shell(STATUS))
+    jobs = [submit(script, f"--array={task}") for task in (0, 1)]
+    submit(script, f"--array=0-1 --dependency=afterany:{':'.join(jobs)}")
     wait_for_jobs()
+    assert "in shard 1/2" in Path(f"slurm-{jobs[1]}_1.out").read_text()
     assert "interrupted (SIGUSR1)" in read_logs()
     assert len(re.findall("resumed at round [1-9]", read_logs())) == 3
     assert_same_results("gs://bucket/counts", undisturbed)

@@ -135,7 +135,8 @@ class TransferQueue:
         """Return whether the storage has stayed away for too long; warn if an outage has begun."""
         failures = self._failures
         if failures and not self._final:
-            began, error = failures[0][0], failures[-1][1]
+            began, _ = failures[0]
+            _, error = failures[-1]
             patience = OUTAGE if self.is_connected else FIRST_CONTACT
             if time.monotonic() - began >= patience or (error.is_refusal and not self.is_connected):
                 self._final = error

@@ -108,7 +108,7 @@ def test_a_killed_sweep_loses_only_the_rounds_since_its_last_checkpoint(tmp_path
 
 @posix_only
 def test_a_sweep_that_grows_continues_its_checkpoints(tmp_path, capsys):
-    whole, cut, narrow = tmp_path / "whole", tmp_path / "cut", tmp_path / "narrow"
+    whole, cut, narrow = (tmp_path / name for name in ("whole", "cut", "narrow"))
     flags = [*TINY, "--runs_at_once=3", "--learning_rate=0.3,0.1,0.2"]
     with pytest.MonkeyPatch.context() as patch:
         signal_at(patch, 4)

@@ -69,7 +69,8 @@ class _Folder:
         return self.files[name] != self._downloaded.get(name)
 
     def _download_file(self, name: str) -> None:
-        info, path = self.files[name], self._path / name
+        info = self.files[name]
+        path = self._path / name
         staging = self._path.with_name(f".{uuid.uuid4().hex}")
         try:
             self._remote.download(f"{self._path.name}/{name}", staging, info.get("size") or 0)
@@ -181,7 +182,8 @@ class Mirror:
 
     def __init__(self, location: Any = "", warn: Callable[[str], None] = lambda text: None):
         self.url = as_url(location).rstrip("/")
-        self.local, self._warn = str(location), warn
+        self.local = str(location)
+        self._warn = warn
         self.queue = TransferQueue(self._announce_outage)
         self.is_behind = False
         self._folders: dict[Path, _Folder] = {}

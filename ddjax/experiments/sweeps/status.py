@@ -86,7 +86,7 @@ def _read_folder(path: Path, mirror: Mirror) -> SweepStatus:
     failed = inventory.list_failed()
     division = inventory.read_division()
     owners = division.runs if division else {}
-    checkpoints = {}
+    checkpoints: dict[str, int | None] = {}
     for batch in inventory.read_checkpoints(inventory.list_checkpoints()):
         checkpoints |= batch.rounds
     varied = _list_varied_settings(plan)

@@ -126,7 +126,8 @@ class Store:
 
     def _check(self) -> None:
         path = self.path
-        saved, names = read_plan(self.path), {*self._earlier, *(run.name for run in self.cells)}
+        saved = read_plan(path)
+        names = {*self._earlier, *(run.name for run in self.cells)}
         foreign = [settings for name, settings in saved.items() if name not in names and not split_copy(name)[1]]
         if foreign and names < set(saved):
             raise InputError(
