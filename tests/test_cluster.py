@@ -82,7 +82,7 @@ def _folder(tmp_path_factory):
         (folder / "local").mkdir()
         patch.setenv("TMPDIR", str(folder / "local"))
         patch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "True")
-        (flags,) = blocks(ROOT / "docs/clusters.md", "text")
+        flags, _ = blocks(ROOT / "docs/clusters.md", "text")
         Path("counts.flags").write_text(flags + SWEEP.replace(" ", "\n"))
         Path("slow.py").write_text(SLOW)
         for block in filter(file_name, blocks(ROOT / "docs/experiments.md", "python")):
@@ -132,7 +132,8 @@ def test_an_array_job_survives_time_limits_preemptions_kills_and_lost_disks(undi
     assert "the selection waits for" in read_logs()
     shutil.rmtree("local")
     Path("local").mkdir()
-    assert re.search(r"unfinished +1 +1/2 +round [1-9]", shell(STATUS))
+    status = shell(f"{STATUS.strip()} | tee status.txt")
+    assert re.search(r"unfinished +1 +1/2 +round [1-9]", status), status
     jobs = [submit(script, f"--array={task}") for task in (0, 1)]
     submit(script, f"--array=0-1 --dependency=afterany:{':'.join(jobs)}")
     wait_for_jobs()
