@@ -90,7 +90,7 @@ def _has_current_tables(folder: Path) -> bool:
     reports it.
     """
     inventory = Inventory(folder, Mirror())
-    finished = inventory.list_finished()
+    finished = {name for name in inventory.list_finished() if (folder / "cells" / name / "summary.json").exists()}
     failed = inventory.list_failed()
     if not (inventory.has_plan() and finished):
         return True
