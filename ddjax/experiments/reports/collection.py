@@ -64,7 +64,11 @@ class Report:
         self._picks_target = not sweep.targets and sweep.metric == "accuracy"
         self._goals = pick_target(curves.cells) if self._picks_target else sweep.targets
         self._curves, self._against_local = compare_with_local(sweep, add_bytes_to_target(sweep, curves, self._goals))
-        columns = [*report_measures(sweep.metric), *["devices_harmed"] * bool(self._against_local), "megabytes"]
+        columns = [
+            *report_measures(sweep.metric, own_scores=sweep.own_scores),
+            *["devices_harmed"] * bool(self._against_local),
+            "megabytes",
+        ]
         self._summary = summarize_seeds(self._curves.cells, [*columns, *(f"to {goal:g}" for goal in self._goals)])
         sentences = [f"{text[0].upper()}{text[1:]}." for text in sweep.warnings]
         self.note = " ".join(filter(None, [*sentences, _shrinking_data_note(sweep, self._curves)]))

@@ -213,7 +213,8 @@ def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.S
             return rows.groupby("cell")[column].last(), measured, f"{name} of the whole run", -1
         first = rows[rows["accuracy"] >= target].groupby("cell")[column].first()
         return first, measured, f"{name} until the {sweep.measured} first reaches {100 * target:g} %", -1
-    measures = report_measures(sweep.metric, sweep.measured)
+    measures = report_measures(sweep.metric, sweep.measured, sweep.own_scores)
+    metric = f"{metric}_mean" if metric in sweep.own_scores else metric
     column = measures[metric].column if metric in measures else metric or f"{sweep.metric}_mean"
     available = [name for name in sweep.evaluations if name != "cell" and sweep.evaluations[name].notna().any()]
     if column not in available:
@@ -222,7 +223,8 @@ def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.S
     name, percent = name.removeprefix("mean "), "accuracy" in column or column == "attack_success_rate"
     quantity = f"{name[:1].upper()}{name[1:]}{' (%)' * percent} after the last round"
     values = sweep.cells[column] * (100 if percent else 1)
-    return values, values.dropna().index, quantity, 1 if _HIGHER_IS_BETTER.match(column) else -1
+    is_higher_better = sweep.own_scores.get(column.rpartition("_")[0], _HIGHER_IS_BETTER.match(column))
+    return values, values.dropna().index, quantity, 1 if is_higher_better else -1
 
 
 def _parse_names(sweep: Sweep, names: str | Sequence[str]) -> list[str]:

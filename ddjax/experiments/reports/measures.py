@@ -1,12 +1,14 @@
 """Quantities, such as accuracy and training time, that a report tabulates and plots for each run."""
 
+from collections.abc import Iterable
+
 from ddjax.experiments.figures.figure_style import AXES
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.options.measurements import MEASUREMENTS, Measure
 from ddjax.learning import TASKS
 
 
-def report_measures(metric: str, measured: str = "") -> dict[str, Measure]:
+def report_measures(metric: str, measured: str = "", own_scores: Iterable[str] = ()) -> dict[str, Measure]:
     """Return name → `Measure` for the quantities that a report shows, in the order in which it shows them.
 
     A quantity is not plotted if the results lack its column, as in sweeps from earlier versions of ddjax.
@@ -14,6 +16,7 @@ def report_measures(metric: str, measured: str = "") -> dict[str, Measure]:
     Args:
       metric: metric by which devices were tested, `accuracy` or `mse`.
       measured: label that names the data split and the metric, such as `test accuracy`.
+      own_scores: names of the scores by a user's loss and metrics.
     """
     name, scale = AXES[metric]
     measures = {
@@ -46,6 +49,16 @@ def report_measures(metric: str, measured: str = "") -> dict[str, Measure]:
             )
             for additional, (task_metric, label) in ADDITIONAL_METRICS.items()
             if task_metric == metric
+        },
+        **{
+            f"{score}_mean": Measure(
+                f"{score}_mean",
+                score.replace("_", " "),
+                f"mean {score.replace('_', ' ')}",
+                f"Mean {score.replace('_', ' ')} over devices, after the last round.",
+                False,
+            )
+            for score in own_scores
         },
         "own": Measure(
             f"{metric}_private_mean",

@@ -101,7 +101,7 @@ def _panels_against_x(
     sending = table[~table["curve"].isin(silent_curves(curves.cells))]
     specifications = [
         (name, name, table, measure.label, measure.caption, "y" * bool(measure.logarithmic))
-        for name, measure in report_measures(sweep.metric, sweep.measured).items()
+        for name, measure in report_measures(sweep.metric, sweep.measured, sweep.own_scores).items()
     ]
     for goal in goals:
         text = (
@@ -136,20 +136,24 @@ def _panels_over_rounds(sweep: Sweep, curves: Curves, ticks: np.ndarray, silent_
         "megabytes": "traffic (MB per device)",
         **simulated_cost_labels(sweep.evaluations),
     }
+    own_columns = [f"{name}_mean" for name in sweep.own_scores]
+    measures = report_measures(metric, label, sweep.own_scores)
     rounds, by_cost = [], []
     for tick in ticks if len(ticks) else [math.nan]:
         drawn_runs = runs[(runs["x"] == tick) | runs["x"].isna()]
-        tables = {name: summarize_by_round(sweep, drawn_runs, name) for name in (metric, "average_model", "extra")}
+        tables = {
+            name: summarize_by_round(sweep, drawn_runs, name)
+            for name in (metric, "average_model", "extra", *own_columns)
+        }
         rows = tables[metric]
         suffix, at_tick = (f"-{x}={tick:g}", f", {describe_tick(runs, x, tick)}") if len(ticks) else ("", "")
         text = f"Mean {label}{at_tick}"
         for name, table in tables.items():
-            lines, axis = (
-                _table_to_lines(table.assign(x=table["round"]), name, log_y),
-                report_measures(metric, label)[name].label,
-            )
+            scale = "" if name in own_columns else log_y
+            lines = _table_to_lines(table.assign(x=table["round"]), name, scale)
+            axis = measures[name].label
             caption = f"{axis[:1].upper()}{axis[1:]}{at_tick}.{note}"
-            rounds.append(Panel(f"{name}_vs_rounds{suffix}", ("round", axis), lines, caption, log_y))
+            rounds.append(Panel(f"{name}_vs_rounds{suffix}", ("round", axis), lines, caption, scale))
         for cost, axis in costs.items():
             name, about, drawn = cost, f"the simulated {axis}.", rows
             if untimed := ", ".join(curves.labels[curve] for curve in rows.loc[rows[cost].isna(), "curve"].unique()):

@@ -13,6 +13,7 @@ import pandas as pd
 
 from ddjax.errors import InputError
 from ddjax.experiments.figures import figure_style
+from ddjax.experiments.formatting.scores import find_main_metrics, find_own_scores
 from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.options.conditions import PRIVACY, is_in_force
@@ -22,7 +23,6 @@ from ddjax.experiments.reports.sources import as_sweep_files, summarize_configs
 from ddjax.experiments.sweeps.plan import split_copy
 from ddjax.experiments.sweeps.statistics import total_traffic_bytes
 from ddjax.experiments.sweeps.tables import read_configs
-from ddjax.learning import TASKS
 from ddjax.phrases import format_count
 from ddjax.simulation.divergence import FACTOR
 
@@ -62,6 +62,11 @@ class Sweep(NamedTuple):
     picked: frozenset[str] = frozenset()
     warnings: tuple[str, ...] = ()
     trials: tuple[tuple[str, int], ...] = ()
+
+    @property
+    def own_scores(self) -> dict[str, bool]:
+        """Name → whether higher is better, for the scores by a user's loss and metrics."""
+        return find_own_scores(self.evaluations.columns, self.metric)
 
     @property
     def measured(self) -> str:
@@ -120,7 +125,7 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
         columns = list(table.columns)
         names = columns[columns.index("status") + 1 : columns.index("round")]
         table = table[table["status"] == "done"]
-        metric = _common_metric(metric for metric in TASKS if f"{metric}_mean" in columns)
+        metric = _common_metric(find_main_metrics(columns))
         sources = {measure.column: name for name, measure in report_measures(metric).items() if measure.column}
         measured = table[columns[columns.index("round") :]].replace("", "nan").astype(float)
         evaluations = measured.reindex(columns=list(sources)).rename(columns=sources)
@@ -218,10 +223,11 @@ def read_example_counts(folder: Path) -> dict[str, Any]:
 
 def _common_metric(metrics: Iterable[str]) -> str:
     """Return the metric that all sweeps have; raise `InputError` if there are several metrics."""
-    metric, *conflicts = dict.fromkeys(metrics)
+    metric, *conflicts = sorted({*metrics})
     if conflicts:
         raise InputError(
-            "sweeps that measure accuracy and sweeps that measure mse cannot share a report; write one for each"
+            f"sweeps that measure {metric} and sweeps that measure {conflicts[0]} cannot share a report; write one for "
+            "each"
         )
     return metric
 

@@ -110,7 +110,7 @@ def build_tables(sweep: Sweep, curves: Curves, summary: pd.DataFrame, goals: lis
       summary: results averaged over seeds, with a row per curve and x value (see `curves.summarize_seeds`).
       goals: target mean accuracies; the tables give the traffic needed to reach each.
     """
-    by_name = {"results": _results_table(sweep.metric, curves, summary, goals)}
+    by_name = {"results": _results_table(sweep, curves, summary, goals)}
     if not (failures := curves.cells[curves.cells["status"] != "done"]).empty:
         columns = [*([curves.x] if curves.x else []), "seed", "status", "reason"]
         rows = [[curves.labels[c["curve"]], *(str(c[name]) for name in columns)] for c in failures.to_dict("records")]
@@ -118,8 +118,10 @@ def build_tables(sweep: Sweep, curves: Curves, summary: pd.DataFrame, goals: lis
     return by_name | {"settings": _settings_table(sweep, curves), "origins": _provenance_table(sweep)}
 
 
-def _results_table(metric: str, curves: Curves, summary: pd.DataFrame, goals: list[float]) -> Table:
-    headings = {name: measure.heading for name, measure in report_measures(metric).items()}
+def _results_table(sweep: Sweep, curves: Curves, summary: pd.DataFrame, goals: list[float]) -> Table:
+    headings = {
+        name: measure.heading for name, measure in report_measures(sweep.metric, own_scores=sweep.own_scores).items()
+    }
     time = headings.pop("time")
     headings = {name: heading for name, heading in headings.items() if summary[name].notna().any()}
     bytes_to = {f"to {goal:g}": f"MB to {goal:g}" for goal in goals}

@@ -19,13 +19,18 @@ def partition_rows(experiment: Experiment) -> Iterator[dict[str, Any]]:
     In a multi-process run, every process must call this function.
 
     In regression, the column `target` replaces `class`. It holds intervals of the first target variable, whose edges
-    are the deciles of that variable over the training data of all devices.
+    are the deciles of that variable over the training data of all devices. Other targets of a user's loss all count
+    as `any`.
     """
     problem = experiment.problem
     y, indices, sizes = jax.tree.map(to_host, (problem.y, problem.private_indices, problem.private_counts))
     targets = np.asarray(y)[indices[np.arange(indices.shape[1]) < sizes[:, None]]]
     column, names = "class", experiment.facts["classes"]
-    if names is None:
+    if experiment.facts["task"] == "own":
+        targets = targets[:, 0] if names else np.zeros(len(targets), int)  # a packed label is the only word of its row
+        column = "class" if names else "target"
+        names = names or ["any"]
+    elif names is None:
         scaling = experiment.facts["standardized"]["targets"]
         scale, offset = np.ravel(scaling.get("scale", 1))[0], np.ravel(scaling.get("offset", 0))[0]
         targets, names = _bin_targets(targets.reshape(len(targets), -1)[:, 0].astype(float) * scale + offset)

@@ -300,9 +300,10 @@ def select(
             "they have ended already, submit them again"
         )
         return Selected(code, path, choices, pd.DataFrame())
-    results = selection.test_table(choices, seeds, store.read_results(), column)
+    evaluations = store.read_results()
+    results = selection.test_table(choices, seeds, evaluations, column)
     store.write_files({"tested.csv": csv_text(results)})
-    store.write_files(draw_frontier(results, selection.metric_of(column)))
+    store.write_files(draw_frontier(results, selection.metric_of(column, evaluations.columns)))
     for table in (selected, results):
         reporter.say(selection.format_full_run_rows(table))
     without_results = sorted(

@@ -21,6 +21,7 @@ from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.formatting.titles import format_value
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import Deferred, Field, Role, Sweep, builtin_fields, setting, stored_name
+from ddjax.experiments.options.functions import find_metrics
 from ddjax.experiments.options.grids import LABEL, Grid, blaming, is_excluded, split_formulas, split_list
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.objects import bind_components, object_digests
@@ -483,6 +484,10 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
     measures = [f"{metric}_{kind}" for metric in TASKS for kind in ("mean", "min", "max")]
     measures += [f"ensemble_{metric}" for metric in TASKS]
     measures += [f"{name}_{kind}" for name in ADDITIONAL_METRICS for kind in ("mean", "min")]
+    own_metrics = [find_metrics(run.settings, MEASUREMENTS) for run in cells]
+    for name, metric in own_metrics[0].items():
+        if all(name in metrics for metrics in own_metrics):
+            measures += [f"{name}_mean", f"{name}_min" if metric.higher_is_better else f"{name}_max"]
     measures += COSTS_TO_TARGET
     if data != "validation":
         raise InputError(
@@ -503,7 +508,7 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
     if any(run.settings.evaluate_on != "test" for run in cells):
         raise InputError("--select sets --evaluate_on by itself; leave --evaluate_on out")
     budgets, chosen = parse_byte_budgets(sweep), column.rpartition("_")[0]
-    if chosen in MEASUREMENTS:
+    if chosen in MEASUREMENTS and chosen not in own_metrics[0]:
         if any(chosen not in run.settings.metrics.split("+") for run in cells):
             raise InputError(f"--select={sweep.select} needs --metrics={chosen}")
         if any(math.isfinite(budget) for budget in budgets):

@@ -3,7 +3,7 @@
 import dataclasses
 import math
 import random
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,7 +11,7 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
+from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, find_main_metrics, find_own_scores
 from ddjax.experiments.formatting.titles import format_value
 from ddjax.experiments.options.conditions import BINDING, PRIVACY, escapes_condition
 from ddjax.experiments.options.fields import Role, stored_name
@@ -73,13 +73,23 @@ def plan_trials(cells: Sequence[SweepRun], sweep: SweepSettings) -> list[SweepRu
     return change_runs(trial_runs, evaluate_on="validation", audit=False)
 
 
-def metric_of(column: str) -> str:
-    """Return the task's main metric, `accuracy` or `mse`, given the name of a score column of `metrics.csv`."""
+def metric_of(column: str, columns: Collection[str] = ()) -> str:
+    """Return the task's main metric, such as `accuracy`, from the `columns` of the results, or else from `column`."""
+    if len(metrics := find_main_metrics(columns)) == 1:
+        return metrics[0]
     name = "accuracy" if column in COSTS_TO_TARGET else column.removeprefix("ensemble_")
     return next(
         (metric for additional, (metric, _) in ADDITIONAL_METRICS.items() if name.startswith(additional)),
         name.split("_")[0],
     )
+
+
+def _is_higher_better(column: str, columns: Collection[str]) -> bool:
+    """Return whether higher values of a column are better; the other `columns` show this for a user's metric."""
+    directions = find_own_scores(columns, metric_of(column, columns))
+    lowered = [metric for metric, task in TASKS.items() if task.best == "min"]
+    is_higher = not column.removeprefix("ensemble_").startswith((*lowered, *COSTS_TO_TARGET))
+    return directions.get(column.rpartition("_")[0], is_higher)
 
 
 def seeds_of(cells: Iterable[SweepRun]) -> list[int]:
@@ -117,7 +127,7 @@ def choose_best_settings(
         if None in (values := {run.values[name] for run in group}) and values - {None, LISTED[name].default}
     }
     optional |= {name for name in varying & {*PRIVACY} if any(run.values[name] == 0 for run in cells)}
-    better = min if column.removeprefix("ensemble_").startswith(("mse", *COSTS_TO_TARGET)) else max
+    better = max if _is_higher_better(column, results.columns) else min
     choices = []
     for key, group in _group_runs(cells, _algorithm_key(sweep)).items():
         combinations = list(_group_runs(group, _tuned_settings_getter(sweep)).values())
@@ -196,7 +206,7 @@ def test_table(choices: Sequence[Choice], seeds: Sequence[int], results: pd.Data
       results: results of these runs.
       column: column by which settings were selected; the table includes it, too.
     """
-    metric = metric_of(column)
+    metric = metric_of(column, results.columns)
     worst = f"{metric}_{TASKS[metric].worst}"
     tables = _rows_by_run(_add_cost_to_target(results, column, choices[0].cell))
     rows = []
