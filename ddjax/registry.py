@@ -123,7 +123,8 @@ class Parameter(NamedTuple):
                 f"setting {name!r} needs a default that is a float, an int, a bool or a str, and a help text; got "
                 f"{self.default!r} and {self.help!r}"
             )
-        lowest, highest = max(self.minimum, 0) if self.positive else self.minimum, self.maximum
+        lowest = max(self.minimum, 0) if self.positive else self.minimum
+        highest = self.maximum
         if not isinstance(self.default, bool | str):
             check_number(name, self.default, lowest, math.inf if highest is None else highest, positive=self.positive)
         elif lowest > -math.inf or highest is not None:
@@ -372,7 +373,8 @@ def record_registrations(replaceable: Collection[Entry]) -> Iterator[list[NamedO
     The yielded list is filled with these components when the block ends. They may replace the entries in `replaceable`.
     If the block raises an exception, its registrations are undone.
     """
-    before, added = [dict(registry._entries) for registry in _registries], list[NamedObject]()
+    before = [dict(registry._entries) for registry in _registries]
+    added = list[NamedObject]()
     outer = len(_replaceable)
     _replaceable.extend(replaceable)
     try:
@@ -465,12 +467,14 @@ class Registry(Generic[E]):
             )
         if self._closed:
             raise InputError(f"{self.kind} {entry.name!r}: this registry accepts no further entries")
-        former, (module, code) = self._entries.get(entry.name), _executing_module()
+        former = self._entries.get(entry.name)
+        (module, code) = _executing_module()
         former_module, former_code = self._origins.get(entry.name, ("", None))
         reloaded = module == former_module and code is not former_code
         if former and self.is_taken(entry.name) and not (reloaded or all(map(_is_interactive, (former, entry)))):
             raise InputError(f"{self.kind} {entry.name!r} is already registered; choose another name")
-        self._entries[entry.name], self._origins[entry.name] = entry, (module, code)
+        self._entries[entry.name] = entry
+        self._origins[entry.name] = (module, code)
 
     def is_taken(self, name: str) -> bool:
         """Return whether `name` is already registered and must not be overridden from another module."""
@@ -483,7 +487,8 @@ class Registry(Generic[E]):
     @contextlib.contextmanager
     def lend(self, entry: E) -> Iterator[None]:
         """Register an entry for the duration of a `with` block, temporarily replacing any entry of the same name."""
-        former, self._entries[entry.name] = self._entries.get(entry.name), entry
+        former = self._entries.get(entry.name)
+        self._entries[entry.name] = entry
         try:
             yield
         finally:

@@ -122,7 +122,8 @@ def _detect_encoding(content: bytes) -> str:
         if content.startswith(mark):
             return name
     start = content[:1000]
-    even, odd = start[::2].count(0), start[1::2].count(0)
+    even = start[::2].count(0)
+    odd = start[1::2].count(0)
     if 4 * max(even, odd) > len(start) > 1 and min(even, odd) == 0:
         return "utf-16-le" if odd else "utf-16-be"
     return "utf-8"

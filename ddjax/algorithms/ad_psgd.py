@@ -73,7 +73,8 @@ def ad_psgd(population: Population) -> Algorithm:
         return State(jnp.zeros((), jnp.int32), devices, starts, queue, events.start_activity(size))
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys, (devices,) = round_keys(key), state.devices
+        keys = round_keys(key)
+        (devices,) = state.devices
         matrix = problem.network.at_round(keys.graph, state.round).sent
         queue, activity, ended = events.take_until_repeat(keys.graph, pace(problem), state.queue, state.activity)
         (trained,), phase = population.train(
@@ -121,9 +122,11 @@ def _average_in_order(schedule: tuple, rows: jax.Array, replaces: bool) -> jax.A
     def average(event: jax.Array, rows: jax.Array) -> jax.Array:
         n = order[event]
         m = partners[n]
-        params, restarted = rows[2 * n + replaces], (times[m] == times[n]) & (m < n)
+        params = rows[2 * n + replaces]
+        restarted = (times[m] == times[n]) & (m < n)
         mean = (params + (jnp.where(m == n, params, rows[2 * m]) if replaces else rows[2 * m])) / 2
-        updated, read = mean if replaces else mean + rows[2 * n + 1], jnp.where(restarted, mean, rows[2 * m + 1])
+        updated = mean if replaces else mean + rows[2 * n + 1]
+        read = jnp.where(restarted, mean, rows[2 * m + 1])
         rows = jax.lax.dynamic_update_slice_in_dim(rows, jnp.stack([mean, read]), 2 * m, 0)
         return jax.lax.dynamic_update_slice_in_dim(rows, jnp.stack([updated, updated]), 2 * n, 0)
 

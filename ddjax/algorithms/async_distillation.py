@@ -97,7 +97,8 @@ def async_distillation(
         return events.Pace(population, problem, 0, neighbours * message_bytes(problem).peer["value"])
 
     def init(key: jax.Array, problem: Problem) -> State:
-        examples, outputs = problem.reference.shape[0], population.outputs_count(problem)
+        examples = problem.reference.shape[0]
+        outputs = population.outputs_count(problem)
         keys = round_keys(jax.random.fold_in(key, size))
         start = population.groups[0].learner.task.start(outputs)
         return State(
@@ -111,7 +112,8 @@ def async_distillation(
         )
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys, numbers = round_keys(key), jnp.arange(size)[:, None]
+        keys = round_keys(key)
+        numbers = jnp.arange(size)[:, None]
         matrix = problem.network.at_round(keys.graph, state.round).sent
         queue, activity, ended = events.take_until_repeat(keys.graph, pace(problem), state.queue, state.activity)
         first = state.activity.updates[:, None] % len(state.order) * reference_batch_size
@@ -124,7 +126,8 @@ def async_distillation(
             keys.train, state.round, state.devices, problem, problem.reference, targets, active=ended, mask=rows
         )
         step_size = consensus_step_size(state.round) if callable(consensus_step_size) else consensus_step_size
-        z, own_weight = state.estimate[numbers, rows], matrix.own_weights[:, None, None]
+        z = state.estimate[numbers, rows]
+        own_weight = matrix.own_weights[:, None, None]
         change = (state.targets - z + step_size * (jnp.asarray(phase.soft_decisions) - z)) / (
             1 - own_weight + step_size
         )
@@ -135,7 +138,8 @@ def async_distillation(
         def read(estimate: jax.Array) -> list[jax.Array]:
             return [estimate[inbox.senders[..., None], next_rows[inbox.devices, None]] for inbox in inboxes]
 
-        before, targets = read(state.estimate), state.targets
+        before = read(state.estimate)
+        targets = state.targets
         estimate = state.estimate.at[numbers, rows].add(jnp.where(expand_like(ended, change), change, 0))
         for inbox, old, new in zip(inboxes, before, read(estimate), strict=True):
             arrived = state.queue.end[inbox.senders] <= state.queue.end[inbox.devices, None]

@@ -134,7 +134,8 @@ def augmented_distillation(
         return jax.ShapeDtypeStruct(shape, jnp.result_type(float))
 
     def init(key: jax.Array, problem: Problem) -> State:
-        devices, mixer_state = population.init(key, common=True), mixer.init(jnp.zeros_like(message(problem)), 2)
+        devices = population.init(key, common=True)
+        mixer_state = mixer.init(jnp.zeros_like(message(problem)), 2)
         return State(jnp.zeros((), jnp.int32), devices, mixer_state.rest, exchange.init(devices) if exchange else ())
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:

@@ -88,7 +88,8 @@ def corlsr(population: Population, *, distillation_weight: float, ridge: float =
         with jax.default_matmul_precision("highest"):  # a closed form, which has no training to speed up
             moments = jnp.einsum("rp,nrk->npk", features, targets) / len(features)
             coefficients = state.alone + state.following @ moments
-        zeros, messages = jnp.zeros(devices), jnp.ones(devices, jnp.int32)
+        zeros = jnp.zeros(devices)
+        messages = jnp.ones(devices, jnp.int32)
         info = Info(
             zeros, zeros, jnp.zeros(devices, jnp.int32), Traffic(up={"predictions": messages}, down={"mean": messages})
         )

@@ -138,7 +138,8 @@ def _train_mutually(
 
     def step(models: tuple[Device, Device], number: jax.Array):
         key, rows, weight = minibatch(number)
-        inputs, share = x[rows], jnp.ones(rows.shape[0]) if weight is None else weight
+        inputs = x[rows]
+        share = jnp.ones(rows.shape[0]) if weight is None else weight
         share /= share.sum()
         outputs = [learner.outputs(model.params, inputs) for model in models]
         labels = jax.nn.one_hot(y[rows], outputs[0].shape[-1])

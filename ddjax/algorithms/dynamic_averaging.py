@@ -158,7 +158,8 @@ def dynamic_averaging(
         first = violating | full if reached is None else (violating | full) & reached
         total = jax.tree.map(lambda leaf: weighted_sum(first.astype(leaf.dtype), leaf), params)
         count, _, total = jax.lax.while_loop(unbalanced, poll, (first.sum(), first.sum(), total))
-        members, average = rank < count, mean(total, count)
+        members = rank < count
+        average = mean(total, count)
         synchronized = members.all()
         params = select_devices(members, jax.tree.map(lambda leaf: leaf[None], average), params)
         reference = jax.tree.map(lambda new, old: jnp.where(synchronized, new, old), average, reference)

@@ -74,7 +74,8 @@ class Activity(NamedTuple):
         Only the `jobs` in the mask `ended` are recorded. The mask `used` marks the jobs whose results were used.
         """
         ended = jnp.broadcast_to(ended, jobs.device.shape)
-        used, staleness = ended & used, jnp.where(ended, staleness, 0)
+        used = ended & used
+        staleness = jnp.where(ended, staleness, 0)
         total, error = self.sums
         addend = jnp.stack([seconds, staleness.sum().astype(total.dtype)]) + error
         rows = jnp.column_stack([jobs.device, total[0] + jobs.start, jobs.stages, used]).astype(total.dtype)
@@ -91,7 +92,8 @@ class Activity(NamedTuple):
 
 def start_activity(devices: int) -> Activity:
     """Return the record before the first round."""
-    zero, counts = jnp.zeros((), jnp.int32), jnp.zeros(devices, jnp.int32)
+    zero = jnp.zeros((), jnp.int32)
+    counts = jnp.zeros(devices, jnp.int32)
     return Activity(jnp.zeros((2, 2)), zero, counts, jnp.zeros(devices), zero, jnp.zeros((LOGGED_JOBS, 6)))
 
 
@@ -123,7 +125,8 @@ class Pace(NamedTuple):
         else:
             sizes = (jnp.asarray(size, float)[device] if jnp.ndim(size) else float(size) for size in self[2:])
             stages = self.problem.timing.time_job(device, steps, noise, *sizes)
-        start, version = jnp.zeros(device.shape) + start, jnp.zeros(device.shape, jnp.int32) + version
+        start = jnp.zeros(device.shape) + start
+        version = jnp.zeros(device.shape, jnp.int32) + version
         return Jobs(device, start, start + stages.sum(-1), stages, version)
 
     def begin_first(self, key: jax.Array, device: jax.Array) -> Jobs:

@@ -187,7 +187,8 @@ def build_fedavg(
     supplied = population.server_options or ServerOptions()
     clipping = supplied.clipping
     if isinstance(variant.aggregate, ClippedAverage):
-        clipping, variant = variant.aggregate, variant._replace(aggregate=None)
+        clipping = variant.aggregate
+        variant = variant._replace(aggregate=None)
     options = ServerOptions(
         supplied.fraction if fraction == 1 else fraction,
         compressor or supplied.compressor,
@@ -279,7 +280,8 @@ class _Rounds:
 
     def _run(self, key: jax.Array, state: State, problem: Problem, train: Callable) -> tuple[State, Info, Traffic]:
         """Run a round; also return the arrays that the hooks have added to the messages, stacked."""
-        keys, size = round_keys(key), self.population.size
+        keys = round_keys(key)
+        size = self.population.size
         hooks = Hooks(self.variant, jax.random.fold_in(keys.train, size), state.round)
         ids = draw_clients(keys.mix, size, self._num_clients, problem)
         reached = problem.network.at_round(keys.graph, state.round).reached
@@ -328,12 +330,14 @@ class _Rounds:
         Return the resulting model, the server's state, the new residuals, and the losses if clients had to send them.
         """
         keys, hooks, state, problem, ids, reached, start, link = turn
-        model, clipping = self._without_frozen(start), self.options.clipping
+        model = self._without_frozen(start)
+        clipping = self.options.clipping
         starts = replicate_tree(model, self._num_clients)
         sent, residuals = link.up(keys.mix, starts, self._without_frozen(answers.sent), state.lost, ids, reached)
         individual = hear_updates(self._attack, keys.mix, state.round, sent, reached, ids, starts=starts)
         if clipping and not self._is_private and (self._rule or self.variant.aggregate):
-            individual, clipping = clipping.clip(individual, model), None
+            individual = clipping.clip(individual, model)
+            clipping = None
         rule = self._rule and partial(self._rule, keys.mix, state.round, reached=reached, senders=ids)
         received = rule(individual) if rule else individual
         if not (clipping or self.variant.aggregate):
@@ -360,13 +364,15 @@ class _Rounds:
         self, turn: _Turn, answers: _Answers, average: PyTree, server: PyTree, residuals: Residuals
     ) -> State:
         hooks, state = turn.hooks, turn.state
-        params, optimizer = fill_missing(average, state.params), state.optimizer
+        params = fill_missing(average, state.params)
+        optimizer = state.optimizer
         server = hooks.call("remember", server, turn.start, params, (answers.clients.weights > 0).sum())
         server = hooks.check_like("remember", "server", server, state.server)
         if self.options.server_optimizer:
             gradient = jax.tree.map(jnp.subtract, state.params, params)
             params, optimizer = self._step_server(Device(state.params, optimizer), gradient)
-        before, after = self._without_frozen(state.params), self._without_frozen(params)
+        before = self._without_frozen(state.params)
+        after = self._without_frozen(params)
         params, residuals = turn.link.down(turn.keys.mix, before, after, residuals)
         memory = jax.tree.map(
             lambda leaf, new: leaf.at[turn.ids].set(new, unique_indices=True), state.memory, answers.memory
@@ -374,7 +380,8 @@ class _Rounds:
         return State(state.round + 1, fill_missing(params, state.params), residuals, optimizer, server, memory)
 
     def message_bytes(self, problem: Problem) -> Traffic:
-        variant, link = self.variant, server_link(self.options.compressor, problem, self._num_clients)
+        variant = self.variant
+        link = server_link(self.options.compressor, problem, self._num_clients)
         sizes = link.message_bytes("parameters", self._without_frozen(self.population.parameters))
         sizes = jax.tree.map(lambda size: size + variant.extra_numbers * working_dtype().itemsize, sizes)
         if not (variant.aggregate or variant.report or variant.share):
@@ -389,7 +396,8 @@ class _Rounds:
         )
 
     def personalize(self, state: State) -> tuple[Device, ...]:
-        hooks, stack = Hooks(self.variant), replicate_tree(state.params, self.population.size)
+        hooks = Hooks(self.variant)
+        stack = replicate_tree(state.params, self.population.size)
         params = hooks.call("personalize", state.params, state.server, state.memory)
         return (Device(hooks.check_like("personalize", "parameters", complete_parameters(params, stack), stack), ()),)
 
@@ -495,7 +503,8 @@ def client_round_info(
     counts = answers = scatter(jnp.ones_like(phase.steps))
     work = phase.loss, phase.distillation_loss, phase.steps
     if reached is not None:
-        answers, work = counts * reached, select_devices(reached[client_ids], work, jax.tree.map(jnp.zeros_like, work))
+        answers = counts * reached
+        work = select_devices(reached[client_ids], work, jax.tree.map(jnp.zeros_like, work))
     loss, distillation_loss, steps = map(scatter, work)
     return Info(loss, distillation_loss, steps, Traffic(up={message: answers}, down={message: counts}))
 

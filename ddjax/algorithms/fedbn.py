@@ -60,7 +60,8 @@ def _mark_normalization(learner: Learner) -> PyTree:
     If the learner does not list its normalization layers, every layer whose parameters are all vectors counts as one.
     """
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
-    leaves, trained = by_name(params), by_name(learner.trained(params))
+    leaves = by_name(params)
+    trained = by_name(learner.trained(params))
     layer_of = {name: name.rpartition(".")[0] for name in leaves}
     layers = {*layer_of.values()} - {layer_of[name] for name, leaf in leaves.items() if leaf.ndim != 1}
     if learner.normalization is not None:

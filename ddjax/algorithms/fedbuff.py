@@ -175,17 +175,16 @@ def _build_server(
     server_optimizer: optax.GradientTransformation | None = None,
 ) -> Algorithm:
     """Make an asynchronous server whose new model is `combine(model, starts, trained models, staleness weights)`."""
-    group, size = single_group(population, name), population.size
+    group = single_group(population, name)
+    size = population.size
     if not 0 <= concurrency <= size:
         raise InputError(f"concurrency must lie between 0 and the number of devices, {size:,}, got {concurrency:,}")
     concurrency, weigh = concurrency or size, staleness_weight or polynomial_weight()
     restart_server, update_server = optimizer_steps(server_optimizer or optax.identity(), group.learner.trained)
 
     def message_bytes(problem: Problem) -> Traffic:
-        upload, download = (
-            compressed_bytes(require_contraction(compressor), population.parameters),
-            stacked_bytes(population.parameters),
-        )
+        upload = compressed_bytes(require_contraction(compressor), population.parameters)
+        download = stacked_bytes(population.parameters)
         return Traffic(up={"parameters": upload}, down={"parameters": download})
 
     def pace(problem: Problem) -> events.Pace:
@@ -193,7 +192,8 @@ def _build_server(
         return events.Pace(population, problem, down["parameters"], up["parameters"])
 
     def init(key: jax.Array, problem: Problem) -> State:
-        params, keys = group.learner.init(key).params, round_keys(jax.random.fold_in(key, size))
+        params = group.learner.init(key).params
+        keys = round_keys(jax.random.fold_in(key, size))
         drawn = draw_without_replacement(keys.mix, size, size)
         return State(
             jnp.zeros((), jnp.int32),
@@ -208,11 +208,13 @@ def _build_server(
         )
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys, (models, queue, idle) = round_keys(key), replicate_stacked((state.models, state.queue, state.idle))
+        keys = round_keys(key)
+        (models, queue, idle) = replicate_stacked((state.models, state.queue, state.idle))
         queue, idle, jobs = events.take_next_jobs(keys.graph, pace(problem), queue, idle, state.round, buffer_size)
         activity = state.activity.record(jobs, jobs.end[-1], state.round - jobs.version)
         order = jnp.argsort(jobs.device, stable=True)  # most devices then train on the shard that holds their examples
-        ids, version = jobs.device[order], jobs.version[order]
+        ids = jobs.device[order]
+        version = jobs.version[order]
         repeats = jnp.arange(buffer_size, dtype=jnp.int32) - jnp.searchsorted(ids, ids)
         places = (state.versions == version[:, None]).argmax(1)
         starts = jax.tree.map(lambda leaf: leaf[places], models)
@@ -224,12 +226,11 @@ def _build_server(
         if compressor:  # of a device's jobs in this round, the first carries its earlier error
             errors = scale(repeats == 0, jax.tree.map(lambda leaf: leaf[ids], lost))
             updates, errors = compress_with_error_feedback(compressor, keys.mix, subtract(trained, starts), errors)
-            trained, lost = (
-                add(starts, updates),
-                jax.tree.map(lambda a, b: a.at[ids].set(0).at[ids].add(b), lost, errors),
-            )
+            trained = add(starts, updates)
+            lost = jax.tree.map(lambda a, b: a.at[ids].set(0).at[ids].add(b), lost, errors)
         trained = hear_updates(population.heard, keys.mix, state.round, trained, None, ids, starts=starts)
-        params, optimizer = combine(state.params, starts, trained, weigh(state.round - version)), state.optimizer
+        params = combine(state.params, starts, trained, weigh(state.round - version))
+        optimizer = state.optimizer
         if server_optimizer:
             params, optimizer = update_server(Device(state.params, optimizer), subtract(state.params, params))
 

@@ -109,7 +109,9 @@ def fedmd(
 
     def round(key: jax.Array, state: DevicesState, problem: Problem) -> tuple[DevicesState, Info]:
         keys = round_keys(key)
-        devices, loss, extra_steps = state.devices, jnp.zeros(population.size), jnp.int32(0)
+        devices = state.devices
+        loss = jnp.zeros(population.size)
+        extra_steps = jnp.int32(0)
         if pretraining_steps or warmup_steps:
             devices, loss, extra_steps = jax.lax.cond(
                 state.round == 0,

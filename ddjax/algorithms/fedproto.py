@@ -92,7 +92,8 @@ def fedtgp(
     check_number("server_epochs", server_epochs, 1)
 
     def init(key: jax.Array, classes: int, width: int) -> tuple[jax.Array, ...]:
-        keys, bound = jax.random.split(key, 3), width**-0.5  # PyTorch's initialization
+        keys = jax.random.split(key, 3)
+        bound = width**-0.5  # PyTorch's initialization
         layers = (jax.random.uniform(key, (width + 1, width), float, -bound, bound) for key in keys[1:])
         return jax.random.normal(keys[0], (classes, width)), *layers
 
@@ -139,7 +140,8 @@ def _build_prototypes(
         return weight * prototypes.present[seen.labels] * errors
 
     def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, PyTree]:
-        heads, classes = Heads(population, problem, name), population.outputs_count(problem)
+        heads = Heads(population, problem, name)
+        classes = population.outputs_count(problem)
         prototypes = ClassMeans(jnp.zeros((classes, heads.width)), jnp.zeros(classes, bool))
         return devices, (prototypes, heads.read(devices), init_server(key, classes, heads.width) if init_server else ())
 
@@ -150,7 +152,8 @@ def _build_prototypes(
             features = pool_features(seen.features, heads.width)
             return class_means.sum_by_class(features, seen.labels, weights, len(received.present))
 
-        term, arrays = LossTerm(pull, None if init_server else collect), replicate_tree(received, population.size)
+        term = LossTerm(pull, None if init_server else collect)
+        arrays = replicate_tree(received, population.size)
         devices, phase = turn.train(heads.population, heads.write(devices, trained_heads), term=term, arrays=arrays)
         if init_server:
             sent = class_means.compute_prototypes(population, devices, turn.problem, turn.answers, heads.width)

@@ -76,7 +76,8 @@ def fedrep(
     def train(
         key: jax.Array, round: jax.Array, devices: Device, received: PyTree, problem: Problem, ids: Any
     ) -> tuple[Device, PyTree, Phase]:
-        head, restart = mark_head(problem), jax.vmap(group.learner.restart)
+        head = mark_head(problem)
+        restart = jax.vmap(group.learner.restart)
         head_key = jax.random.fold_in(key, population.size)
 
         def train_layers(key: jax.Array, devices: Device, trains: PyTree) -> tuple[Device, Phase]:

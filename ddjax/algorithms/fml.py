@@ -48,7 +48,8 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
     require_classification(proxy.task, "fml")
 
     def imitate(seen: Activations, arrays: None) -> jax.Array:
-        log_s, log_target = jax.nn.log_softmax(seen.outputs), jax.nn.log_softmax(seen.partner)
+        log_s = jax.nn.log_softmax(seen.outputs)
+        log_target = jax.nn.log_softmax(seen.partner)
         return mutual_weight * (optax.losses.kl_divergence_with_log_targets(log_s, log_target) - seen.loss)
 
     def install(devices: Devices, params: PyTree) -> Devices:

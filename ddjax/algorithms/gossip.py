@@ -194,7 +194,8 @@ def gossip(
 
         def handle_message(carry):
             number, devices, ages, totals = carry
-            sender, receives = senders[jnp.minimum(first + number, len(senders) - 1)], number < inbox
+            sender = senders[jnp.minimum(first + number, len(senders) - 1)]
+            receives = number < inbox
             received = jax.tree.map(lambda leaf: leaf[sender], params)
             merged, ages = merge(
                 jax.random.fold_in(subset_key, number), devices.params, ages, received, age[sender], receives

@@ -135,7 +135,8 @@ def idkd(
 
         def compare_scores(learner: Learner, shared: tuple, device: Device, n, indices, count):
             x, reference = shared
-            private, public = score(learner, device, x[indices]), score(learner, device, reference[:])
+            private = score(learner, device, x[indices])
+            public = score(learner, device, reference[:])
             return device, public >= roc_threshold(private, count, public)
 
         shared, private = (problem.x, problem.reference), (problem.private_indices, problem.private_counts)
@@ -151,7 +152,8 @@ def idkd(
         means = uniform.product_with(
             jnp.concatenate([s * confident[..., None], confident[..., None].astype(s.dtype)], axis=-1)
         )
-        labels, confident_fraction = means[..., :-1], means[..., -1:]
+        labels = means[..., :-1]
+        confident_fraction = means[..., -1:]
         labelled = confident_fraction[..., 0] > 0
         labels = jnp.where(labelled[..., None], labels / jnp.where(confident_fraction > 0, confident_fraction, 1), 0)
         return labels, labelled, _counts_per_link(network.sent, confident.sum(1, dtype=jnp.int32))

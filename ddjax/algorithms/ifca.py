@@ -57,7 +57,8 @@ def ifca(population: Population, clusters: int = 2, *, fraction: float = 1.0) ->
         return starts, jnp.zeros(population.size, jnp.int32)
 
     def local(clients: Clients) -> dict[str, Any]:
-        models, count = join(pick(clients.received, 0), clients.shared), len(clients.ids)
+        models = join(pick(clients.received, 0), clients.shared)
+        count = len(clients.ids)
         losses = jax.lax.map(lambda model: clients.compute_losses(replicate_tree(model, count)), models)
         choices = losses.argmin(0).astype(jnp.int32)
         return {"start": pick(models, choices), "carried": choices}
@@ -86,7 +87,8 @@ def _are_equal(first: PyTree, second: PyTree) -> jax.Array:
 
 def _separate(key: jax.Array, params: PyTree, first: PyTree) -> PyTree:
     """Add noise to `params` if they equal `first`, because no device would ever choose the second of equal models."""
-    trained, amount = without_statistics(params), _NOISE * _are_equal(params, first)
+    trained = without_statistics(params)
+    amount = _NOISE * _are_equal(params, first)
 
     def perturb(leaf: jax.Array, noise: jax.Array) -> jax.Array:
         return leaf + amount * jnp.maximum(jnp.sqrt(jnp.mean(leaf**2)), _NOISE) * noise

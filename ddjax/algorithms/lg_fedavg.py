@@ -45,7 +45,8 @@ def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -
     def step(turn: Turn, devices: Devices, server: PyTree) -> tuple[Devices, PyTree, Phase, Traffic]:
         (head, residuals), heads = server, Heads(population, turn.problem, "lg_fedavg")
         devices, phase = turn.train(heads.population, devices)
-        link, sent = server_link(compressor, turn.problem, size), heads.read(devices)
+        link = server_link(compressor, turn.problem, size)
+        sent = heads.read(devices)
         average, residuals = aggregate_at_server(population, link, *turn, head, sent, residuals)
         head, residuals = link.down(turn.keys.mix, head, average, residuals)
         counts = {"last layer": turn.answers}

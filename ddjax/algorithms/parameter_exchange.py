@@ -79,7 +79,9 @@ def parameter_exchange(population: Population, mixer: Mixer, every: int) -> Para
     def mix(keys: RoundKeys, round: jax.Array, devices: Devices, states: States, network: Network):
         def exchange():
             network_round = network.at_round(keys.graph, round // every)
-            new_params, new_states, messages = list(params_before), [], []
+            new_params = list(params_before)
+            new_states = []
+            messages = []
             for (groups, numbers), state in zip(architectures, states, strict=True):
                 params, state, sent = mix_among(
                     keys, concatenate_params(devices, groups), state, numbers, network_round

@@ -70,7 +70,8 @@ def build_personalized(
     Raises:
       InputError: `C` is outside (0, 1], or a mixer is given and `C` is not 1.
     """
-    size, num_clients = population.size, clients_per_round(population, fraction)
+    size = population.size
+    num_clients = clients_per_round(population, fraction)
     if mixer and fraction != 1:
         raise InputError("client_fraction is only for a server; with a mixer, all devices take part in every round")
 
@@ -85,7 +86,8 @@ def build_personalized(
         )
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys, mixer_state = round_keys(key), state.mixer
+        keys = round_keys(key)
+        mixer_state = state.mixer
         network = problem.network.at_round(keys.graph, state.round)
         if mixer:
             (devices,) = state.devices
@@ -96,7 +98,8 @@ def build_personalized(
         else:
             ids = draw_clients(keys.mix, size, num_clients, problem)
             before = jax.tree.map(lambda leaf: leaf[ids], state.devices[0])
-            link, received = server_link(compressor, problem, num_clients), replicate_tree(state.common, num_clients)
+            link = server_link(compressor, problem, num_clients)
+            received = replicate_tree(state.common, num_clients)
             clients, values, phase = train(keys.train, state.round, before, received, problem, ids)
             if network.reached is not None:
                 clients = select_devices(network.reached[ids], clients, before)

@@ -77,7 +77,8 @@ def quasi_global_momentum(
         return jax.tree.map(jnp.add, gradient, momentum_term)
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys, start = round_keys(key), state.devices[0].params
+        keys = round_keys(key)
+        start = state.devices[0].params
         momentum_term = jax.tree.map(lambda m: momentum * m, state.momentum)
         (devices,), phase = population.train(
             keys.train, state.round, state.devices, problem, correct=correct, corrections=(momentum_term,)

@@ -126,7 +126,8 @@ def _check_tree(network: Network) -> None:
     (matrix,) = network.sample_matrices()
     links = (matrix != 0).astype(int)
     links.setdiag(0)
-    directed, expected = int(links.sum()), 2 * (network.devices - 1)
+    directed = int(links.sum())
+    expected = 2 * (network.devices - 1)
     if (links != links.T).nnz or directed != expected:
         count = f"{directed} directed links" if (links != links.T).nnz else f"{directed // 2} links"
         raise InputError(

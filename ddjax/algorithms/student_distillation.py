@@ -127,9 +127,12 @@ def student_distillation(
     groups = population.groups
 
     def init(key: jax.Array, problem: Problem) -> State:
-        devices, network = population.init(key, common=True), problem.network
+        devices = population.init(key, common=True)
+        network = problem.network
         trained = (group.learner.trained(stacked.params) for group, stacked in zip(groups, devices, strict=True))
-        residuals, missed, momenta = optax.tree.zeros_like(tuple(trained)), None, None
+        residuals = optax.tree.zeros_like(tuple(trained))
+        missed = None
+        momenta = None
         if isinstance(network, Faulty):
             missed = jnp.zeros(population.size, jnp.int32)
             if network.participation <= _STATELESS:
@@ -141,8 +144,10 @@ def student_distillation(
     ) -> _Teachers:
         """Train the teachers of the group with this `number`, and compose their messages `[n, b, K]`."""
         group, members = population.members()[number]
-        devices, residuals = state.devices[number], state.residuals[number]
-        learner, student = group.learner, _first(devices.params)
+        devices = state.devices[number]
+        residuals = state.residuals[number]
+        learner = group.learner
+        student = _first(devices.params)
         # The devices of a chunk share the student's forward pass.
         composers = group._replace(chunk=_WIDENING * group.chunk) if group.chunk and group.chunk > 1 else group
 
@@ -179,7 +184,8 @@ def student_distillation(
         return fit_outputs(model, target, jax.random.fold_in(key, 3), fit_iterations, damping), distance
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys, kind = round_keys(key), views or choose_views(problem)
+        keys = round_keys(key)
+        kind = views or choose_views(problem)
         x = VIEWS.parse(kind).build()(keys.reference, problem, reference_batch_size)
         if kind == "mixtures" and jnp.issubdtype(x.dtype, jnp.floating):
             x = add_input_noise(keys.reference, x)
@@ -189,7 +195,8 @@ def student_distillation(
         mean, sent, missed = average_messages(mixer, keys, state.round, messages, problem.network, state.missed)
         devices, residuals, distances, changes = [], [], [], []
         for number, ((group, members), teachers) in enumerate(zip(population.members(), taught, strict=True)):
-            learner, before = group.learner, _first(state.devices[number].params)
+            learner = group.learner
+            before = _first(state.devices[number].params)
             step, distance = fit(keys.reference, x, learner, before, mean)
             if state.momenta:
                 step = optax.tree.add_scale(step, _MOMENTUM, state.momenta[number])

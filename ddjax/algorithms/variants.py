@@ -69,10 +69,15 @@ class Uploads:
         self._values = {"model": model, "parameters": parameters, "server": server, "losses": losses}
         self._read: set[str] = set()
         self.updates = subtract(without_statistics(parameters), model)
-        self.ids, self.examples, self.steps = fields["ids"], fields["examples"], fields["steps"]
-        self.answered, self.weights, self.reports = fields["answered"], fields["weights"], fields["reports"]
+        self.ids = fields["ids"]
+        self.examples = fields["examples"]
+        self.steps = fields["steps"]
+        self.answered = fields["answered"]
+        self.weights = fields["weights"]
+        self.reports = fields["reports"]
         # For q-FedAvg, which weights the updates first: the robust rule, and the parameters to which it was applied.
-        self._rule, self._individual = fields.get("rule"), fields.get("individual", parameters)
+        self._rule = fields.get("rule")
+        self._individual = fields.get("individual", parameters)
 
     def _get(self, name: str) -> Any:
         self._read.add(name)
@@ -232,7 +237,8 @@ class Hooks(NamedTuple):
 
         `content` names the result in the error message.
         """
-        actual, required = _list_shapes(result), _list_shapes(expected)
+        actual = _list_shapes(result)
+        required = _list_shapes(expected)
         if len({*map(jax.tree.structure, (result, expected))}) == 1 and actual == required:
             return result
         if not (wrong := [path for path in required if path in actual and actual[path] != required[path]]):
@@ -301,7 +307,8 @@ class Hooks(NamedTuple):
 
     def aggregate(self, uploads: Uploads) -> tuple[PyTree, PyTree]:
         """Return the server's new parameters and state."""
-        result, weights = self.ask_aggregate(uploads), uploads.weights
+        result = self.ask_aggregate(uploads)
+        weights = uploads.weights
         model, parameters, server = uploads.model, uploads.parameters, uploads.server
         if result.server is not None:
             server = self.check_like("aggregate", "server", result.server, server)

@@ -118,7 +118,8 @@ def train(
     caller = Caller(_say if verbose else lambda text: None, _warn, lambda: bool(signals.pending_signal()))
     with errors_in_keywords(keywords):
         keywords = restore_loaders(keywords)
-        request, collector = read_keywords(keywords, sweeping=False), RunCollector()
+        request = read_keywords(keywords, sweeping=False)
+        collector = RunCollector()
         waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
         with signals.handle_signals("ddjax.train", ends=False, second_raises=True), waits:
             outcome = run_training(request, [*[ProgressBar()] * verbose, collector, *observers], caller, Clock(PHASES))
@@ -146,7 +147,9 @@ class _Reporter(Reporter):
     """Reporter of a sweep's progress and warnings, with Python keywords in place of command-line flags."""
 
     def __init__(self, verbose: bool, command: str = Reporter.command):
-        self._verbose, self.command, self.began = verbose, command, time.monotonic()
+        self._verbose = verbose
+        self.command = command
+        self.began = time.monotonic()
 
     def say(self, text: str) -> None:
         if self._verbose:

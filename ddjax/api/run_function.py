@@ -75,7 +75,8 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         zeros = jax.tree.map(np.asarray, experiment.simulation.zeros())
         # Arrays that are not bound to a mesh follow the caller's other arguments to any accelerator.
         data = jax.device_put(jax.device_get(experiment.problem))
-    simulation, fields = experiment.simulation, setting_fields(chosen)
+    simulation = experiment.simulation
+    fields = setting_fields(chosen)
     used = experiment.resolved.used.intersection(
         () if open_core(simulation).compiles_values else simulation.hyperparameters
     )
@@ -120,7 +121,8 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         typed = jax.random.wrap_key_data(key) if key.shape else key
         hyperparameters = {keys[name]: value for name, value in hyperparameters.items()}
         with execution.precision_scope(chosen):
-            algorithm, sizes = make_algorithm(watch_derivative(hyperparameters)), simulation.message_bytes
+            algorithm = make_algorithm(watch_derivative(hyperparameters))
+            sizes = simulation.message_bytes
             return compute_run_metrics(algorithm, problem, typed, zeros, sizes, chosen.rounds, chosen.eval_every)
 
     return jax.tree_util.Partial(jax.jit(run), data)
@@ -128,7 +130,8 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
 
 def _check_purity(experiment: Experiment, request: GivenSettings) -> None:
     """Raise `InputError` if a run needs something that a pure function cannot do."""
-    settings, fields = experiment.settings, setting_fields(Settings)
+    settings = experiment.settings
+    fields = setting_fields(Settings)
     if "start" in experiment.algorithm.extras:
         raise InputError(f"{settings.algorithm} solves equations outside of JAX, so it cannot be a pure function")
     if (settings.precision == "float64") != jax.enable_x64.value:

@@ -43,7 +43,8 @@ class SweepCallbacks:
         ):
             kinds = "functions, or of subclasses or instances of ddjax.Callback"
             raise InputError(f"callbacks takes a list of {kinds}, got {callbacks!r}")
-        self._callbacks, self._lock = callbacks, threading.RLock()
+        self._callbacks = callbacks
+        self._lock = threading.RLock()
 
     def __call__(self, run: SweepRun) -> list[Callback]:
         """Return the callbacks of a run."""

@@ -60,14 +60,16 @@ def _evaluate_with_safe_roots(closed: Any, inputs: Sequence[Any]) -> list[Any]:
         return atom.val if isinstance(atom, Literal) else values[atom]
 
     for equation in closed.jaxpr.eqns:
-        name, operands = equation.primitive.name, [*map(read, equation.invars)]
+        name = equation.primitive.name
+        operands = [*map(read, equation.invars)]
         apply = partial(equation.primitive.bind, **equation.params)
         if inner := equation.params.get("jaxpr" if name == "jit" else "call_jaxpr"):
             results: Any = _evaluate_with_safe_roots(inner, operands)
         elif name in ("sqrt", "rsqrt", "pow"):
             x, *exponent = operands
             x = jnp.where(x < 0, 0, x) if name == "sqrt" else x  # RAdam takes such roots in a branch that it discards
-            is_zero, constant = jnp.abs(x) < _TINY, apply(*jax.lax.stop_gradient((x, *exponent)))
+            is_zero = jnp.abs(x) < _TINY
+            constant = apply(*jax.lax.stop_gradient((x, *exponent)))
             results = jnp.where(is_zero, constant, apply(jnp.where(is_zero, 1, x), *exponent))
         else:
             results = apply(*operands)
@@ -81,7 +83,8 @@ def find_jumps(step: Callable[[PyTree, PyTree], PyTree], state: PyTree, hyperpar
     `step` maps a state and the hyperparameters to the next state. A comparison is found only if it chooses between
     constants; otherwise, it does not show whether a function jumps or only bends.
     """
-    program, jumps = jax.make_jaxpr(step)(state, hyperparameters).jaxpr, set[str]()
+    program = jax.make_jaxpr(step)(state, hyperparameters).jaxpr
+    jumps = set[str]()
     varying = [False] * len(program.outvars)
     while True:
         results = _follow_influence(program, varying + [True] * (len(program.invars) - len(varying)), jumps)
@@ -98,7 +101,8 @@ def _follow_influence(program: Any, varying: Sequence[bool], jumps: set[str]) ->
         return not isinstance(atom, Literal) and atom in influenced and jnp.issubdtype(atom.aval.dtype, kind)
 
     for equation in program.eqns:
-        name, inputs = equation.primitive.name, [*map(varies, equation.invars)]
+        name = equation.primitive.name
+        inputs = [*map(varies, equation.invars)]
         if equation.params.get("name") == "_where" and varies(equation.invars[0], jnp.bool) and not any(inputs):
             jumps.add(_JUMPS["sign"])
         if name == "stop_gradient" or not any(inputs):

@@ -24,7 +24,8 @@ def byte_counter_for(platform: str) -> Callable[[Any], int]:
     def tiled(shape: Any) -> int:
         if len(shape.shape) < 2:
             return unpadded_bytes(shape)
-        leading, (rows, columns) = shape.shape[:-2], shape.shape[-2:]
+        leading = shape.shape[:-2]
+        (rows, columns) = shape.shape[-2:]
         filled = math.prod(leading) * (-(-rows // 8) * 8) * (-(-columns // 128) * 128) * shape.dtype.itemsize
         return min(filled, 2 * unpadded_bytes(shape))
 

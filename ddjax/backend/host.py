@@ -15,7 +15,9 @@ import psutil
 
 from ddjax.backend.memo import is_sharing
 
-_PROCESS, _GROUPS, _CPUS = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup"), Path("/proc/cpuinfo")
+_PROCESS = Path("/proc/self/cgroup")
+_GROUPS = Path("/sys/fs/cgroup")
+_CPUS = Path("/proc/cpuinfo")
 
 
 def available_cores() -> int:

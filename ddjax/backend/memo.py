@@ -31,7 +31,9 @@ class Memo:
     """Thread-safe cache that forgets the least recently used results once their arrays exceed `limit` bytes."""
 
     def __init__(self, limit: float):
-        self._limit, self._bytes, self._lock = limit, 0, threading.Lock()
+        self._limit = limit
+        self._bytes = 0
+        self._lock = threading.Lock()
         self._entries: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
 
     def __contains__(self, key: Hashable) -> bool:

@@ -22,7 +22,9 @@ def share_between_threads(change: Callable[[], Iterator[None]]) -> Change:
 
     If `with` blocks overlap, the first to begin makes the change, and the last to end undoes it.
     """
-    lock, undo, users = threading.RLock(), contextlib.ExitStack(), 0
+    lock = threading.RLock()
+    undo = contextlib.ExitStack()
+    users = 0
 
     @contextlib.contextmanager
     def shared() -> Iterator[None]:
@@ -46,7 +48,8 @@ class _Filtered:
     """Stand-in for `sys.stdout`, `sys.stderr` or `sys.breakpointhook`, which ignores the threads that mute it."""
 
     def __init__(self, name: str):
-        self._name, self.original = name, getattr(sys, name)
+        self._name = name
+        self.original = getattr(sys, name)
 
     def write(self, text: str) -> int:
         return len(text) if self._name in _MUTED.get() else self.original.write(text)

@@ -134,8 +134,10 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
       The row numbers `[C, n_max]` of the devices' examples in the collected data, followed by one `Examples` of
       collected rows for each item of `data`.
     """
-    (devices, max_examples), shards = indices.shape, sharding.shard_count()
-    rows_per_shard, devices_per_shard = len(data[0].rows) // shards, -(-devices // shards)
+    (devices, max_examples) = indices.shape
+    shards = sharding.shard_count()
+    rows_per_shard = len(data[0].rows) // shards
+    devices_per_shard = -(-devices // shards)
     home = indices[:, 0] // rows_per_shard
     away = home != jnp.arange(devices) // devices_per_shard
 
@@ -148,7 +150,8 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
 
         def send(number: jax.Array, arrivals: list[jax.Array]) -> list[jax.Array]:
             device = moving[number]
-            rows, place = indices[device] - home[device] * rows_per_shard, device - shard * devices_per_shard
+            rows = indices[device] - home[device] * rows_per_shard
+            place = device - shard * devices_per_shard
             start = jnp.clip(place, 0, devices_per_shard - 1) * max_examples
 
             def put(arrivals: jax.Array, stack: jax.Array) -> jax.Array:
@@ -225,7 +228,8 @@ class Layout(NamedTuple):
 
     def lay(self, x: Any, mesh: Mesh) -> Examples:
         """Distribute examples `[M, …]` over the shards in this layout; `x` may be a `jax.ShapeDtypeStruct`."""
-        example_shape, spread = tuple(x.shape[1:]), sharding.leading_axis_sharding(mesh)
+        example_shape = tuple(x.shape[1:])
+        spread = sharding.leading_axis_sharding(mesh)
         shape = (self.total, math.prod(example_shape)) if example_shape else (self.total,)
         if self.source is None or isinstance(x, jax.ShapeDtypeStruct):
             return Examples(jax.ShapeDtypeStruct(shape, x.dtype, sharding=spread), example_shape, self.groups)

@@ -159,7 +159,8 @@ def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
       before: number of rows to put before `x`, at most the total number of rows on all shards.
       after: number of rows to put after `x`, with the same limit.
     """
-    shards, rows = shard_count(), len(x)
+    shards = shard_count()
+    rows = len(x)
 
     def distant_rows(count: int, distance: int) -> list[jax.Array]:
         """Fetch `count` rows from other shards, starting with the shard at offset `distance` and moving outwards.
@@ -171,7 +172,8 @@ def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
             part = (x[:count] if distance > 0 else x[-count:]) if count < rows else x
             routes = [((to + distance) % shards, to) for to in range(shards)]
             parts.append(jax.lax.ppermute(part, AXIS, routes) if distance % shards else part)
-            count, distance = count - rows, distance + (1 if distance > 0 else -1)
+            count = count - rows
+            distance = distance + (1 if distance > 0 else -1)
         return parts
 
     return jnp.concatenate([*reversed(distant_rows(before, -1)), x, *distant_rows(after, 1)])
@@ -190,7 +192,8 @@ def map_column_shards(function: Callable[[PyTree, jax.Array], jax.Array], shared
       shared: other inputs, such as a mixing matrix.
       x: `[N, …]`.
     """
-    shards, on_cpu = shard_count(), mesh_platform() == "cpu"
+    shards = shard_count()
+    on_cpu = mesh_platform() == "cpu"
     if shards == 1 and not on_cpu:  # on a GPU or TPU, flattening `x` to two axes would change its layout
         return function(shared, x)
     flat = x.reshape(len(x), -1)

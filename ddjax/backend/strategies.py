@@ -65,7 +65,8 @@ def choose_mixing_strategy(
     """
     if platform == "cpu":  # 1.0 to 8 times as fast on two host devices, which then exchange only a few rows
         return "shift" if circulant and shards > 1 else "gather"
-    chip, numbers = CHIPS[platform], devices * message / shards
+    chip = CHIPS[platform]
+    numbers = devices * message / shards
     one_pass = numbers * itemsize / chip.bandwidth
     seconds = {
         "dense": max(2 * devices * numbers / chip.flops, 2 * one_pass),
@@ -99,7 +100,8 @@ def choose_micro_batch(platform: str, convolutional: bool) -> int:
 # Bytes of parameters of the devices in a chunk on a CPU, as measured with caches of 512 kB per core. A smaller chunk
 # stays in cache, and a larger one launches fewer operations. Devices that distill get smaller chunks, because their
 # activations on reference examples take most of the cache.
-_CHUNK_BYTES, _DISTILLING_BYTES = 2**19, 2**17
+_CHUNK_BYTES = 2**19
+_DISTILLING_BYTES = 2**17
 # Bytes of parameters from which a GPU trains one convolutional model at a time (a guess): `resnet14` has more, and
 # `cnn` has fewer. Several devices at a time make grouped convolutions, for which cuDNN is less optimized, but which
 # spare a small model many short launches.

@@ -78,7 +78,8 @@ def add_search_defaults(command_line: CommandLine) -> CommandLine:
       InputError: a flag that describes the user's project, such as `--dataset` or `--devices`, has several values, or
         an algorithm is unknown.
     """
-    values, flag_names = default_search_space().values | command_line.values, command_line.present
+    values = default_search_space().values | command_line.values
+    flag_names = command_line.present
     for name in flag_names & LISTED.keys():
         if "," in values[name] and (LISTED[name].section == "Data" or name in ("devices", "clock")):
             raise InputError(f"--{name} takes one value here, because advice is for one project; got {values[name]}")
@@ -140,7 +141,8 @@ def _search(command_line: CommandLine, line: CommandLine, limits: Limits, contex
     answers, verdict = rank_answers(answers, metric)
     for answer in answers:
         print(answer.text)
-    best, path = answers[-1], selected.path / "advice.flags"
+    best = answers[-1]
+    path = selected.path / "advice.flags"
     files.write_atomically(path, "\n".join([f"# {best.text}", *flag_lines(best.settings), ""]))
     allowed = format_number(limits.megabytes_per_day * limits.days)
     stopped = (best.settings.rounds + 1) * best.settings.local_steps > limits.steps

@@ -80,7 +80,8 @@ from ddjax.experiments.storage.files import write_atomically
 def run_benchmark(command_line: CommandLine) -> int:
     """Run the requested benchmarks or predictions; return 1 if a result is worse than in the `--compare` file."""
     settings = command_line.take(BenchmarkSettings)
-    accelerators, workloads = parse_targets(settings, command_line.present), expand_cases(settings)
+    accelerators = parse_targets(settings, command_line.present)
+    workloads = expand_cases(settings)
     planned = [(target, case) for target in accelerators for case in workloads]
     baseline = comparison.load_baseline(settings.compare, planned) if settings.compare else []
     output = Path(settings.output or f"runs/benchmark-{datetime.datetime.now():%Y%m%d-%H%M%S}.json").expanduser()

@@ -46,14 +46,16 @@ def plan_study_runs(command_line: CommandLine) -> list[SweepRun]:
     Omitted flags take the defaults of `ddjax convergence`, which differ from those of `ddjax sweep`.
     """
     if "precision" not in command_line.present and jax.default_backend() == "tpu":
-        values, present = command_line.values | {"precision": "float32"}, command_line.present | {"precision"}
+        values = command_line.values | {"precision": "float32"}
+        present = command_line.present | {"precision"}
         command_line = command_line._replace(values=values, present=present)
     return running.plan_study(command_line, _Console().warn)
 
 
 def run_study(command_line: CommandLine) -> int:
     """Run the convergence study that the command line describes, and return the exit code."""
-    settings, console = command_line.take(StudySettings), _Console()
+    settings = command_line.take(StudySettings)
+    console = _Console()
     with contextlib.ExitStack() as stack:
         stack.enter_context(observe_waits(WaitDisplay()))
         if not settings.output_dir and command_line.values["shard"] != "0/1":
@@ -65,7 +67,8 @@ def run_study(command_line: CommandLine) -> int:
             stack.callback(lock.release)
             folder = lock.path
         command_line = running.prepare_study(command_line, folder, console)
-        settings, location = command_line.take(StudySettings), context.mirror.locate(folder)
+        settings = command_line.take(StudySettings)
+        location = context.mirror.locate(folder)
         curves, summary, code = running.execute_study(command_line, folder, context)
         if not curves:
             return code

@@ -65,7 +65,8 @@ _READING = {
 
 def _run_features(command_line: CommandLine) -> None:
     """Compute features, and write them as a dataset."""
-    settings, arguments = command_line.take(FeatureSettings), command_line.arguments
+    settings = command_line.take(FeatureSettings)
+    arguments = command_line.arguments
     if len(arguments) != 2:
         raise InputError(f"usage: {command_invocation('features')} MODEL DATA --output=FILE.npz")
     (model, source), output = arguments, Path(settings.output).expanduser()
@@ -91,7 +92,8 @@ def _run_features(command_line: CommandLine) -> None:
         progress.close()
         y_train, y_test = (_labels_to_names(dataset.classes, y) for y in (dataset.y_train, dataset.y_test))
         reading = {name: value for name, value in options.items() if value and name not in ("seed", "task")}
-        raw, include = describe_unscaled(dataset), include_digests(settings.include)
+        raw = describe_unscaled(dataset)
+        include = include_digests(settings.include)
         extractor = FeatureExtractor(model, examples.kind, examples.scale, raw, reading, origin, include)
         optional: dict[str, Any] = {"feature_extractor": json.dumps(extractor._asdict())}
         if dataset.owner is not None:
@@ -149,7 +151,10 @@ class _Progress:
 
     def __init__(self, total: int):
         self._bar = tqdm(total=total, unit=" examples", disable=not sys.stderr.isatty(), dynamic_ncols=True)
-        self._total, self._count, self._start, self._said = total, 0, time.monotonic(), time.monotonic()
+        self._total = total
+        self._count = 0
+        self._start = time.monotonic()
+        self._said = time.monotonic()
 
     def add(self, count: int) -> None:
         """Advance the progress by `count` finished examples."""

@@ -15,7 +15,9 @@ from ddjax.errors import InputError
 from ddjax.experiments.scaffolding import Template, create_project
 
 # A working project, and the name and title of its algorithm.
-_TEMPLATE, _NAME, _TITLE = Path(__file__).with_name("template"), "proximal_dsgd", "Proximal D-SGD"
+_TEMPLATE = Path(__file__).with_name("template")
+_NAME = "proximal_dsgd"
+_TITLE = "Proximal D-SGD"
 
 
 def _run_new(command_line: CommandLine) -> None:

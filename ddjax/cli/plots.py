@@ -60,14 +60,16 @@ class PlotSettings:
 
 def _run_plots(command_line: CommandLine) -> None:
     """Plot the results of the runs that the command line names."""
-    settings, arguments = command_line.take(PlotSettings), command_line.arguments
+    settings = command_line.take(PlotSettings)
+    arguments = command_line.arguments
     kinds = [name for name in _OF_ONE_RUN if getattr(settings, name)]
     if len(arguments) < 2 or (kinds and len(arguments) > 2):
         line = command_invocation("plots")
         raise InputError(f"usage: {line} FIGURE.png RUN_DIR..., or {line} --network FIGURE.png RUN_DIR")
     if len(kinds) > 1:
         raise InputError(f"--{kinds[0]} and --{kinds[1]} are different figures; give only one of them")
-    figure, runs = Path(arguments[0]), [download_folder(run, r"[^/]*\.(csv|json)") for run in arguments[1:]]
+    figure = Path(arguments[0])
+    runs = [download_folder(run, r"[^/]*\.(csv|json)") for run in arguments[1:]]
     if kinds and settings.clock:
         raise InputError(f"--clock is for learning curves; leave it out with --{kinds[0]}")
     if kinds:

@@ -50,7 +50,8 @@ class PredictSettings:
 
 def _run_predict(command_line: CommandLine) -> None:
     """Print the predictions of a run's trained models for the examples that the command line names."""
-    settings, arguments = command_line.take(PredictSettings), command_line.arguments
+    settings = command_line.take(PredictSettings)
+    arguments = command_line.arguments
     if len(arguments) != 2:
         raise InputError(f"usage: {command_invocation('predict')} RUN_DIR DATA [--device=NAME] > predictions.csv")
     folder, data = arguments

@@ -47,15 +47,19 @@ class Pace:
     """
 
     def __init__(self, rounds: int, timer: Callable[[], float] = time.monotonic, eval_every: int = 0):
-        self._rounds, self._now, self._every = rounds, timer, eval_every or max(rounds, 1)
+        self._rounds = rounds
+        self._now = timer
+        self._every = eval_every or max(rounds, 1)
         self._first: Progress | None = None  # after compilation
         self._warm: Progress | None = None  # after the warm-up
-        self._latest, self._moment = Progress(0, 0.0, 0.0), 0.0
+        self._latest = Progress(0, 0.0, 0.0)
+        self._moment = 0.0
         self._evaluations, self._seconds_evaluate, self._slowest = 0, 0.0, 0.0
 
     def follow(self, progress: Progress) -> None:
         """Record the progress at the end of a scan, which is a compiled loop over rounds."""
-        moment, before = self._now(), self._latest
+        moment = self._now()
+        before = self._latest
         if not self._first:
             self._first = progress
             self._add_evaluation(progress.seconds_evaluate)
@@ -154,8 +158,12 @@ class Display:
             initial=start,
             bar_format="round {n_fmt}/{total_fmt} |{bar}| {elapsed}{postfix}",
         )
-        self._rounds, self._round, self._pace = rounds, start, Pace(rounds, eval_every=eval_every)
-        self._scores, self._evaluated, self.waits = "", start, WaitDisplay()
+        self._rounds = rounds
+        self._round = start
+        self._pace = Pace(rounds, eval_every=eval_every)
+        self._scores = ""
+        self._evaluated = start
+        self.waits = WaitDisplay()
         self._said = time.monotonic()
 
     def _describe(self) -> str:
@@ -169,7 +177,8 @@ class Display:
     def progress(self, progress: Progress) -> None:
         """Show the progress at the end of a scan, which is a compiled loop over rounds."""
         self._pace.follow(progress)
-        advanced, self._round = progress.round > self._round, progress.round
+        advanced = progress.round > self._round
+        self._round = progress.round
         self._bar.set_postfix_str(text := self._describe(), refresh=False)
         self._bar.update(progress.round - self._bar.n)
         if self._bar.disable and jax.process_index() == 0 and advanced and time.monotonic() - self._said > _SAY_EVERY:

@@ -61,7 +61,8 @@ class ReportSettings:
 
 def run_report(command_line: CommandLine) -> None:
     """Write a report on the sweeps in the folders that the command line names."""
-    settings, arguments = command_line.take(ReportSettings), command_line.arguments
+    settings = command_line.take(ReportSettings)
+    arguments = command_line.arguments
     if not arguments or (len(arguments) > 1 and not settings.output):
         raise InputError(
             "name the folder of a sweep, or several folders and --output: "

@@ -116,7 +116,8 @@ def handle_signals(script: str, ends: bool, second_raises: bool = False) -> Iter
     }
 
     def handle(number: int, frame: object) -> None:
-        again, _state.number = _state.number, _state.number or number
+        again = _state.number
+        _state.number = _state.number or number
         event.set()
         if (again and second_raises) or not (_state.polls or (again and ends)):
             raise Interrupted(number)
@@ -146,7 +147,8 @@ def _watch_signals(script: str, event: threading.Event, handlers: Mapping[int, A
         return 0
 
     def watch() -> None:
-        number, start = heard(), time.monotonic()
+        number = heard()
+        start = time.monotonic()
         if number and (event.wait(_PATIENCE) or _state.polls):
             if number != signal.SIGINT:
                 inbox.settimeout(_LIMIT)

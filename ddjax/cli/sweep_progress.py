@@ -65,7 +65,8 @@ class Pace:
     """
 
     def __init__(self, works: Mapping[str, float]):
-        self._works, self._programs = works, [_Program(sum(works.values()))]
+        self._works = works
+        self._programs = [_Program(sum(works.values()))]
         self._program_of = dict.fromkeys(works, self._programs[0])
         self._running: dict[str, _Run] = {}
         self._lanes = 1  # runs that were active when the last one began
@@ -85,17 +86,20 @@ class Pace:
 
     def follow(self, name: str, share: float, moment: float, compiling: float = 0.0) -> None:
         """Record that the fraction `share` of a run's rounds is done, after `compiling` seconds of compilation."""
-        run, compilations = self._running[name], self._program_of[name].compilations
+        run = self._running[name]
+        compilations = self._program_of[name].compilations
         if compiling and not run.first and len(compilations) < self._lanes:
             compilations.append(compiling)
             run.compiling = compiling
         if share < run.share:  # a search repeats its rounds, so they do not tell when it will end
             run.first = moment, 1.0
-        run.first, run.share = run.first or (moment, share), share
+        run.first = run.first or (moment, share)
+        run.share = share
 
     def end(self, name: str, moment: float, ran: bool) -> None:
         """Record that a run has ended; its duration enters the speed estimate only if the run completed (`ran`)."""
-        run, program = self._running.pop(name), self._program_of[name]
+        run = self._running.pop(name)
+        program = self._program_of[name]
         if ran:
             program.work += self._works[name]
             program.seconds += moment - run.begun - run.compiling
@@ -109,7 +113,8 @@ class Pace:
                 samples.append(
                     (self._program_of[name], self._works[name], moment + remaining - run.begun - run.compiling)
                 )
-        work, seconds = defaultdict[object, float](float), defaultdict[object, float](float)
+        work = defaultdict[object, float](float)
+        seconds = defaultdict[object, float](float)
         for program, amount, duration in samples:
             for key in (program, program.algorithm, None):
                 work[key] += amount
@@ -156,8 +161,13 @@ class Display(SweepDisplay):
         stage: str = "",
         timer: Callable[[], float] = time.monotonic,
     ):
-        self._lock, self._now, self._start = threading.Lock(), timer, timer()
-        self._total, self._done, self._pace, self._stage = total, done, Pace(works), stage
+        self._lock = threading.Lock()
+        self._now = timer
+        self._start = timer()
+        self._total = total
+        self._done = done
+        self._pace = Pace(works)
+        self._stage = stage
         self._running: dict[str, str] = {}  # name → what the run is doing
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._tick_until_closed, daemon=True)
@@ -248,7 +258,8 @@ class Display(SweepDisplay):
     def _draw(self) -> None:
         if self._lines:
             return
-        spent, remaining = self._now() - self._start, self._pace.seconds_left(self._now())
+        spent = self._now() - self._start
+        remaining = self._pace.seconds_left(self._now())
         self._bar.n = 0.0 if remaining is None else spent / (spent + remaining) if spent + remaining else 1.0
         self._bar.set_description_str(self._count(), refresh=False)
         self._bar.set_postfix_str(

@@ -57,7 +57,8 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
     if options.task != NEXT_TOKEN:
         check_task(options.task)
     name = splits.training_split()
-    train, roles = splits.readers[name](), None
+    train = splits.readers[name]()
+    roles = None
     if isinstance(train, Table) and not options.unlabeled and (columns := read_named_columns(splits, train, options)):
         return _assemble(columns, options)
     if isinstance(train, Table):
@@ -88,7 +89,8 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
     examples = to_examples(table, roles, options)
     devices = np.array(table.by_row("device")) if train.parts[0].device else None
     owner = read_array(table, roles.owner, train.rows) if roles.owner else devices
-    training, held_out = examples.select(slice(train.rows)), examples.select(slice(train.rows, None))
+    training = examples.select(slice(train.rows))
+    held_out = examples.select(slice(train.rows, None))
     return _from_examples(splits.path, training._replace(owner=owner), held_out if test else None, options, notes)
 
 
@@ -134,13 +136,16 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     if options.task == NEXT_TOKEN:
         dataset = from_documents(texts[:rows], texts[rows:], options, path, owner, owners, notes)
         return dataset._replace(columns=(Column(roles.input, "text"),))
-    (train, test), positions = np.split(np.arange(table.rows), [rows]), None
+    (train, test) = np.split(np.arange(table.rows), [rows])
+    positions = None
     if not (len(test) or options.unlabeled):
         train, test, split_notes, positions = draw_test_rows(rows, path, options, owner)
         notes += split_notes
     names = [*([] if options.unlabeled else [target]), *(() if roles.input else roles.remaining)]
     parsed = parse_columns(table, names, target)
-    y, outputs, classes = np.zeros(table.rows, np.int32), 1, tuple[str, ...]()
+    y = np.zeros(table.rows, np.int32)
+    outputs = 1
+    classes = tuple[str, ...]()
     if not options.unlabeled:
         values = read_target(table, target, parsed[target])
         task = options.task or ("classification" if target in table.classes else "")
@@ -170,7 +175,8 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         )
     x, category_notes = encode_columns(table, parsed, columns, "test rows")
     notes += (*category_notes, *(() if options.unlabeled else target_leak_notes(table, parsed, roles, values)))
-    x_train, x_test = x.take(train, 0), x.take(test, 0)
+    x_train = x.take(train, 0)
+    x_test = x.take(test, 0)
     masks = (np.isnan(x_train), np.isnan(x_test)) if np.isnan(x).any() else None
     dataset = impute_median(make(x_train=x_train, x_test=x_test, notes=notes, missing=masks), np.arange(len(train)))
     return dataset._replace(missing=None) if options.unlabeled else dataset
@@ -179,7 +185,8 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
 def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, notes: tuple[str, ...]) -> Dataset:
     """Make a dataset of arrays, image files or audio clips; `test` is `None` if there is no test split."""
     source = dict(train.source) | ({"sample_rate": options.sample_rate} if options.sample_rate else {})
-    rows, x_test = len(train.x) if np.ndim(train.x) else 0, train.x if test is None else test.x
+    rows = len(train.x) if np.ndim(train.x) else 0
+    x_test = train.x if test is None else test.x
     if train.kind == "image files" and not options.paths:
         x, input_notes = decode_images([*train.x, *(() if test is None else x_test)], path)
         train, test, notes = train._replace(x=x[:rows]), test and test._replace(x=x[rows:]), notes + input_notes

@@ -69,7 +69,8 @@ def digest_path(path: str | Path) -> str:
       >>> ddjax.data.digest_path(folder / "a.txt") == ddjax.data.digest_path(folder / "b.txt")
       True
     """
-    root, checksum = Path(path).expanduser(), hashlib.blake2b(digest_size=8)
+    root = Path(path).expanduser()
+    checksum = hashlib.blake2b(digest_size=8)
     for file in sorted(entry for entry in root.rglob("*") if entry.is_file()) if root.is_dir() else [root]:
         checksum.update(str(file.relative_to(root)).encode())
         with file.open("rb") as content:

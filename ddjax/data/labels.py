@@ -155,13 +155,15 @@ def unknown_label_error(names: tuple[str, str], label: Any, row: int, labels: It
 
 def _are_rare_classes(labels: np.ndarray, test: np.ndarray, unknown: np.ndarray) -> bool:
     """Return whether the `unknown` test labels look like rare classes, and not like another spelling or numbering."""
-    new, numeric = np.unique(test[unknown]), labels.dtype.kind in "iuf"
+    new = np.unique(test[unknown])
+    numeric = labels.dtype.kind in "iuf"
     if unknown.mean() > _UNSEEN_SHARE or numeric != (test.dtype.kind in "iuf"):
         return False
     if not numeric:
         spellings = [{re.sub(r"[\W_]", "", str(text).casefold()) for text in texts} for texts in (labels, new)]
         return spellings[1].isdisjoint({"", *spellings[0]})
-    low, high = float(labels[0]), float(labels[-1])
+    low = float(labels[0])
+    high = float(labels[-1])
     is_shifted = (new[-1] > high and test.min() > low) or (new[0] < low and test.max() < high)
     return not is_shifted and min(low, 0) <= new[0] and new[-1] <= high + len(new) * np.diff(labels.astype(float)).max()
 

@@ -128,7 +128,8 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
 
 def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
     """Load a dataset as `load_dataset` does, with all options in one object."""
-    entry, options = find_dataset(spec), _with_column_names(options)
+    entry = find_dataset(spec)
+    options = _with_column_names(options)
     source = repr(str(spec)) if isinstance(spec, str | Path) else f"a {type(spec).__name__}"
     for name in ReadOptions._fields:
         takers = [entry.usage for entry in DATASETS.entries() if name in entry.names]

@@ -243,7 +243,8 @@ def describe_owners(
       whole_owners: whether the partition was required to ensure that no owner has examples on both a new device and a
         training device.
     """
-    owner, (rows, holders) = np.asarray(dataset.owner), new
+    owner = np.asarray(dataset.owner)
+    (rows, holders) = new
     of_devices = [np.unique(owner[part]) for part in parts]
     new_parts = np.split(rows, np.flatnonzero(np.diff(holders)) + 1) if len(rows) else []
     of_new = [np.unique(owner[part]) for part in new_parts]
@@ -267,7 +268,8 @@ def _join_owner_names(names: Sequence[str]) -> str:
 
 def _describe_reference(dataset: Dataset, problem: Problem, source: str) -> ReferenceSet:
     """Describe the reference set: its source, its size in memory, and the bytes needed to send it to devices."""
-    size, labels = len(problem.reference), problem.reference_labels
+    size = len(problem.reference)
+    labels = problem.reference_labels
     if not size:
         return {"source": source, "known": 0, "labels": False, "bytes_per_device": 0, "bytes_to_distribute": 0}
     count = size if problem.known is None else int(np.asarray(problem.known[0]).sum())

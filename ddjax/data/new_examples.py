@@ -170,7 +170,8 @@ def _open_splits(spec: str | Path, options: ReadOptions) -> Splits:
     if splits := open_dataset(spec, options):
         return splits
     dataset = load_dataset(spec, **_attributes_for(spec, options))
-    raw, y = dataset.raw, np.array(dataset.classes)[dataset.y_test] if dataset.classes else dataset.y_test
+    raw = dataset.raw
+    y = np.array(dataset.classes)[dataset.y_test] if dataset.classes else dataset.y_test
     source = {"sample_rate": raw.sample_rate} if raw and raw.sample_rate else {}
     examples = Examples(str(spec), np.asarray(raw.test if raw else dataset.x_test), y, kind="fixed", source=source)
     return Splits(str(spec), {"test": lambda: examples})

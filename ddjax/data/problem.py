@@ -216,16 +216,18 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     """
     options = SplitOptions(**choices)
     network = as_network(network)
-    keeps_all, partition = options.evaluate_on == "training", options.partition * options.keep_clients
+    keeps_all = options.evaluate_on == "training"
+    partition = options.partition * options.keep_clients
     dataset = load_dataset(dataset, seed=options.seed, partition=partition, needs_test_set=not keeps_all)
-    path, holders = (
-        index_file(options.partition),
-        network.devices + count_new_devices(options.new_devices, network.devices),
-    )
+    path = index_file(options.partition)
+    holders = network.devices + count_new_devices(options.new_devices, network.devices)
     dataset, indices_in_file, file_notes = apply_index_file(path, dataset, holders) if path else (dataset, [], ())
     rng = np.random.default_rng(options.seed)
-    order, tests = rng.permutation(len(dataset.x_train)), len(dataset.x_train if keeps_all else dataset.x_test)
-    unlisted, owner, clients = len(order), np.asarray(dataset.owner), np.zeros(0, int)
+    order = rng.permutation(len(dataset.x_train))
+    tests = len(dataset.x_train if keeps_all else dataset.x_test)
+    unlisted = len(order)
+    owner = np.asarray(dataset.owner)
+    clients = np.zeros(0, int)
     if path:
         order, unlisted = put_unlisted_first(order, indices_in_file)
         original_rows = np.sort(order[options.validation_examples :])
@@ -241,9 +243,11 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     y_scaling, y_train, y_test = scaled_targets(dataset, dataset, options.standardize)
     default_partition = "iid" if dataset.next_token else infer_task(y_train).partition
     options = options._replace(partition=options.partition or default_partition)
-    draws, unlabeled = deepcopy(rng), None
+    draws = deepcopy(rng)
+    unlabeled = None
     if options.external:
-        reference_rows, private = np.zeros(0, int), order
+        reference_rows = np.zeros(0, int)
+        private = order
         unlabeled = references.draw_external_reference(dataset, options.reference_dataset, options.reference_size, rng)
     else:
         if len(clients):  # a draw by class can reach any place in the order

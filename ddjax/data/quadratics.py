@@ -33,7 +33,8 @@ def draw_quadratics(
     Raises:
       InputError: no problem has these constants.
     """
-    devices, rng = options.devices, np.random.default_rng(options.seed)
+    devices = options.devices
+    rng = np.random.default_rng(options.seed)
     if not 0 < convexity <= smoothness or (dimension == 1 and convexity != smoothness):
         raise InputError(f"a quadratic needs 0 < MU ≤ L, and MU = L in one dimension; got {convexity} and {smoothness}")
     if heterogeneity and devices == 1:
@@ -41,7 +42,8 @@ def draw_quadratics(
     check_memory("the quadratic", 32 * devices * dimension**2)
     u, _, v = np.linalg.svd(rng.normal(size=(devices, dimension, dimension)))
     a = u * np.linspace(smoothness**0.5, convexity**0.5, dimension) @ v
-    optimum, gradients = rng.normal(size=dimension), rng.normal(size=(devices, dimension, 1))
+    optimum = rng.normal(size=dimension)
+    gradients = rng.normal(size=(devices, dimension, 1))
     optimum *= distance / np.linalg.norm(optimum)
     gradients -= gradients.mean(0)
     gradients *= heterogeneity and (heterogeneity * devices) ** 0.5 / np.linalg.norm(gradients)

@@ -19,7 +19,10 @@ class Streamed:
     """
 
     def __init__(self, shape: tuple[int, ...], dtype: Any, make: Callable[[], Iterator[np.ndarray]]):
-        self.shape, self.dtype, self.ndim, self.blocks = shape, np.dtype(dtype), len(shape), make
+        self.shape = shape
+        self.dtype = np.dtype(dtype)
+        self.ndim = len(shape)
+        self.blocks = make
 
     def __len__(self) -> int:
         return self.shape[0]
@@ -53,7 +56,8 @@ def locate_rows(x: Any, rows: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarr
       A tuple `(block, places, offsets)` for each block, such that `x[rows[places]]` equals `block[offsets]`.
     """
     order = np.argsort(rows, kind="stable")
-    ascending, start = rows[order], 0
+    ascending = rows[order]
+    start = 0
     for block in iterate_blocks(x):
         if not len(rows) or start > ascending[-1]:
             return
@@ -81,7 +85,8 @@ class LazyRows:
 
     def __init__(self, x: Any, rows: np.ndarray, ready: Callable[[Any, np.ndarray], np.ndarray]):
         self._x, self._rows, self._ready = x, rows, ready
-        self.shape, self.ndim = (len(rows), *x.shape[1:]), x.ndim
+        self.shape = (len(rows), *x.shape[1:])
+        self.ndim = x.ndim
         self.dtype = ready(x[:1], np.arange(1)).dtype
 
     def __len__(self) -> int:

@@ -45,8 +45,11 @@ def resolve_sparse(parts: Sequence[Examples], sparse_above: int) -> list[Example
     """Replace `SparseRows` by dense arrays or, as `ReadOptions.sparse_above` says, by row numbers `[M, 1]`."""
     if not (matrices := [part.x.matrix for part in parts if isinstance(part.x, SparseRows)]):
         return [*parts]
-    path, rows, columns = parts[0].path, sum(x.shape[0] for x in matrices), matrices[0].shape[1]
-    size, dtype = rows * columns * matrices[0].dtype.itemsize, working_dtype()
+    path = parts[0].path
+    rows = sum(x.shape[0] for x in matrices)
+    columns = matrices[0].shape[1]
+    size = rows * columns * matrices[0].dtype.itemsize
+    dtype = working_dtype()
     suitable = [x for x in matrices if x.shape[1] == columns and x.dtype.kind in "biuf" and np.isfinite(x.data).all()]
     is_sparse = 0 < sum(x.nnz for x in matrices) < min(_DENSEST * rows * columns, 2**31) and columns > 1
     if 0 < sparse_above <= size and is_sparse and len(suitable) == len(parts) and rows < 2 / np.finfo(dtype).eps:

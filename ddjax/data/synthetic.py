@@ -35,7 +35,8 @@ def synthetic_classification(
       heterogeneity: heterogeneity `h`.
     """
     rng = np.random.default_rng(seed)
-    weights, bias = rng.normal(size=(dimensions, classes)), rng.normal(size=classes)
+    weights = rng.normal(size=(dimensions, classes))
+    bias = rng.normal(size=classes)
     scale = np.arange(1, dimensions + 1) ** -0.6
     centers = heterogeneity * rng.normal(size=(devices, dimensions))
     owner = np.arange(train + test) % devices
@@ -77,7 +78,8 @@ def synthetic_regression(
       heterogeneity: heterogeneity `h`.
     """
     rng = np.random.default_rng(seed)
-    weights, bias = rng.normal(size=dimensions), rng.normal()
+    weights = rng.normal(size=dimensions)
+    bias = rng.normal()
     centers, offsets = heterogeneity * rng.normal(size=(2, devices, dimensions))
     variances = np.arange(1, dimensions + 1) ** -1.2
     owner = np.arange(train + test) % devices
@@ -114,7 +116,9 @@ def _draw_examples(
       The training inputs and the test inputs in the floating-point dtype that is used for training, and the values of
         `target` for all inputs.
     """
-    dtype, unused, starts = working_dtype(), copy.deepcopy(rng), range(0, len(owner), BLOCK)
+    dtype = working_dtype()
+    unused = copy.deepcopy(rng)
+    starts = range(0, len(owner), BLOCK)
 
     def inputs(rng: np.random.Generator) -> Iterator[np.ndarray]:
         for start in starts:
@@ -126,7 +130,8 @@ def _draw_examples(
         return (x[: train - start].astype(dtype) for start, x in blocks)
 
     first = 0 if jax.process_count() == 1 else train  # the first input to keep
-    inputs_here, targets = np.empty((len(owner) - first, dimensions), dtype), []
+    inputs_here = np.empty((len(owner) - first, dimensions), dtype)
+    targets = []
     for start, x in zip(starts, inputs(rng), strict=True):
         targets.append(target(x, owner[start : start + BLOCK]))
         inputs_here[max(start - first, 0) : max(start + len(x) - first, 0)] = x[max(first - start, 0) :]

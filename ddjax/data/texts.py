@@ -129,7 +129,8 @@ def _parse_numbers(texts: Sequence[str], decimal: str) -> Numbers:
     """Read texts as numbers with a given decimal separator; each distinct text is read once."""
     meanings = {text: _parse_number(text, decimal) for text in set(texts)}
     read = [meanings[text] for text in texts]
-    values, missing = np.array(read, float), np.array([value is None for value in read], bool)
+    values = np.array(read, float)
+    missing = np.array([value is None for value in read], bool)
     strange = np.flatnonzero(np.isnan(values) & ~missing).tolist()
     like = {text for text, value in meanings.items() if value != value and _LIKE_A_NUMBER.fullmatch(text)}  # NaN
     return Numbers(values, missing, strange, sum(texts[row] in like for row in strange), decimal)

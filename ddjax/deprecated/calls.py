@@ -109,7 +109,8 @@ def with_legacy_fields(**names: str) -> Callable[[Decorated], Decorated]:
     """
 
     def decorate(cls: Any) -> Any:
-        attributes, former = dict(_ATTRIBUTES.get(cls.__name__, {})), FORMER.get(cls.__name__)
+        attributes = dict(_ATTRIBUTES.get(cls.__name__, {}))
+        former = FORMER.get(cls.__name__)
         for method in ("__new__", "_replace") if issubclass(cls, tuple) else ("__init__",):
             if names:
                 setattr(cls, method, renamed_parameters(**names)(getattr(cls, method)))

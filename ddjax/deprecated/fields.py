@@ -99,7 +99,8 @@ def _into_extras(former: Values, present: Values) -> Values:
     The removed field `faultless` instead extends the algorithm's function `check`, so that it rejects a communication
     graph with simulated faults.
     """
-    reason, check = former.pop("faultless", ""), present["check"]
+    reason = former.pop("faultless", "")
+    check = present["check"]
 
     def check_all(problem: Any) -> None:
         sys.modules["ddjax.networks.faults"].check_faultless(problem.network, reason)

@@ -74,7 +74,8 @@ class Checkpointer(Callback):
 
     def on_evaluation(self, run: RunState) -> None:
         """Save a checkpoint if one is due; after those of `checkpoint_minutes`, so that `resume` repeats nothing."""
-        round, settings = int(run.snapshot.state.round), run.experiment.settings
+        round = int(run.snapshot.state.round)
+        settings = run.experiment.settings
         every = settings.checkpoint_every
         if (0 < every <= round and round % every == 0) or (self._was_paused and round == settings.rounds):
             self._save(run)

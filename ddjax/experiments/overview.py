@@ -129,7 +129,8 @@ def _describe_outputs(experiment: Experiment) -> Iterator[str]:
 def _describe_algorithm(experiment: Experiment) -> str:
     """List the values of the settings that are specific to the algorithm, including values that the algorithm fixes."""
     entry, settings, used = experiment.resolved
-    fields, elsewhere = setting_fields(settings), {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy", "head"}
+    fields = setting_fields(settings)
+    elsewhere = {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy", "head"}
     return ", ".join(
         f"{fields[name].name} {value}"
         for name in dict.fromkeys(entry.names)
@@ -168,7 +169,8 @@ def _describe_weights(experiment: Experiment) -> list[str]:
 
     The line names the file, the parameters that are initialized randomly instead, and the file's unused weights.
     """
-    files, lines = weight_files(experiment.settings.values()), []
+    files = weight_files(experiment.settings.values())
+    lines = []
     for model, names in experiment.facts.get("weights", {}).items():
         reinitialized = (
             f"; {join_names(names['random'])} are initialized randomly, because the file has none for these outputs"
@@ -207,8 +209,10 @@ def data_lines(experiment: Experiment) -> list[str]:
         *_describe_inputs(metadata),
         *_describe_views(metadata, experiment.settings.feature_views),
     ]
-    examples, owners = metadata["examples"], metadata.get("owners")
-    least, most = examples["private_least"], examples["private_most"]
+    examples = metadata["examples"]
+    owners = metadata.get("owners")
+    least = examples["private_least"]
+    most = examples["private_most"]
     lines.append(
         f"examples   {f'{least:,} to {most:,}' if least < most else f'{most:,}'} private per device, "
         f"{examples['reference']:,} reference, {_describe_held_out(examples)}"
@@ -251,7 +255,9 @@ def data_lines(experiment: Experiment) -> list[str]:
 
 def _describe_owners(owners: Owners) -> str:
     """Say how many data owners (such as users) there are, and which of them are on devices held out from training."""
-    count, devices, new = owners["count"], len(owners["devices"]), owners["new_devices"]
+    count = owners["count"]
+    devices = len(owners["devices"])
+    new = owners["new_devices"]
     text = f"{format_count(count, 'owner')} on {format_count(devices, 'device')}"
     if count < devices:
         text += f"; with --devices={count}, each device would have one"
@@ -292,7 +298,9 @@ def _describe_target_scaling(scaling: dict[str, Any]) -> str:
 
 
 def _describe_inputs(metadata: Metadata) -> list[str]:
-    inputs, scaling, columns = metadata["inputs"], metadata["standardized"]["inputs"], metadata["columns"]
+    inputs = metadata["inputs"]
+    scaling = metadata["standardized"]["inputs"]
+    columns = metadata["columns"]
     shape = "×".join(map(str, inputs["shape"]))
     if INPUT_FIELDS in inputs:
         return [customization.describe_packed_inputs(metadata)]
@@ -313,7 +321,8 @@ def _describe_inputs(metadata: Metadata) -> list[str]:
     lines = []
     for kind, group in kinds.items():
         if group:
-            number, content = format_count(len(group), "column"), "numbers" if kind == "number" else "categories"
+            number = format_count(len(group), "column")
+            content = "numbers" if kind == "number" else "categories"
             lines.append(f"inputs     {number} of {content}: {join_names([column['name'] for column in group])}")
     lines.append(f"           {shape} numbers from these columns, {scale}")
     if missing := sum(column["missing"] for column in columns):
@@ -329,7 +338,8 @@ def _describe_inputs(metadata: Metadata) -> list[str]:
 
 def _describe_views(metadata: Metadata, views: int) -> list[str]:
     """List the input columns of each feature view (subset of the columns) on a line; no lines if `views` is 1."""
-    shape, names = tuple(metadata["inputs"]["shape"]), []
+    shape = tuple(metadata["inputs"]["shape"])
+    names = []
     for column in metadata["columns"]:
         if column["kind"] == "number":
             names.append(column["name"])
@@ -349,7 +359,8 @@ def _describe_reference_batch(experiment: Experiment) -> str:
     settings = experiment.settings
     if "reference_batch_size" not in experiment.resolved.used:
         return ""
-    total, drawn = len(experiment.problem.reference), _reference_batch(experiment)
+    total = len(experiment.problem.reference)
+    drawn = _reference_batch(experiment)
     draws = settings.rounds * drawn / total
     times = f"{draws:,.0f}" if draws >= 10 else f"{draws:.2g}"
     if "asynchronous" in experiment.resolved.entry.traits:
@@ -376,7 +387,8 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
       models: text that says how many trained models the run saves, and why any others are not saved; empty to leave
         this line out.
     """
-    settings, task = experiment.settings, TASKS[last.metric]
+    settings = experiment.settings
+    task = TASKS[last.metric]
     scores = {last.metric: drop_nan(last.score)}
     scores |= {f"  {name}": values for name, values in records.scores_by_model(settings, last.score).items()}
     further = {
@@ -433,7 +445,8 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
             )
         )
     if activity := last.activity:
-        fewest, most = min(activity["updates"]), max(activity["updates"])
+        fewest = min(activity["updates"])
+        most = max(activity["updates"])
         rows.append(("updates", f"{sum(activity['updates']):,}", f"were used, {fewest:,} to {most:,} of each device"))
         if activity["staleness_max"]:
             rows.append(

@@ -128,7 +128,9 @@ class Run:
         **attributes: Any,
     ):
         self.state = run = RunState(experiment, [*map(dict, earlier_rows)], Progress(0, 0.0, 0.0), **attributes)
-        self.trained, self._callbacks, self._reference = False, callbacks, reference_bytes(experiment)
+        self.trained = False
+        self._callbacks = callbacks
+        self._reference = reference_bytes(experiment)
         self._recorded: Evaluation | None = None
         if resume:
             run.snapshot, run.evaluation = resume
@@ -208,7 +210,8 @@ class SaveTimer:
     """Timer for the checkpoints that a run or a batch writes every `minutes`; 0 for none."""
 
     def __init__(self, minutes: float):
-        self._seconds, self._start = 60 * minutes or math.inf, time.monotonic()
+        self._seconds = 60 * minutes or math.inf
+        self._start = time.monotonic()
         self._is_paused = False
 
     def train_until_due(

@@ -27,7 +27,8 @@ class Clock:
     """
 
     def __init__(self, phases: Sequence[str], before: float = 0.0, timer: Callable[[], float] = time.monotonic):
-        self._now, self._phase = timer, phases[0]
+        self._now = timer
+        self._phase = phases[0]
         self._since = timer() - before
         self._seconds = dict.fromkeys(phases, 0.0)
 

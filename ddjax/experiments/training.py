@@ -241,7 +241,8 @@ def _train(
     ):
         caller.warn(warning)
 
-    path, summary = folder.path if folder else None, None
+    path = folder.path if folder else None
+    summary = None
     writes = folder if jax.process_index() == 0 else None
     scalars = Scalars(writes.path / "tensorboard" if writes and settings.tensorboard else None, settings.values())
     saver = Checkpointer(folder) if folder else None
@@ -283,7 +284,8 @@ def _mesh_as_in_command(settings: Settings) -> tuple[jax.sharding.Mesh | None, s
     """
     if jax.default_backend() != "cpu" or jax.process_count() > 1:
         return None, ""
-    count, available = settings.host_devices or host.available_cores(), jax.device_count()
+    count = settings.host_devices or host.available_cores()
+    available = jax.device_count()
     note = (
         f"JAX was already running with {available} instead of {count} CPU devices, so this run has the results of "
         f"--host_devices={available}"

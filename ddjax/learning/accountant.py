@@ -131,7 +131,8 @@ def _other_epsilons(
 ) -> tuple[float, dict[int, float]]:
     import dp_accounting
 
-    relations, interval = dp_accounting.NeighboringRelation, _discretization_interval(epsilon, steps)
+    relations = dp_accounting.NeighboringRelation
+    interval = _discretization_interval(epsilon, steps)
 
     def spent_epsilon(event: dp_accounting.DpEvent, relation: dp_accounting.NeighboringRelation, width: float) -> float:
         accountant = dp_accounting.pld.PLDAccountant(relation, width)

@@ -25,7 +25,8 @@ def calibrate_statistics(learner: Learner, params: PyTree, key: jax.Array, probl
         return learner.follow(lambda outputs, _: outputs[:, 0], shifted, x, x, None, key)[0]
 
     def move(old: jax.Array, change: jax.Array, once: jax.Array, twice: jax.Array) -> jax.Array:
-        slope, further = (once - change) / (1 + abs(old)), (twice - once) / (1 + abs(old))
+        slope = (once - change) / (1 + abs(old))
+        further = (twice - once) / (1 + abs(old))
         is_average = (abs(further - slope) < slope / 100).all()
         return old - change / jnp.where(is_average, 2 * slope, 1)
 

@@ -96,8 +96,10 @@ def fit_to_class_means(
 
     Each mean is one training example, labelled with its class. `loss` is a function `(params, means, labels) → [B]`.
     """
-    classes, count = sent.present.shape[1], sent.present.sum()
-    means, rows = sent.means.reshape(sent.present.size, -1), jnp.argsort(~sent.present.ravel(), stable=True)
+    classes = sent.present.shape[1]
+    count = sent.present.sum()
+    means = sent.means.reshape(sent.present.size, -1)
+    rows = jnp.argsort(~sent.present.ravel(), stable=True)
     batch = min(batch_size or len(rows), len(rows))
     minibatch = make_minibatch_sampler(key, rows, jnp.maximum(count, 1), batch, epochs)
 

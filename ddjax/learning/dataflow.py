@@ -27,7 +27,8 @@ def _inline_calls(program: Jaxpr, inputs: Sequence[Any], outputs: list[Any], sco
 
     for place, step in enumerate(program.eqns):
         called = step.params.get("call_jaxpr", step.params.get("jaxpr"))
-        called, operands = getattr(called, "jaxpr", called), [*map(key, step.invars)]
+        called = getattr(called, "jaxpr", called)
+        operands = [*map(key, step.invars)]
         if called is None or step.primitive.name == "scan" or len(called.invars) != len(operands):
             yield _Operation(step.primitive.name, operands, [*map(key, step.outvars)])
         else:
@@ -50,13 +51,15 @@ def find_last_layer(program: Jaxpr, names: Sequence[str]) -> list[str]:
     shapes = {name: variable.aval.shape for name, variable in zip(names, program.invars, strict=False)}  # type: ignore[attr-defined]
     matrices = {name for name, shape in shapes.items() if sum(size > 1 for size in shape) > 1}
     # A value either depends on the inputs, or is computed from parameters alone, like a normalized weight.
-    activations, sources = {0}, {name: {name} for name in names}
+    activations = {0}
+    sources = {name: {name} for name in names}
     for _, operands, results in operations:
         if activations.intersection(operands):
             activations.update(results)
         elif parameters := set().union(*(sources.get(operand, ()) for operand in operands)):
             sources.update(dict.fromkeys(results, parameters))
-    layer, reached = set[str](), {outputs[0]}
+    layer = set[str]()
+    reached = {outputs[0]}
     for name, operands, results in reversed(operations):
         if reached.intersection(results) and activations.intersection(operands):
             parameters = set().union(*(sources.get(operand, ()) for operand in operands))

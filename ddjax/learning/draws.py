@@ -62,7 +62,8 @@ def argsort_uniform(draws: jax.Array) -> jax.Array:
     uses a radix sort, lowest digit first. Each pass packs one digit of a number and the number's position into a single
     integer.
     """
-    size, bits = draws.shape[-1], jnp.finfo(draws.dtype).nmant
+    size = draws.shape[-1]
+    bits = jnp.finfo(draws.dtype).nmant
     width = (size - 1).bit_length()  # of a position
     numbers = (draws * 2.0**bits).astype(f"uint{32 if bits < 32 else 64}")
     positions = order = jax.lax.broadcasted_iota(jnp.uint32, draws.shape, draws.ndim - 1)
@@ -118,7 +119,8 @@ def make_minibatch_sampler(
     per_epoch = -(-size // batch)
 
     def shuffled(number):
-        epoch, batch_index = number // per_epoch, number % per_epoch
+        epoch = number // per_epoch
+        batch_index = number % per_epoch
         positions = batch_index * batch + jnp.arange(batch)
         rows = indices[orders[epoch, jnp.minimum(positions, n_max - 1)]]
         return Minibatch(jax.random.fold_in(steps_key, number), rows, (positions < size).astype(float))

@@ -25,7 +25,8 @@ def call_with_features(
     library and the names of its layers do not matter. The features are `None` if the last layer is not dense.
     """
     traced, shapes = jax.make_jaxpr(model, return_shape=True)(params, x)
-    program, named = traced.jaxpr, by_name(params)
+    program = traced.jaxpr
+    named = by_name(params)
     layer = find_last_layer(program, [*named])
     matrices = [name for name in layer if named[name].ndim > 1]
     matrices = [
@@ -33,13 +34,15 @@ def call_with_features(
     ]  # not a weight's norm
     features = None
     if len(matrices) == 1:
-        from_matrix, from_inputs = {id(program.invars[[*named].index(matrices[0])])}, {id(program.invars[-1])}
+        from_matrix = {id(program.invars[[*named].index(matrices[0])])}
+        from_inputs = {id(program.invars[-1])}
         for step in program.eqns:
             operands = [variable for variable in step.invars if id(variable) in from_inputs]
             reads_matrix = not from_matrix.isdisjoint(map(id, step.invars))
             if operands and reads_matrix:  # a tied matrix is read earlier, too, so the last reading counts
                 shape = cast(jax.core.ShapedArray, operands[0].aval).shape
-                size, classes = named[matrices[0]].size, shapes[0].shape[-1]
+                size = named[matrices[0]].size
+                classes = shapes[0].shape[-1]
                 widths = (
                     (size // classes, size) if classes == 2 else (size // classes,)
                 )  # two classes may have one logit

@@ -83,14 +83,17 @@ def _solve_least_squares(
         v, alpha = _normalize(optax.tree.add_scale(model.pull(basis[number].reshape(target.shape)), -beta, v))
         # This product is the norm of the gradient. Once it has vanished, further directions are only rounding errors.
         v, alpha, phi_bar = optax.tree.scale(abs(phi_bar * cosine * alpha) > tolerance, (v, alpha, phi_bar))
-        w, rho_bar = optax.tree.add_scale(v, -_divide(sine * alpha, rho), w), -cosine * alpha
+        w = optax.tree.add_scale(v, -_divide(sine * alpha, rho), w)
+        rho_bar = -cosine * alpha
         u = model.push(v).ravel()
         for _ in range(2):  # one pass of Gram-Schmidt leaves an error if most of `u` cancels
             u -= jnp.matmul(jnp.matmul(basis, u, precision="highest"), basis, precision="highest")
         u, beta = _normalize(u)
         damped = _root(rho_bar**2 + ridge)
-        rho, phi_bar = _root(damped**2 + beta**2), phi_bar * _divide(rho_bar, damped)
-        cosine, sine = _divide(damped, rho), _divide(beta, rho)
+        rho = _root(damped**2 + beta**2)
+        phi_bar = phi_bar * _divide(rho_bar, damped)
+        cosine = _divide(damped, rho)
+        sine = _divide(beta, rho)
         step = optax.tree.add_scale(step, _divide(cosine * phi_bar, rho), w)
         return step, basis.at[number + 1].set(u), v, w, beta, rho, cosine, sine, sine * phi_bar
 

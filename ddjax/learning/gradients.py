@@ -62,7 +62,8 @@ def compute_chosen_gradients(
 
         def on_minibatch(number: jax.Array, positions: jax.Array) -> tuple[PyTree, jax.Array]:
             valid = is_example(positions, count)
-            rows, weight = indices[jnp.where(valid, positions, 0)], (valid | ~valid.any()).astype(float)
+            rows = indices[jnp.where(valid, positions, 0)]
+            weight = (valid | ~valid.any()).astype(float)
             batch = x[rows], y[rows], weight if len(rows) > 1 else None, *frequencies
             step_key = jax.random.fold_in(jax.random.fold_in(key, stream), number)
             gradient, info = learner.gradient(step_key, params, batch)
@@ -73,7 +74,8 @@ def compute_chosen_gradients(
     indices, x, y = problem.private_indices[ids], problem.x, problem.y
     if not isinstance(ids, slice) and getattr(x, "spread", False):
         indices, x, y = gather_device_examples(indices, x, y)
-    streams, counts = _list_streams(population.size, draw)[ids], problem.private_counts[ids]
+    streams = _list_streams(population.size, draw)[ids]
+    counts = problem.private_counts[ids]
     return group.map(differentiate, (key, x, y), (), params, streams, indices, counts, positions)[1]
 
 
@@ -85,7 +87,8 @@ def draw_positions(key: jax.Array, counts: jax.Array, width: int, batch_size: in
     batch = batch_size or width
 
     def of_device(stream: jax.Array, count: jax.Array) -> jax.Array:
-        positions, steps = jnp.arange(width, dtype=jnp.int32), jnp.arange(-(-width // batch) if epoch else 1)
+        positions = jnp.arange(width, dtype=jnp.int32)
+        steps = jnp.arange(-(-width // batch) if epoch else 1)
         sampler = make_minibatch_sampler(jax.random.fold_in(key, stream), positions, count, batch_size, int(epoch))
         _, rows, weight = jax.vmap(sampler)(steps)
         return rows if weight is None else jnp.where((weight > 0) & (steps * batch < count)[:, None], rows, width)

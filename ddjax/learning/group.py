@@ -53,7 +53,8 @@ class Group(NamedTuple):
         Returns:
           The updated `carried` and the outputs, both with a leading device axis.
         """
-        total, shards = jax.tree.leaves((carried, arguments))[0].shape[0], sharding.shard_count()
+        total = jax.tree.leaves((carried, arguments))[0].shape[0]
+        shards = sharding.shard_count()
         if is_eager() and shards == 1:  # without `vmap`, the function sees real arrays
             rows = (jax.tree.map(operator.itemgetter(n), (carried, *arguments)) for n in range(total))
             return jax.tree.map(lambda *leaves: jnp.stack(leaves), *(function(shared, *row) for row in rows))

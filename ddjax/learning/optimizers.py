@@ -118,7 +118,8 @@ def infer_learning_rate(optimizer: optax.GradientTransformation) -> optax.Schedu
     """
 
     def respond(optimizer: optax.GradientTransformation, count: Any) -> jax.Array:
-        params, steps = jnp.zeros(1), []
+        params = jnp.zeros(1)
+        steps = []
         state = optimizer.init(params)
         for gradient in _PROBE:
             update, state = optimizer.update(jnp.full(1, gradient), set_schedule_count(state, count), params)
@@ -127,7 +128,8 @@ def infer_learning_rate(optimizer: optax.GradientTransformation) -> optax.Schedu
 
     @jax.jit
     def rate(count: Any) -> jax.Array:
-        steps, factor = respond(optimizer, count), jnp.ones(())
+        steps = respond(optimizer, count)
+        factor = jnp.ones(())
         for build in (OPTIMIZERS.own["nesterov"].build, optax.rmsprop, optax.adagrad):
             unit = respond(build(1.0), count)
             factor = jnp.where(jnp.allclose(steps * unit[0], unit * steps[0], rtol=1e-4, atol=0), unit[0], factor)

@@ -379,7 +379,8 @@ class Population:
             indices, x, y = gather_device_examples(indices, x, y)
         common_round, rounds = (None, round) if jnp.ndim(round) else (round, None)
         protection = jax.tree.map(lambda leaf: leaf[ids], problem.protection)
-        numbers, drawn = jnp.arange(self.size)[ids] if streams is None else streams, None
+        numbers = jnp.arange(self.size)[ids] if streams is None else streams
+        drawn = None
         if not learner.protected:  # all devices draw at once, because a draw consists of many small operations
             _, drawn = group._replace(chunk=None).map(draw, key, (), numbers, indices, counts)
         parts = _DeviceInputs(

@@ -288,7 +288,8 @@ class PureModel:
 
         The old values come from `params`, and the new values from `statistics`.
         """
-        old, new = leaves_by_path(params), leaves_by_path(statistics)
+        old = leaves_by_path(params)
+        new = leaves_by_path(statistics)
         changes = {
             path: old[path] - new[path].astype(old[path].dtype) if path in new else jnp.zeros_like(old[path])
             for path in self._split.statistics

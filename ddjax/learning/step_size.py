@@ -8,7 +8,8 @@ from ddjax.learning.population import Population
 from ddjax.types import Learner, Problem
 
 # Upper limits on the number of entries of the Jacobian, and on the number of examples.
-_ENTRIES, _EXAMPLES = 2**25, 256
+_ENTRIES = 2**25
+_EXAMPLES = 256
 _FEWEST = 4  # examples
 
 

@@ -171,7 +171,8 @@ def stamp_corner(x: np.ndarray) -> np.ndarray:
     """
     if not np.issubdtype(x.dtype, np.floating):
         raise InputError("the trigger of the backdoor is a pattern of pixels, but the inputs are token ids")
-    stamped, side = x.copy(), max(2, min(x.shape[1:3]) // 8)
+    stamped = x.copy()
+    side = max(2, min(x.shape[1:3]) // 8)
     stamped[(slice(None), slice(-side, None), slice(-side, None)) if x.ndim > 2 else (slice(None), slice(-4, None))] = (
         x.max()
     )
@@ -210,7 +211,8 @@ def apply_attack(
         raise InputError(
             "this attack sends each neighbour a different value, so it needs devices that mix with neighbours"
         )
-    keys, honest = jax.random.split(key, len(liars)), ~liars | liars.all()
+    keys = jax.random.split(key, len(liars))
+    honest = ~liars | liars.all()
 
     def corrupt(leaf: jax.Array, start: jax.Array | None = None) -> jax.Array:
         def mean(values: jax.Array) -> jax.Array:

@@ -117,7 +117,8 @@ def uint8() -> Compressor:
     """
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
-        low, high = x.min(), x.max()
+        low = x.min()
+        high = x.max()
         step = jnp.maximum((high - low) / 255, jnp.finfo(x.dtype).tiny)
         return low + jnp.round((x - low) / step) * step
 
@@ -128,7 +129,8 @@ def round_to_bits(bits: int) -> Compressor:
     """Round each entry randomly and without bias to `2 ** bits` evenly spaced levels, as `uint8` has 256."""
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
-        low, top = x.min(), 2**bits - 1
+        low = x.min()
+        top = 2**bits - 1
         step = jnp.maximum((x.max() - low) / top, jnp.finfo(x.dtype).tiny)
         return low + jnp.minimum(jnp.floor((x - low) / step + jax.random.uniform(key, x.shape, x.dtype)), top) * step
 
@@ -244,7 +246,8 @@ def top_k_mask_by_bits(x: jax.Array, k: int) -> jax.Array:
 
     magnitude_bits = 8 * x.dtype.itemsize - 1  # without the sign bit
     threshold = largest_satisfying(magnitude_bits, lambda candidate: count(bits >= candidate) >= k)
-    above, equal = bits > threshold, bits == threshold
+    above = bits > threshold
+    equal = bits == threshold
     needed = k - count(above)
     end = largest_satisfying(len(x).bit_length(), lambda candidate: count(equal & (positions < candidate)) <= needed)
     return above | (equal & (positions < end))
@@ -357,7 +360,8 @@ def _register(name: str, title: str, build: Callable[..., Compressor], *argument
     COMPRESSORS.add(_TitledEntry(name, build, arguments, title=title))
 
 
-_K, _LEVELS = Argument("K", _parse_count_or_fraction), Argument("LEVELS", integer_in_range(1))
+_K = Argument("K", _parse_count_or_fraction)
+_LEVELS = Argument("LEVELS", integer_in_range(1))
 _register("identity", "uncompressed", functools.wraps(identity)(lambda: declare_unbiased(identity(), lambda size: 0.0)))
 _register("float16", "float16", _pass_derivatives(float16))
 _register("uint8", "uint8", _pass_derivatives(uint8))

@@ -63,5 +63,6 @@ def delayed(inner: Mixer, delay: int) -> Mixer:
         return mixed, MixerState((rows, newest, rounds), (rest, round + 1)), sent
 
     name = f"{inner.name} with message_delay"
-    needs, traits = {*inner.needs, "running"}, {*inner.traits, "biased", "late"}
+    needs = {*inner.needs, "running"}
+    traits = {*inner.traits, "biased", "late"}
     return inner._replace(init=init, mix=mix, name=name, needs=needs, traits=traits)

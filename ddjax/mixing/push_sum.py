@@ -50,7 +50,8 @@ def push_sum() -> Mixer:
         rows = math.prod(jax.tree.leaves(x)[0].shape[1:leading])
         return Traffic({"numerator and weight": stacked_bytes(x) + working_dtype().itemsize * rows})
 
-    needs, traits = {"lossless", "running"}, {"linear"}
+    needs = {"lossless", "running"}
+    traits = {"linear"}
     return Mixer(init, mix, message_bytes, name="push_sum", weights="column", needs=needs, traits=traits)
 
 

@@ -14,7 +14,8 @@ from ddjax.networks import NetworkRound
 from ddjax.networks.relays import Relays, find_relay_paths
 from ddjax.types import RELAYED, Mixer, MixerState, PyTree, Traffic
 
-_SUM, _MEAN = RELAYED + "sum", RELAYED + "mean"
+_SUM = RELAYED + "sum"
+_MEAN = RELAYED + "mean"
 
 
 def tree(compressor: Compressor | None = None, members: np.ndarray | None = None) -> Mixer:
@@ -97,7 +98,8 @@ def _compressed_all_reduce(
       memory: pair of the previous round's mean and each device's error-feedback residual.
       paths: the tree.
     """
-    count, keys = len(paths.order), jax.random.split(key, len(paths.order))
+    count = len(paths.order)
+    keys = jax.random.split(key, len(paths.order))
     last, residual = memory
     sums = sharding.replicate_stacked(jax.tree.map(lambda x, last, residual: x - last + residual, x, last, residual))
 

@@ -77,7 +77,8 @@ def simple_base(nodes: Sequence[int], k: int) -> list[Links]:
         else part_rounds[number]
         for number, part in enumerate(parts)
     ]
-    first, last = len(part_rounds[0]), len(parts) - 1
+    first = len(part_rounds[0])
+    last = len(parts) - 1
     rounds = []
     for turn in range(first + 1 + len(section_rounds[0])):
         links: Links = []

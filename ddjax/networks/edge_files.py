@@ -52,7 +52,8 @@ def read_edges(path: str, devices: int, directed: bool) -> nx.Graph:
     graph = nx.empty_graph(devices, create_using=nx.DiGraph if directed else nx.Graph)
     proper = [(i - first, j - first) for (i, j), _ in links if i != j]
     graph.add_edges_from(proper)
-    loops, repeated = len(links) - len(proper), len(proper) - graph.number_of_edges()
+    loops = len(links) - len(proper)
+    repeated = len(proper) - graph.number_of_edges()
     notes = {
         f"numbered from 1, so that 1 is device 0 and {devices} is device {devices - 1}": first,
         "the first line is read as a link, not as the numbers of devices and links": counts,

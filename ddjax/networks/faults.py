@@ -167,7 +167,8 @@ class Faulty(Network):
 
 def _link_keys(key: jax.Array, receivers: jax.Array, senders: jax.Array) -> jax.Array:
     """Derive a random key for each link, as a flat array; both directions of a link get the same key."""
-    first, last = jnp.minimum(receivers, senders).ravel(), jnp.maximum(receivers, senders).ravel()
+    first = jnp.minimum(receivers, senders).ravel()
+    last = jnp.maximum(receivers, senders).ravel()
     return jax.vmap(lambda first, last: jax.random.fold_in(jax.random.fold_in(key, first), last))(first, last)
 
 

@@ -32,7 +32,8 @@ def hops_if_sparse(matrix: scipy.sparse.csr_array) -> tuple[int, ...]:
     Return an empty tuple if the graph is not circulant, or if it has more than `N / 8` offsets. Beyond that number, a
     dense matrix multiplication was measured to be faster on a CPU than a sum of shifted arrays.
     """
-    links, devices = matrix.tocoo(), matrix.shape[0]
+    links = matrix.tocoo()
+    devices = matrix.shape[0]
     linked = links.row != links.col
     hops, _ = find_hops(links.row[linked], links.col[linked], devices)
     return hops if len(hops) <= devices / 8 else ()
@@ -47,8 +48,10 @@ def circulant_product(hops: tuple[int, ...], diagonal: jax.Array, weights: jax.A
       weights: `[N, H]` weights that device `n` gives to the devices `n + h`.
       x: `[N, …]` values of the devices.
     """
-    devices, shards = len(x), sharding.shard_count()
-    before, after = max(0, *(-hop for hop in hops)), max(0, *hops)
+    devices = len(x)
+    shards = sharding.shard_count()
+    before = max(0, *(-hop for hop in hops))
+    after = max(0, *hops)
 
     def hop_sum(extended: jax.Array, x: jax.Array, diagonal: jax.Array, weights: jax.Array) -> jax.Array:
         """Compute `diagonal · x` plus, for each offset in `hops`, a weighted copy of `x` shifted by that offset.

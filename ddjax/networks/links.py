@@ -172,8 +172,10 @@ class Links(MixingMatrix):
 
     def inboxes(self) -> list[Inboxes]:
         """Return each device's senders and their weights, grouping devices with similar in-degrees."""
-        number, groups = jnp.arange(self.devices), []
-        order, start = number if self.place is None else jnp.argsort(self.place), 0
+        number = jnp.arange(self.devices)
+        groups = []
+        order = number if self.place is None else jnp.argsort(self.place)
+        start = 0
         for slots in self.slots:
             devices = order[start : start + len(slots), None]
             senders = jnp.take(self.senders, slots, mode="clip")
@@ -185,7 +187,8 @@ class Links(MixingMatrix):
 
     def take(self, turn: jax.Array) -> "Links":
         """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
-        diagonal, weights = jnp.asarray(self.own), jnp.asarray(self.weights)
+        diagonal = jnp.asarray(self.own)
+        weights = jnp.asarray(self.weights)
         return dataclasses.replace(self, own=diagonal[turn], weights=weights[turn])
 
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:
@@ -248,7 +251,8 @@ def from_matrices(*matrices: Any, form: str = "") -> Links:
 
     entries = [links(matrix) for matrix in rounds]
     union = np.unique(np.concatenate([numbers for numbers, _ in entries]))
-    weights, diagonal = np.zeros((len(rounds), len(union))), np.array([matrix.diagonal() for matrix in rounds])
+    weights = np.zeros((len(rounds), len(union)))
+    diagonal = np.array([matrix.diagonal() for matrix in rounds])
     for row, (numbers, values) in zip(weights, entries, strict=True):
         row[np.searchsorted(union, numbers)] = values
     receivers, senders = np.divmod(union, devices)

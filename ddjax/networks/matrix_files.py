@@ -96,7 +96,8 @@ def _parse_dense_rows(path: str, lines: list[tuple[int, str]], devices: int) -> 
                 f"{path}:{number}: expected the {devices} numbers of a row of the matrix, or a link `n m weight`, got "
                 f"{line.strip()[:60]!r}"
             )
-    stack, index = np.array(rows), np.arange(devices)
+    stack = np.array(rows)
+    index = np.arange(devices)
     if len(stack) == devices + 1 and np.array_equal(stack[0, -devices:], index):
         stack = stack[1:]
     return stack[:, 1:] if stack.shape[1:] == (devices + 1,) and np.array_equal(stack[:, 0], index) else stack

@@ -46,7 +46,8 @@ def find_relay_paths(matrix: MixingMatrix, members: np.ndarray) -> Relays:
     """
     receivers, senders = matrix.pairs()
     linked = matrix.links().astype(bool)
-    devices, root = matrix.devices, members[0]
+    devices = matrix.devices
+    root = members[0]
     member = np.zeros(devices, bool)
     member[members] = True
 

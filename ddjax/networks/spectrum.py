@@ -37,7 +37,8 @@ def spectral_gap(matrices: Matrices, drawn: bool = False) -> float | None:
       The gap, or `None` if the eigenvalue solver did not converge. That can happen on an irregular graph that has
       thousands of devices and mixes very slowly.
     """
-    rounds, devices = len(matrices), matrices[0].shape[0]
+    rounds = len(matrices)
+    devices = matrices[0].shape[0]
     if devices == 1:
         return 1.0
     if drawn:
@@ -108,7 +109,8 @@ def _push_sum_limit(matrices: Matrices) -> float:
             f"the largest stable consensus step size of push_sum is unknown on this graph, because {reason}; use "
             "consensus tracking, which needs no step size"
         )
-    debiased, identity = matrix / settled[:, None], np.eye(devices)
+    debiased = matrix / settled[:, None]
+    identity = np.eye(devices)
 
     def grows(step: float) -> bool:
         # The last mixed value v and the estimate z change by v ← P (z + (w − 1) v) / w and z ← v − ζ z.

@@ -195,7 +195,8 @@ def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
     """
     if devices < 3 or (product and product not in PRODUCTS):
         return build_topology("ring", devices, "", 0, stochastic, product)
-    offsets, degrees = [1 - devices, -1, 1, devices - 1], np.full(devices, 2.0)
+    offsets = [1 - devices, -1, 1, devices - 1]
+    degrees = np.full(devices, 2.0)
     links = scipy.sparse.diags_array([1.0] * 4, offsets=offsets, shape=(devices, devices), format="csr")
     links.indices, links.indptr = links.indices.astype(np.int64), links.indptr.astype(np.int64)
     matrix = metropolis_hastings(Adjacency(links, degrees, degrees, directed=False))

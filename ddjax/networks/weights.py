@@ -82,7 +82,8 @@ def metropolis_hastings(adjacency: Adjacency) -> scipy.sparse.csr_array:
     """Compute `W[n, m] = 1 / (1 + max(d_n, d_m))`, doubly stochastic on undirected graphs (Xiao, Boyd, Lall 2005)."""
     if adjacency.directed:
         raise InputError("mixing weights 'metropolis_hastings' need an undirected graph; use uniform on a directed one")
-    edges, degree = adjacency.matrix.tocoo(), adjacency.in_degree
+    edges = adjacency.matrix.tocoo()
+    degree = adjacency.in_degree
     edges.data /= 1 + np.maximum(degree[edges.row], degree[edges.col])
     return _fill_diagonal(edges.tocsr())
 

@@ -77,20 +77,23 @@ def count_bytes(messages: Traffic, message_bytes: Traffic, network: Network) -> 
     def total(
         direction: str, by_device: Callable[[np.ndarray], np.ndarray] = np.asarray, prefix: str = ""
     ) -> np.ndarray:
-        counts, sizes = getattr(messages, direction), getattr(message_bytes, direction)
+        counts = getattr(messages, direction)
+        sizes = getattr(message_bytes, direction)
         kinds = [kind for kind in counts if kind.startswith(prefix)]
         # Python integers neither overflow nor round.
         return sum((by_device(counts[kind]).astype(object) * sizes[kind] for kind in kinds), zeros)
 
     def busiest(direction: str) -> int:
-        counts, sizes = getattr(messages, direction), getattr(message_bytes, direction)
+        counts = getattr(messages, direction)
+        sizes = getattr(message_bytes, direction)
         if not counts:
             return 0
         used = sum(counts.values()) > 0
         links = reduce(operator.add, [counts[kind][used].astype(object) * sizes[kind] for kind in counts])
         return max(links, default=0)
 
-    up, down = total("up"), total("down")
+    up = total("up")
+    down = total("down")
     missed = total("down", prefix=LOST) + total("peer", network.received_by_device, LOST)
     return Bytes(
         sent=tuple(map(int, up + total("peer", network.sent_by_device))),

@@ -43,7 +43,8 @@ class Batch:
         self, simulations: Sequence[Simulation], keys: Sequence[jax.Array], observer: tuple[Callable, Any] | None = None
     ):
         observe, constants = observer or (None, None)
-        self._first, self._size = simulations[0], len(simulations)
+        self._first = simulations[0]
+        self._size = len(simulations)
         inputs = [
             (np.asarray(jax.random.key_data(key)), run.problem, run.hyperparameters, run.timing)
             for run, key in zip(simulations, keys, strict=True)
@@ -81,7 +82,8 @@ class Batch:
 
     def lower(self) -> jax.stages.Lowered:
         """Lower the loop over rounds from shapes alone, as `Simulation.lower` does."""
-        first, number = self._first, jax.ShapeDtypeStruct((), np.int32)
+        first = self._first
+        number = jax.ShapeDtypeStruct((), np.int32)
         stacked = jax.tree.map(
             lambda leaf: jax.ShapeDtypeStruct((self._size, *leaf.shape), leaf.dtype),
             (first.shapes.state, first.shapes.totals),
@@ -101,7 +103,8 @@ def _stack_unless_equal(*leaves: Any) -> tuple[Any, int | None]:
 def _compile_batch(
     simulation: Simulation, structure: Any, axes: tuple[int | None, ...], observe: Callable | None
 ) -> _Programs:
-    step, (shapes, layout) = open_core(simulation).step, jax.tree.flatten(simulation.shapes.state)
+    step = open_core(simulation).step
+    (shapes, layout) = jax.tree.flatten(simulation.shapes.state)
     counter = jax.tree.unflatten(layout, range(len(shapes))).round
 
     def step_run(round: jax.Array, state: Any, totals: Totals, end: jax.Array, inputs: tuple) -> tuple:
@@ -126,7 +129,8 @@ def _compile_batch(
         )[1:]
 
     mesh = simulation.mesh
-    platform, operations = sharding.mesh_platform(mesh), operation_count(simulation.traced.jaxpr.jaxpr)
+    platform = sharding.mesh_platform(mesh)
+    operations = operation_count(simulation.traced.jaxpr.jaxpr)
     quick = strategies.quick_compiler_options(platform, operations)
     compiled = partial(Program, mesh=mesh, out_shardings=sharding.replicated_sharding(mesh), compiler_options=quick)
     return _Programs(
@@ -168,13 +172,16 @@ def iterate_batch(
       progress: as in `iterate`.
       interrupted: as in `iterate`.
     """
-    count, start = len(simulations), time.perf_counter()
+    count = len(simulations)
+    start = time.perf_counter()
     latest = dict(resume or {})
     for run in () if resume else range(count):
         latest[run] = next(iterate(simulations[run], key=keys[run], rounds=0, eval_every=eval_every))
     yield from [*latest.items()]
     first = next(iter(latest.values()))
-    done, seconds, pace = int(first[0].state.round), first[0].seconds_train * count, 1
+    done = int(first[0].state.round)
+    seconds = first[0].seconds_train * count
+    pace = 1
     # The places of ended runs stay in the batch, because its program must not change.
     places = [*range(count), *[0] * (width - count)]
 
@@ -200,7 +207,8 @@ def iterate_batch(
             yield from [(run, (take_snapshot(run), latest[run][1])) for run in list_active()]
             return
         stop = min((done // eval_every + 1) * eval_every, rounds)
-        start, until = time.perf_counter(), min(done + pace, stop)
+        start = time.perf_counter()
+        until = min(done + pace, stop)
         states, totals, ends = batch.advance(states, totals, done, until)
         elapsed = time.perf_counter() - start
         seconds, done, pace = seconds + elapsed, until, adapt_pace(until - done, elapsed)

@@ -137,7 +137,8 @@ class Checkpoints:
         In the old format 1 (commit 442a648), the metadata hold only the evaluation, so the shapes are read from the
         saved arrays.
         """
-        orbax, folder = _import_orbax(), self.directory.absolute() / str(step)
+        orbax = _import_orbax()
+        folder = self.directory.absolute() / str(step)
         if not (folder / "evaluation").exists():
             args = orbax.args.Composite(progress=orbax.args.JsonRestore())
             return self._manager.restore(step, args=args).progress
@@ -200,7 +201,8 @@ class HostCheckpoints(Checkpoints):
 
 def open_manager(directory: Path, alone: bool = False) -> Any:
     """Return Orbax's `CheckpointManager`; if `alone`, it waits for no other process, and takes only NumPy arrays."""
-    ocp, process = _import_orbax(), jax.process_index()
+    ocp = _import_orbax()
+    process = jax.process_index()
     processes = {"primary_host": process, "active_processes": {process}} if alone else {}
     if alone:
         directory.mkdir(parents=True, exist_ok=True)
@@ -285,7 +287,8 @@ def rebuild_checkpoint(
     elif ".totals.trained" not in progress["shapes"]:  # as in commit de43cb1
         totals = totals._replace(trained=None)
     template = Snapshot(state, counts, totals, progress["seconds_train"])
-    arrays, new = arrays_by_path(template), {}
+    arrays = arrays_by_path(template)
+    new = {}
     for name, leaf in arrays.items():
         if (saved_shape := progress["shapes"].get(name)) is None:
             if ".rows" in name or optional(name):  # up to commit de43cb1, no residuals of error feedback were stored
@@ -305,7 +308,8 @@ def rebuild_checkpoint(
     further = {name: np.array(values) for name, values in last.get("further_scores", {}).items()}
     evaluation = Evaluation(**last | scores | {"bytes": _bytes_from_json(last["bytes"]), "further_scores": further})
     if totals and totals.trained is None and simulation.timing:
-        steps, rounds = snapshot.totals.info.steps, int(snapshot.state.round) - evaluation.round
+        steps = snapshot.totals.info.steps
+        rounds = int(snapshot.state.round) - evaluation.round
         snapshot = snapshot._replace(totals=snapshot.totals._replace(trained=(steps > 0) * rounds))
     return snapshot, evaluation
 
@@ -329,7 +333,8 @@ def copy_to_host(leaf: Any) -> np.ndarray:
     leaf = _unwrap_keys(leaf)
     if leaf.nbytes <= _BLOCK or getattr(leaf, "is_fully_addressable", True):
         return sharding.to_host(leaf)
-    rows, width = leaf.reshape(len(leaf), -1), max(_BLOCK // (len(leaf) * leaf.dtype.itemsize), 1)
+    rows = leaf.reshape(len(leaf), -1)
+    width = max(_BLOCK // (len(leaf) * leaf.dtype.itemsize), 1)
     blocks = [sharding.to_host(rows[:, start : start + width]) for start in range(0, rows.shape[1], width)]
     return np.concatenate(blocks, 1).reshape(leaf.shape)
 

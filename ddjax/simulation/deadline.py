@@ -43,7 +43,8 @@ def with_deadline(
 
     def pace(problem: Problem) -> events.Pace:
         _, up, down = algorithm.message_bytes(as_faulty(problem))
-        timing, passes = problem.timing, algorithm.extras.get("passes", 1)
+        timing = problem.timing
+        passes = algorithm.extras.get("passes", 1)
         if timing and passes > 1:
             problem = problem._replace(timing=dataclasses.replace(timing, step=passes * timing.step))
         return events.Pace(population, problem, sum(down.values()), sum(up.values()))
@@ -52,7 +53,9 @@ def with_deadline(
         return extend_state(algorithm.init(key, problem), activity=events.start_activity(population.size))
 
     def round(key: jax.Array, state: Any, problem: Problem) -> tuple[Any, Info]:
-        keys, network, size = round_keys(key), as_faulty(problem).network, population.size
+        keys = round_keys(key)
+        network = as_faulty(problem).network
+        size = population.size
         ids = jnp.arange(size, dtype=jnp.int32)[draw_clients(keys.mix, size, drawn, problem)]
         jobs = pace(problem).begin_first(jax.random.fold_in(keys.graph, size + 3), ids)
         present = jnp.ones(size, bool) if network.present is None else network.present

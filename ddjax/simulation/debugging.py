@@ -32,7 +32,8 @@ class EagerSimulation(Simulation):
         """Trace a round or, if its hooks need real arrays, a stand-in with results of the same shapes."""
         with jax.disable_jit(False), contextlib.suppress(Exception):
             return super()._trace(state)
-        algorithm, key = self.algorithm, jax.random.key(0)
+        algorithm = self.algorithm
+        key = jax.random.key(0)
         _, info = infer_shapes(algorithm.round, key, algorithm.init(key, self.problem), self.problem)
         stand_in = jax.jit(lambda key, state, problem, values: (state, jax.tree.map(jnp.zeros_like, info)))
         with jax.disable_jit(False):

@@ -46,7 +46,8 @@ class DivergenceMonitor(NamedTuple):
 
 def init_divergence_monitor(algorithm: Algorithm, state: Any, problem: Problem) -> DivergenceMonitor:
     """Initialize the divergence monitor before the first round."""
-    task, dtype = infer_task(problem.y), working_dtype()
+    task = infer_task(problem.y)
+    dtype = working_dtype()
     if (population := algorithm.extras.get("population")) and population.groups[0].learner.has_own_loss:
         start = jnp.full(len(problem.private_counts), jnp.inf, dtype)  # such a loss may be negative, or start near 0
         return DivergenceMonitor(jnp.zeros_like(start), start)

@@ -41,10 +41,12 @@ def with_faults(algorithm: Algorithm) -> Algorithm:
     """
 
     def init(key: jax.Array, problem: Problem) -> Any:
-        state, network = algorithm.init(key, problem), problem.network
+        state = algorithm.init(key, problem)
+        network = problem.network
         if not network.churn:
             return state
-        size, share = network.devices, network.churn[0] / sum(network.churn)
+        size = network.devices
+        share = network.churn[0] / sum(network.churn)
         return ChurnState(state, jax.random.bernoulli(jax.random.fold_in(key, size + 1), share, [size]))
 
     def start(state: Any, problem: Problem) -> Any:
@@ -52,7 +54,8 @@ def with_faults(algorithm: Algorithm) -> Algorithm:
         return state._replace(state=begin(state.state, problem)) if problem.network.churn else begin(state, problem)
 
     def round(key: jax.Array, state: Any, problem: Problem) -> tuple[Any, Info]:
-        keys, network = round_keys(key), problem.network
+        keys = round_keys(key)
+        network = problem.network
         before = state.state if network.churn else state
         present = state.on if network.churn else None
         if network.participation < 1:

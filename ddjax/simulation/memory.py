@@ -17,7 +17,8 @@ def estimate_run_memory(simulation: Simulation) -> tuple[int, int]:
     CPU process needs 0.5 to 1.1 times the estimated peak, plus 0.2 GB at startup, and the TPU compiler allocates 0.6 to
     2.3 times the estimated peak.
     """
-    shards, platform = simulation.mesh.size, sharding.mesh_platform(simulation.mesh)
+    shards = simulation.mesh.size
+    platform = sharding.mesh_platform(simulation.mesh)
     local_shards = len(simulation.mesh.local_devices) if platform == "cpu" else 1  # shards that share one memory
     size = byte_counter_for(platform)
     trees = [(simulation.problem, jax.tree.map(lambda leaf: leaf.sharding, simulation.problem))]

@@ -71,7 +71,8 @@ class Measures(NamedTuple):
 
 def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weights: jax.Array | None) -> Measures:
     """Apply `evaluate_devices` to the state of an algorithm."""
-    average, scored = algorithm.extras.get("average"), algorithm.extras.get("scored")
+    average = algorithm.extras.get("average")
+    scored = algorithm.extras.get("scored")
     with strategies.tracing_for("evaluation"):
         predict: Callable = partial(algorithm.predict, state)
         if average and len(problem.private_counts) >= _MANY and not strategies.is_tracing_for("differentiation"):
@@ -187,7 +188,8 @@ def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block
     and for the disagreement, and `rows` are the examples' positions in the test set.
     """
     test, reference = problem.x_test, problem.reference
-    tests, references = test.shape[0], reference.shape[0]
+    tests = test.shape[0]
+    references = reference.shape[0]
     first = math.ceil(tests / block) * block  # position at which the reference set begins
 
     def examine_block(take: Callable[[jax.Array], jax.Array], start: jax.Array) -> Measures:
@@ -289,7 +291,8 @@ def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
       devices: number of soft decisions that `function` computes per example; see `decisions_per_example`.
       examples: arrays `[M, …]`.
     """
-    size, block = examples[0].shape[0], _choose_block_size(function, devices, *examples)
+    size = examples[0].shape[0]
+    block = _choose_block_size(function, devices, *examples)
     rows = jnp.arange(math.ceil(size / block) * block).reshape(-1, block) % size
 
     def join(parts: jax.Array) -> jax.Array:
@@ -359,7 +362,8 @@ def _compute_standard_scores(measures: Measures, problem: Problem) -> dict[str, 
 def _balanced_accuracy(correct: np.ndarray, y: np.ndarray, holders: np.ndarray, devices: int) -> np.ndarray:
     """Compute each device's balanced accuracy: the mean recall over the classes in its local test set."""
     classes = y.max() + 1
-    group, shape = holders * classes + y, (devices, classes)
+    group = holders * classes + y
+    shape = (devices, classes)
     count = np.bincount(group, minlength=devices * classes).reshape(shape)
     recall = np.bincount(group, correct, devices * classes).reshape(shape) / count.clip(1)
     present = np.sum(count > 0, axis=1)

@@ -72,7 +72,9 @@ class Program:
         return getattr(self._plain, method)(*arguments)
 
     def _rewrite(self, traced: Any) -> tuple[Any, list[jax.Array]]:
-        program, constants, structure = traced.jaxpr.jaxpr, traced.jaxpr.consts, jax.tree.structure(traced.out_info)
+        program = traced.jaxpr.jaxpr
+        constants = traced.jaxpr.consts
+        structure = jax.tree.structure(traced.out_info)
         if sharding.mesh_platform(self._mesh) == "cpu" and not self._mesh.is_multi_process:
             program = substitute_random_kernel(program, sharded=self._mesh.size > 1)
 

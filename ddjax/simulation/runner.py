@@ -139,7 +139,9 @@ def iterate(
     """
     if rounds < 0 or eval_every < 1:
         raise InputError(f"rounds must be at least 0 and eval_every at least 1, got {rounds} and {eval_every}")
-    key, seconds_evaluate, seconds_compile = place_key(key, simulation.mesh), 0.0, 0.0
+    key = place_key(key, simulation.mesh)
+    seconds_evaluate = 0.0
+    seconds_compile = 0.0
     # XLA's autotuner for GPUs is reported to time out if programs are compiled in parallel.
     has_idle_core = simulation.mesh.size > 1 and sharding.mesh_platform(simulation.mesh) == "cpu"
     if resume is None:
@@ -151,7 +153,8 @@ def iterate(
             with waiting_for("compiling the evaluation"):
                 simulation.lower("measure").compile()
         messages = accounting.as_counts(totals.info.messages)
-        seconds_compile, start = time.perf_counter() - start, time.perf_counter()
+        seconds_compile = time.perf_counter() - start
+        start = time.perf_counter()
         last = _evaluate_state(simulation, state, messages, None, 0, None, 0.0)
         seconds_evaluate = time.perf_counter() - start
         snapshot = Snapshot(state, messages, totals, 0.0)
@@ -258,7 +261,8 @@ def _evaluate_state(
 ) -> Evaluation:
     """Evaluate a state; `totals` covers the rounds since the last evaluation, and is `None` in round 0."""
     with waiting_for(f"evaluating round {round:,}"):
-        measures, info = simulation.measure(state), totals and totals.info
+        measures = simulation.measure(state)
+        info = totals and totals.info
     steps = int(np.asarray(info.steps, np.int64).sum()) if info else 0
     evaluation = Evaluation(
         round,

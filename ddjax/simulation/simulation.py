@@ -56,7 +56,8 @@ class Totals(NamedTuple):
         totals = Totals(jax.tree.map(jnp.add, self.info, info), watch, failed)
         if timing is None:
             return totals
-        times, trained = timing.after(self.times, info, message_bytes), self.trained + (info.steps > 0)
+        times = timing.after(self.times, info, message_bytes)
+        trained = self.trained + (info.steps > 0)
         return totals._replace(times=times, trained=trained)
 
     def check(self, round: Any) -> None:
@@ -237,8 +238,11 @@ class Simulation:
             return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters)
 
     def _compile(self, traced: jax.stages.Traced) -> None:
-        make, layout, replicated = self._make, self.layout, sharding.replicated_sharding(self.mesh)
-        program, structure = jaxpr_as_fun(traced.jaxpr), jax.tree.structure(traced.out_info)
+        make = self._make
+        layout = self.layout
+        replicated = sharding.replicated_sharding(self.mesh)
+        program = jaxpr_as_fun(traced.jaxpr)
+        structure = jax.tree.structure(traced.out_info)
 
         def round(*arguments):  # reuses the trace, because tracing again would take as long as the first time
             return jax.tree.unflatten(structure, program(*jax.tree.leaves(arguments)))
@@ -262,7 +266,8 @@ class Simulation:
                 (state, totals),
             )
 
-        platform, operations = sharding.mesh_platform(self.mesh), operation_count(traced.jaxpr.jaxpr)
+        platform = sharding.mesh_platform(self.mesh)
+        operations = operation_count(traced.jaxpr.jaxpr)
         once = strategies.one_shot_compiler_options(platform)
         quick = strategies.evaluation_compiler_options(platform, operations)
         devices = traced.out_info[1].loss.size

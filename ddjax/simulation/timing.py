@@ -117,12 +117,16 @@ class Timing:
         """Return the times `[N, P]` at which the devices finish a round, given their start `times`."""
 
         def traffic(direction: str, missed: bool = False) -> jax.Array:
-            counts, sizes = getattr(info.messages, direction), getattr(message_bytes, direction)
+            counts = getattr(info.messages, direction)
+            sizes = getattr(message_bytes, direction)
             kinds = [kind for kind in counts if kind.removeprefix(LOST).startswith(MISSED) == missed]
             return sum((counts[kind] * float(sizes[kind]) for kind in kinds), jnp.zeros(len(steps)))[:, None]
 
-        steps, digest = info.steps[:, None], 0 if self.digest is None else self.digest
-        up, down, fetched = traffic("up"), traffic("down"), traffic("down", missed=True)
+        steps = info.steps[:, None]
+        digest = 0 if self.digest is None else self.digest
+        up = traffic("up")
+        down = traffic("down")
+        fetched = traffic("down", missed=True)
         current, earlier = _count_digests(info.messages, steps > 0, 1)
         computing = {"steps": steps * self.step, "phase": (steps > 0) * self.phase, "digest": current * digest}
         times = times + fetched * self.receive + (fetched > 0) * self.latency + earlier * digest
@@ -179,7 +183,8 @@ class Timing:
             incoming = jnp.where(traffic[:, None] > 0, values[senders], -jnp.inf)
             return jax.ops.segment_max(incoming, receivers, len(times), indices_are_sorted=True)
 
-        done, half = times + sent * self.send, self.latency / 2
+        done = times + sent * self.send
+        half = self.latency / 2
         last, first = jnp.split(latest(jnp.concatenate([done + half, -times - half], 1)), 2, 1)
         arrived = jnp.maximum(last, received * self.receive - first) + half
         if start is not None:
@@ -238,7 +243,8 @@ def add_activity(evaluation: Any, activity: Activity, timing: Timing | None) -> 
     }
     if timing is None:
         return evaluation._replace(activity=figures)
-    host, (name,) = jax.tree.map(lambda table: to_host(table).ravel().astype(float), timing), timing.names
+    host = jax.tree.map(lambda table: to_host(table).ravel().astype(float), timing)
+    (name,) = timing.names
     radio = (
         np.array(evaluation.bytes.sent, float) * host.send + np.array(evaluation.bytes.received, float) * host.receive
     )

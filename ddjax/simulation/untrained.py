@@ -33,7 +33,8 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
     _, info = traced.out_info
     leaves, structure = jax.tree.flatten(shapes)
     counts, counts_structure = jax.tree.flatten((info.steps, info.messages))  # the last outputs of a round
-    train, inputs = jaxpr_as_fun(traced.jaxpr), jax.tree.leaves(traced.in_avals)
+    train = jaxpr_as_fun(traced.jaxpr)
+    inputs = jax.tree.leaves(traced.in_avals)
 
     def counting(needed: list[bool]) -> tuple[export.Exported, list[bool]]:
         """Export a round that computes only the step and message counts and the state leaves marked in `needed`.

@@ -95,7 +95,8 @@ def _run_with_stops(simulation: Simulation, stops: list[int]) -> tuple[Any, Any]
     Return the final state and the `Totals` of the rounds between the last two stops, as NumPy arrays.
     """
     key = jax.random.key(3)
-    state, totals = simulation.init(key), None
+    state = simulation.init(key)
+    totals = None
     for stop in stops:
         state, totals = simulation.advance(key, state, simulation.zeros(), stop)
     simulation.measure(state)

@@ -52,7 +52,8 @@ def check_traffic(messages: Any, sizes: Any, links: tuple[int, ...], devices: in
       devices: number of devices `N`.
     """
     for way, shape in (("peer", links), ("up", (devices,)), ("down", (devices,))):
-        counts, kind_sizes = getattr(messages, way), getattr(sizes, way)
+        counts = getattr(messages, way)
+        kind_sizes = getattr(sizes, way)
         assert counts.keys() == kind_sizes.keys(), (
             f"messages {way}: {sorted(counts)} are counted, but {sorted(kind_sizes)} have sizes"
         )

@@ -45,7 +45,8 @@ def check_dataset(spec: str, *, target_column: str = "") -> None:
         assert train.dtype == test.dtype, f"training and test dtypes differ: {train.dtype}, {test.dtype}"
     if dataset.y_train.dtype.kind in "iu":
         labels = np.concatenate([dataset.y_train, dataset.y_test])
-        least, most = labels.min(), labels.max()
+        least = labels.min()
+        most = labels.max()
         assert 0 <= least <= most < dataset.outputs, (
             f"labels go from {least} to {most}, but there are {dataset.outputs} outputs"
         )

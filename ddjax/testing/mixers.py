@@ -81,7 +81,8 @@ def check_mixer(
     if jax.device_count() > 1:
         _check_shards(mixer, dense)
     with jax.enable_x64(True):
-        wide, network = _random_soft_decisions().astype(np.float64), as_network(dense)
+        wide = _random_soft_decisions().astype(np.float64)
+        network = as_network(dense)
         mixed = jax.eval_shape(lambda x: _mix_repeatedly(make(), x, 2, network, 1, compile=False)[:2], wide)
         assert_float64(mixed, "mixed")
     if loop:
@@ -101,7 +102,8 @@ def _mix_repeatedly(
     mixer: Mixer, x: PyTree, leading: int, network: Network, times: int = _TIMES, compile: bool = True
 ) -> Any:
     """Apply the mixer `times` times, each time with a new key; with `compile`, jit it and donate its arguments."""
-    state, sent = mixer.init(x, leading), None
+    state = mixer.init(x, leading)
+    sent = None
     mix = jax.jit(mixer.mix, donate_argnums=(1, 2)) if compile else mixer.mix
     x = jax.tree.map(jnp.copy, x)
     for number in range(times):

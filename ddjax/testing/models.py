@@ -45,8 +45,10 @@ def check_model(name: str, input_shape: tuple[int, ...], *, tokens: int | None =
     assert jax.tree.leaves(params), f"model {name!r} has no parameters"
     # On the host, because slicing an array on an accelerator compiles a program for each slice.
     stacked = jax.device_get(jax.jit(jax.vmap(learner.init))(jax.random.split(jax.random.key(1), _DEVICES)))
-    x, device = _random_inputs(input_shape, tokens), jax.device_put(_select_device(stacked, 0))
-    predict, gradient = jax.jit(learner.predict), jax.jit(learner.gradient)
+    x = _random_inputs(input_shape, tokens)
+    device = jax.device_put(_select_device(stacked, 0))
+    predict = jax.jit(learner.predict)
+    gradient = jax.jit(learner.gradient)
     out = predict(device, x)
     assert out.shape == (_EXAMPLES, _OUTPUTS), f"model {name!r} gives shape {out.shape}, not {(_EXAMPLES, _OUTPUTS)}"
     assert_trees_close(out, learner.predict(device, x), "compiled or not")

@@ -42,17 +42,16 @@ def draw_test_rows(count: int, source: str, options: ReadOptions, owner: np.ndar
     if not options.needs_test_set:
         return Draw(np.arange(count), np.arange(count), ())
     train, test, notes = draw_test_split(count, options.seed, source)
-    order, size = np.concatenate([test, train]), len(test)
+    order = np.concatenate([test, train])
+    size = len(test)
     if path := index_file(options.partition):
         parts, tests = read_client_indices(path, count, options.devices)
         owner = np.full(count, -1)
         for device, part in enumerate(parts):
             owner[part] = device
         if tests:
-            order, size = (
-                order[np.argsort(~np.isin(order, np.concatenate(tests)), kind="stable")],
-                len({*np.concatenate(tests)}),
-            )
+            order = order[np.argsort(~np.isin(order, np.concatenate(tests)), kind="stable")]
+            size = len({*np.concatenate(tests)})
             return Draw(order[size:], order[:size], (), np.roll(order, -size))
         order = order[np.argsort(owner[order] >= 0, kind="stable")]
         if (unlisted := int((owner < 0).sum())) >= _SMALLEST_TEST_SHARE * count:
@@ -109,7 +108,8 @@ def apply_index_file(path: str, dataset: Dataset, devices: int) -> tuple[Dataset
     Raises:
       InputError: the file cannot be read, or does not suit the dataset or the number of devices.
     """
-    size, total = len(dataset.y_train), len(dataset.y_train) + len(dataset.y_test)
+    size = len(dataset.y_train)
+    total = len(dataset.y_train) + len(dataset.y_test)
     if dataset.rows is None:
         parts, tests = read_client_indices(path, size, devices, total)
     else:
@@ -124,11 +124,13 @@ def apply_index_file(path: str, dataset: Dataset, devices: int) -> tuple[Dataset
         lost = len(np.unique(np.concatenate([part[part >= size] for part in parts])))
         note = f"the partition differs from {path}: the test set takes {lost:,} of the examples that it lists"
         return dataset, [part[part < size] for part in parts], (note,) * bool(lost)
-    test, listed = np.concatenate(tests), np.concatenate(parts)
+    test = np.concatenate(tests)
+    listed = np.concatenate(parts)
     if len(both := np.intersect1d(test, listed)):
         raise InputError(f"{path} lists {format_count(len(both), 'example')} both for training and for testing")
     train = np.setdiff1d(np.union1d(np.arange(size), listed), test)
-    x, y = np.concatenate([dataset.x_train, dataset.x_test]), np.concatenate([dataset.y_train, dataset.y_test])
+    x = np.concatenate([dataset.x_train, dataset.x_test])
+    y = np.concatenate([dataset.y_train, dataset.y_test])
     missing = np.concatenate(dataset.missing) if dataset.missing else None
     owner = np.repeat(np.arange(len(tests)), [*map(len, tests)])
     dataset = dataset._replace(

@@ -57,7 +57,8 @@ def partition_examples(
     """
     partition, examples_per_device = options.partition, options.examples_per_device
     new_devices = count_new_devices(options.new_devices, devices)
-    choice, count = PARTITIONS.parse(partition), devices + new_devices
+    choice = PARTITIONS.parse(partition)
+    count = devices + new_devices
     if listed:
         shares = [rng.permutation(part)[:examples_per_device] if examples_per_device else part for part in listed]
     elif not choice.entry.by_owner:
@@ -70,7 +71,8 @@ def partition_examples(
             f"partitions {names}"
         )
     else:
-        owner, named = dataset.owner[private], bool(dataset.owners)
+        owner = dataset.owner[private]
+        named = bool(dataset.owners)
         sizes = devices, new_devices
         if new_devices and named and options.whole_owners and len(np.unique(owner)) < count:
             shares = _split_by_new_owners(choice, owner, sizes, examples_per_device, rng)

@@ -117,7 +117,8 @@ def _load_file(path: str) -> Any:
 
 def _load_npy(content: bytes, path: str) -> np.ndarray:
     """Load an array; `numpy.save` stores a dict, or lists of different lengths, as a pickle after the header."""
-    stream, npy = io.BytesIO(content), np.lib.format
+    stream = io.BytesIO(content)
+    npy = np.lib.format
     read_header = npy.read_array_header_1_0 if npy.read_magic(stream) == (1, 0) else npy.read_array_header_2_0
     return load_plain_pickle(stream, path) if read_header(stream)[2].hasobject else np.load(io.BytesIO(content))
 

@@ -58,8 +58,12 @@ def dirichlet(labels: np.ndarray, total: int, devices: int, rng: np.random.Gener
     classes, counts = np.unique(labels, return_counts=True)
     queues = [rng.permutation(np.flatnonzero(labels == c)) for c in classes]
     preferences = rng.dirichlet(alpha * counts / counts.mean(), size=devices)
-    draws, supply, done = rng.random(total), counts.copy(), 0
-    rows, queue, starts = np.empty(total, int), np.concatenate(queues), np.cumsum(counts) - counts
+    draws = rng.random(total)
+    supply = counts.copy()
+    done = 0
+    rows = np.empty(total, int)
+    queue = np.concatenate(queues)
+    starts = np.cumsum(counts) - counts
     block = largest_block = max(1, _BLOCK // len(classes))
     while done < total:
         turns = np.arange(done, min(done + block, total))
@@ -69,14 +73,16 @@ def dirichlet(labels: np.ndarray, total: int, devices: int, rng: np.random.Gener
         indifferent = weights.sum(1) <= 0
         cumulative = np.cumsum(np.where(indifferent[:, None], supply, weights), axis=1)
         drawn = (cumulative <= draws[turns, None] * cumulative[:, -1:]).sum(1)
-        order, earlier = np.argsort(drawn, kind="stable"), np.empty_like(drawn)
+        order = np.argsort(drawn, kind="stable")
+        earlier = np.empty_like(drawn)
         earlier[order] = np.arange(len(drawn)) - np.searchsorted(drawn[order], drawn[order])
         remaining = supply[drawn] - earlier - 1
         # The draws hold until one of them exhausts a class, or the next one depends on the supply.
         count = 1 + int(np.argmax((remaining == 0) | np.append(indifferent[1:], True)))
         rows[turns[:count]] = queue[(starts[drawn] + remaining)[:count]]
         supply -= np.bincount(drawn[:count], minlength=len(classes))
-        done, block = done + count, min(4 * count, largest_block)
+        done = done + count
+        block = min(4 * count, largest_block)
     return [rows[n::devices] for n in range(devices)]
 
 
@@ -128,7 +134,8 @@ def pathological(
     Raises:
       InputError: there are too few classes or examples.
     """
-    name, slots = f"partition 'pathological:{classes_per_device}'", devices * classes_per_device
+    name = f"partition 'pathological:{classes_per_device}'"
+    slots = devices * classes_per_device
     classes, counts = np.unique(labels, return_counts=True)
     if classes_per_device > len(classes):
         raise InputError(f"{name} needs at least {classes_per_device} classes, but the examples have {len(classes)}")
@@ -196,15 +203,19 @@ def _merge_owners(groups: Parts, devices: int, rng: np.random.Generator) -> Part
 
     The examples of each device are shuffled.
     """
-    parts, place, examples = [], 0, sum(map(len, groups))
+    parts = []
+    place = 0
+    examples = sum(map(len, groups))
     for remaining in reversed(range(devices)):
-        end, size = place + 1, len(groups[place])
+        end = place + 1
+        size = len(groups[place])
         while end < len(groups) - remaining and size + len(groups[end]) / 2 <= examples / (remaining + 1):
             size += len(groups[end])
             end += 1
         end = end if remaining else len(groups)
         parts.append(rng.permutation(np.concatenate(groups[place:end])))
-        place, examples = end, examples - len(parts[-1])
+        place = end
+        examples = examples - len(parts[-1])
     return parts
 
 

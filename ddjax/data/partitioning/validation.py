@@ -47,7 +47,8 @@ def split_validation(
         dataset = dataset._replace(x_test=dataset.x_train, y_test=dataset.y_train, missing=missing)
     if not examples:
         return dataset, order
-    validation, training = order[:examples], order[examples:]
+    validation = order[:examples]
+    training = order[examples:]
     if evaluate_on == "validation":
         dataset = dataset._replace(
             x_test=dataset.x_train[validation],

@@ -47,7 +47,8 @@ def log_mel(clips: np.ndarray, sample_rate: int, training: np.ndarray | None = N
             f"audio must be [examples, samples] with one channel, got {list(clips.shape)}; leave out the sample rate "
             "if the inputs are not audio"
         )
-    size, hop = round(_WINDOW * sample_rate), round(_HOP * sample_rate)
+    size = round(_WINDOW * sample_rate)
+    hop = round(_HOP * sample_rate)
     if sample_rate < 1000 or clips.shape[1] < size:
         raise InputError(
             f"audio clips of {clips.shape[1]} samples at {sample_rate} Hz are too short or sampled too slowly; at "
@@ -73,7 +74,8 @@ def log_mel(clips: np.ndarray, sample_rate: int, training: np.ndarray | None = N
 
 def audio_attributes(train: np.ndarray, test: np.ndarray, sample_rate: int) -> dict[str, Any]:
     """Convert training and test clips to log-mel spectrograms, and return them as keyword arguments for `Dataset`."""
-    x_train, x_test = log_mel(train, sample_rate), log_mel(test, sample_rate, train)
+    x_train = log_mel(train, sample_rate)
+    x_test = log_mel(test, sample_rate, train)
     raw = Raw(train, test, sample_rate)
     return {"x_train": x_train, "x_test": x_test, "source": describe_audio(train, sample_rate), "raw": raw}
 
@@ -118,7 +120,9 @@ def _mel_filterbank(sample_rate: int, size: int) -> np.ndarray:
 
     frequencies = mel(np.fft.rfftfreq(size, 1 / sample_rate))
     edges = np.linspace(0, mel(np.array(sample_rate / 2)), BANDS + 2)
-    lower, middle, upper = edges[:-2], edges[1:-1], edges[2:]
+    lower = edges[:-2]
+    middle = edges[1:-1]
+    upper = edges[2:]
     at = frequencies[:, None]
     return np.maximum(0, np.minimum((at - lower) / (middle - lower), (upper - at) / (upper - middle)))
 

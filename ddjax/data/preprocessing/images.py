@@ -29,7 +29,8 @@ def decode_images(files: Sequence[Any], path: str, mode: str = "") -> tuple[np.n
     """
     from PIL import ExifTags, Image, ImageOps
 
-    count, transparent = len(files), 0
+    count = len(files)
+    transparent = 0
     x = np.empty((count, 0, 0), np.uint8)
     for row, file in enumerate(files):
         try:

@@ -20,7 +20,8 @@ def impute_median(dataset: Dataset, rows: np.ndarray) -> Dataset:
         return dataset
     x_train, x_test = dataset.x_train, dataset.x_test
     if dataset.missing is not None:
-        x_train, x_test = x_train.copy(), x_test.copy()
+        x_train = x_train.copy()
+        x_test = x_test.copy()
     columns, place = [], 0
     by_column = x_train.T.copy()  # a column in one piece is much quicker to read
     for column in dataset.columns:

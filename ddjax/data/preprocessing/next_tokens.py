@@ -100,7 +100,8 @@ def truncate_evaluation_texts(problem: Problem, seed: int) -> Problem:
     rng = np.random.default_rng([seed, 3])  # independent of the draws of the problem
 
     def draw(x: Any, y: Any, holders: Any = None) -> Any:
-        x, y = np.asarray(x), np.asarray(y)
+        x = np.asarray(x)
+        y = np.asarray(y)
         common = np.zeros(len(x), int) if holders is None else np.asarray(holders)
         x = np.take_along_axis(x, np.argsort(x == 0, axis=1, kind="stable"), 1)  # noise has gaps
         lengths = (x > 0).sum(1)
@@ -110,7 +111,8 @@ def truncate_evaluation_texts(problem: Problem, seed: int) -> Problem:
         holder = common[text[order]]
         place = np.arange(len(order)) - np.searchsorted(holder, holder)
         rows = np.sort(order[place < np.bincount(common)[holder]])
-        text, before = text[rows], before[rows]
+        text = text[rows]
+        before = before[rows]
         following = np.append(x, np.zeros((len(x), 1), x.dtype), 1)[text, before] - 1
         y = np.where(before == lengths[text], y[text], following).astype(y.dtype)
         x = x[text] * (np.arange(x.shape[1]) < before[:, None])

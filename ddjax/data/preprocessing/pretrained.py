@@ -52,11 +52,13 @@ def raw_examples(dataset: Dataset) -> RawExamples:
     raw, scale = dataset.raw, 0.0
     train: Any = raw.train if raw else dataset.x_train
     if raw and raw.sample_rate:
-        kind, scale = "sounds", full_scale(np.asarray(train))[1]
+        kind = "sounds"
+        scale = full_scale(np.asarray(train))[1]
     elif raw:
         kind = "texts"
     elif train.dtype == object or train.ndim == 3 or (train.ndim == 4 and train.shape[3] in (1, 3)):
-        kind, scale = "images", 0 if train.dtype == object else white_level(train)
+        kind = "images"
+        scale = 0 if train.dtype == object else white_level(train)
     else:
         kind = "token ids" if dataset.tokens else "rows of numbers"
     test, rate = (raw.test, raw.sample_rate) if raw else (dataset.x_test, 0)

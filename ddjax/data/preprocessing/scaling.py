@@ -57,7 +57,8 @@ class Scaling(NamedTuple):
         scaled = np.empty((len(rows), *x.shape[1:]), dtype)
         with np.errstate(over="ignore", invalid="ignore"):
             for start in range(0, len(rows), _ROWS):
-                part, block = slice(start, start + _ROWS), x[rows[start : start + _ROWS]]
+                part = slice(start, start + _ROWS)
+                block = x[rows[start : start + _ROWS]]
                 if self.how == "none":
                     scaled[part] = block
                 elif self.how != "columns":
@@ -120,7 +121,8 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
     if how == "pixels":
         return Scaling("pixels", np.array(0.0), np.array(float(white_level(x))))
     if how == "whole":
-        mean, deviation = reference.mean(dtype=float), reference.std(dtype=float)
+        mean = reference.mean(dtype=float)
+        deviation = reference.std(dtype=float)
         if np.ptp(reference) == 0:
             if np.min(x) != np.max(x):
                 raise InputError(
@@ -141,7 +143,8 @@ def white_level(images: Any) -> int:
     if images.dtype == np.uint8:
         return 255
     ends = [(block.min(), block.max()) for block in iterate_blocks(images)]
-    lowest, highest = min(low for low, _ in ends), max(high for _, high in ends)
+    lowest = min(low for low, _ in ends)
+    highest = max(high for _, high in ends)
     if lowest < 0 or highest > _WHITE[-1]:
         raise InputError(
             f"the images have pixels from {lowest:g} to {highest:g}; save them as they were before scaling, from 0 "
@@ -161,7 +164,8 @@ def target_scaling(dataset: Dataset, standardize: str = "") -> Scaling:
     y = dataset.y_train.reshape(len(dataset.y_train), -1)
     if standardize == "none" or not (dataset.columns or (not dataset.scaled and _is_badly_scaled(y))):
         return _NONE
-    offset, scale = y.mean(0, dtype=float), y.std(0, dtype=float)
+    offset = y.mean(0, dtype=float)
+    scale = y.std(0, dtype=float)
     spread = np.ptp(y, axis=0) > 0  # because the computed deviation of equal numbers may be slightly above 0
     return Scaling("columns", offset, np.where(spread, scale, 1.0), ("deviation",) * y.shape[1])
 
@@ -204,7 +208,8 @@ def scale_notes(train: np.ndarray, test: np.ndarray) -> list[str]:
     mean, deviation, center, spread = moments[:, (moments[1] > 0) & (moments[3] > 0)]
     if not len(mean):
         return []
-    ratio, shift = np.median(deviation / spread), np.median(np.abs(mean - center) / np.minimum(deviation, spread))
+    ratio = np.median(deviation / spread)
+    shift = np.median(np.abs(mean - center) / np.minimum(deviation, spread))
     most = 10 if train.ndim == 2 else 2  # a column has far fewer numbers than all pixels
     if 1 / most < ratio < most and shift < most / 2:
         return []
@@ -222,10 +227,13 @@ def by_column(x: np.ndarray) -> Scaling:
     same value, that value becomes 0 and the other values are scaled into [−1, 1], because division by the standard
     deviation would make rare values enormous.
     """
-    offset, scale, kinds = np.zeros(x.shape[1]), np.ones(x.shape[1]), []
+    offset = np.zeros(x.shape[1])
+    scale = np.ones(x.shape[1])
+    kinds = []
     for number in range(x.shape[1]):
         column = np.asarray(x[:, number], float)
-        low, high = column.min(), column.max()
+        low = column.min()
+        high = column.max()
         usual = np.partition(column, len(column) // 2)[len(column) // 2]  # a value in most rows is the median
         two = bool(((column == low) | (column == high)).all())
         if two or (column == usual).mean() > _RARE:

@@ -84,7 +84,8 @@ def _detect_sentinels(
       last: highest number of each column.
       size: count of numbers in a column.
     """
-    gap, spread = neighbour - extreme, last - neighbour
+    gap = neighbour - extreme
+    spread = last - neighbour
     nines = np.isin(np.abs(extreme), _NINES) & (gap > spread)
     # A scale may begin at −1, and −1 beside 0 does no harm.
     negative = (sign == 1) & (extreme < 0) & (extreme == np.round(extreme)) & (neighbour >= 0) & (gap > 1) & (last > 1)
@@ -104,7 +105,8 @@ def _column_extremes(values: Any) -> list[tuple[np.ndarray, np.ndarray, np.ndarr
         rows = max(1, _STEP // table.shape[1])
         for start in range(0, len(table), rows):
             part = table[start : start + rows]
-            low, high = part.min(0), part.max(0)
+            low = part.min(0)
+            high = part.max(0)
             for ends, sign, extreme, opposite in ((parts[0], 1, low, high), (parts[1], -1, high, low)):
                 at = part == extreme
                 if part.dtype.kind == "u":  # faster for pixels: a distance of 0 wraps around to the largest number

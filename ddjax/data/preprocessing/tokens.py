@@ -62,7 +62,8 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
     """
     raw: Any = dataset.raw
     parts = [load_pretrained(m).token_ids(raw.train, _LONGEST) if m else dataset.x_train for m in models]
-    width, tokenizer = max(part.shape[1] for part in parts), "+".join(models)
+    width = max(part.shape[1] for part in parts)
+    tokenizer = "+".join(models)
     x_train = np.concatenate([np.pad(part, ((0, 0), (0, width - part.shape[1]))) for part in parts], 1)
     x_test = token_ids(raw.test, x_train.shape[1], tokenizer)
     notes = dataset.notes if "" in models else tuple(note for note in dataset.notes if note not in raw.notes)
@@ -126,7 +127,8 @@ def token_ids(texts: Sequence[str], length: int, tokenizer: str = "", ends: bool
     If `tokenizer` is empty, words are hashed as in `tokenize`. Otherwise, `tokenizer` holds model names joined by `+`,
     as in `apply_tokenizers`. Long texts keep their first tokens, or their last tokens if `ends` is true.
     """
-    parts, models = [], tokenizer.split("+")
+    parts = []
+    models = tokenizer.split("+")
     for model in models:
         width = length // len(models)
         if model:

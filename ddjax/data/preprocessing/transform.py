@@ -82,7 +82,8 @@ class Preprocessing(NamedTuple):
         Raises:
           InputError: the record of the feature extractor is damaged.
         """
-        inputs, scalings = metadata["inputs"], metadata.get("standardized", {})
+        inputs = metadata["inputs"]
+        scalings = metadata.get("standardized", {})
         try:
             extractor = FeatureExtractor(**inputs["feature_extractor"]) if "feature_extractor" in inputs else None
         except TypeError:
@@ -202,7 +203,8 @@ class Preprocessing(NamedTuple):
             if self.columns and not self.inputs["tokens"] and examples.kind != "fixed":
                 raise InputError("the models learned from a table, so they take a DataFrame or the path of a table")
             return examples._replace(notes=()), ()
-        table, names = examples, [column.name for column in self.columns if column.kind == "text"]
+        table = examples
+        names = [column.name for column in self.columns if column.kind == "text"]
         notes: tuple[str, ...] = ()
         if names := names or self.inputs.get("names", []):
             used = self._find_columns(table, names)
@@ -223,7 +225,10 @@ class Preprocessing(NamedTuple):
         return Examples(table.path, np.column_stack(columns), notes=notes), used
 
     def _encode_arrays(self, examples: Examples) -> tuple[np.ndarray, Sequence[str]]:
-        inputs, path, x, notes = self.inputs, examples.path, examples.x, tuple[str, ...]()
+        inputs = self.inputs
+        path = examples.path
+        x = examples.x
+        notes = tuple[str, ...]()
         shape = tuple(inputs["shape"])
         if scipy.sparse.issparse(x):
             if "first_column" not in inputs:
@@ -240,11 +245,14 @@ class Preprocessing(NamedTuple):
                 x = np.take_along_axis(x, first + np.arange(shape[0]), 1)
             if x.shape[1:] != shape:
                 padding = Padding(*inputs["padding"]) if "padding" in inputs else infer_padding([x]) or Padding()
-                tokens, x = (x != padding.token).sum(1), fit_length(x, shape[0], padding)
+                tokens = (x != padding.token).sum(1)
+                x = fit_length(x, shape[0], padding)
                 if cut := int(((x != padding.token).sum(1) < tokens).sum()):
                     notes = (f"{cut:,} of {len(x):,} texts are cut to {shape[0]} tokens, the length in training",)
         elif inputs["tokens"] and x.dtype.kind in "UST" and x.ndim == 1:
-            texts, tokenizer, ends = decode_utf8(x, path).tolist(), inputs.get("tokenizer", ""), "next_token" in inputs
+            texts = decode_utf8(x, path).tolist()
+            tokenizer = inputs.get("tokenizer", "")
+            ends = "next_token" in inputs
             x = token_ids(texts, shape[0], tokenizer, ends)
             notes = () if ends else tuple(truncation_notes(texts, shape[0], tokenizer))
         elif "sample_rate" in inputs and x.shape[1:] != shape and (x.ndim > 1 or examples.kind == "audio"):
@@ -282,7 +290,8 @@ class Preprocessing(NamedTuple):
         """Compute the features of raw texts, images, audio or rows of numbers."""
         from tqdm import tqdm
 
-        raw, kind = Preprocessing.from_metadata(extractor.raw), extractor.kind
+        raw = Preprocessing.from_metadata(extractor.raw)
+        kind = extractor.kind
         if kind in ("token ids", "rows of numbers") or (kind == "images" and not extractor.origin):
             x, notes, used, _ = raw.encode(examples, options)
         else:  # a pretrained model takes images of any size

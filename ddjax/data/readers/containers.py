@@ -86,7 +86,8 @@ def flatten_container(data: Any, split: str = "", client: Any = None) -> Iterato
         data = data[:4]
     if isinstance(data, Mapping) and frozenset(data) in _ARRAY_NAMES:
         data = tuple(data[name] for name in _ARRAY_NAMES[frozenset(data)])
-    kind, is_sequence = kind_of(data), isinstance(data, tuple | list) and bool(data)
+    kind = kind_of(data)
+    is_sequence = isinstance(data, tuple | list) and bool(data)
     if kind in DATASET_KINDS:
         yield Piece(split or "train", client, data)
         return

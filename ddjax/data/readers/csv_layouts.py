@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 SEPARATORS = {",": "a comma", "\t": "a tab", ";": "a semicolon", "|": "a bar", " ": "a space"}
-_SAMPLE, _LETTERS = 50, 2**20  # rows, and letters at most, by which the separator and the header are recognized
+_SAMPLE = 50  # rows by which the separator and the header are recognized
+_LETTERS = 2**20  # the most letters that these rows may have
 _NUMBER = re.compile(r"\s*[-+−]?[\d.,]*\d\s*")
 _YEAR = re.compile(r"(19|20)\d\d")
 

@@ -16,7 +16,8 @@ def digits(request: ReadOptions) -> Dataset:
     """Load the UCI handwritten digits from scikit-learn: 1,797 images of 8×8 pixels, a fifth of them for testing."""
     package: Any = find_spec("sklearn")  # only found, because its import takes seconds
     table = np.loadtxt(Path(package.origin).parent / "datasets/data/digits.csv.gz", np.uint8, delimiter=",")
-    x, y = table[:, :-1].reshape(-1, 8, 8), table[:, -1].astype(np.int32)
+    x = table[:, :-1].reshape(-1, 8, 8)
+    y = table[:, -1].astype(np.int32)
     if index_file(request.partition) or not request.needs_test_set:
         train, test, notes, rows = draw_test_rows(len(x), "digits", request)
         return Dataset(x[train], y[train], x[test], y[test], 10, notes=notes, rows=rows)

@@ -196,7 +196,8 @@ def _find_mark(parts: Parts, members: set[str], split_keys: set[str]) -> _Mark:
 
     If the path has several such words, one that is a whole folder name or file name takes precedence.
     """
-    folders, stem = _plain_folders(parts), split_suffix(parts[-1])[0]
+    folders = _plain_folders(parts)
+    stem = split_suffix(parts[-1])[0]
     shard = _SHARD.fullmatch(stem)
     marks = [_Mark(name=value or "") for key, value in _read_constants(parts).items() if key in split_keys]
     marks += [_Mark("", folder, folders[: depth + 1], True) for depth, folder in enumerate(folders)]
@@ -250,7 +251,8 @@ def _name_splits(path: str, marks: Mapping[Parts, _Mark]) -> dict[Parts, str]:
     Raise `InputError` if one split occurs in several folders, unless the folder names differ only in their numbers, as
     `device_1` and `device_2` do.
     """
-    splits, prefixes = {}, dict[str, dict[str, str]]()
+    splits = {}
+    prefixes = dict[str, dict[str, str]]()
     for parts, mark in marks.items():
         name = re.sub(r"[\W_]*\d+", "", mark.name)
         split = name if mark.names_split and name.lower() != mark.word else SPLIT_WORDS.get(mark.word, "train")
@@ -281,7 +283,8 @@ def _name_devices(splits: Mapping[Parts, str], file_format: str) -> dict[Parts, 
             stems = dict.fromkeys(stems, "")
         pairs = {parts: (_plain_folders(parts), stem) for parts, stem in stems.items()}
         folders = {folder for folder, _ in pairs.values()}
-        by_folder, by_stem = len(folders) > 1, len(set(pairs.values())) > len(folders)
+        by_folder = len(folders) > 1
+        by_stem = len(set(pairs.values())) > len(folders)
         for parts, (folder, stem) in pairs.items():
             words = [name for name in folder if by_folder and name.lower() not in SPLIT_WORDS] + [stem] * by_stem
             devices[parts] = "/".join(filter(None, words)) or (stem or "." if by_folder or by_stem else "")

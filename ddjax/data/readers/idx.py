@@ -28,7 +28,8 @@ def read_idx(path: str) -> np.ndarray:
     if len(content) < 4 or content[:2] != b"\0\0" or content[2] not in _DTYPES or not content[3]:
         begins = f"begins with the bytes {content[:4].hex(' ')}" if content else "is empty"
         raise InputError(f"{path} is not an IDX file: it {begins}")
-    dtype, axes = np.dtype(_DTYPES[content[2]]), content[3]
+    dtype = np.dtype(_DTYPES[content[2]])
+    axes = content[3]
     start = 4 + 4 * axes
     shape = tuple(int.from_bytes(content[4 + 4 * axis : 8 + 4 * axis], "big") for axis in range(axes))
     if len(content) != start + math.prod(shape) * dtype.itemsize:
@@ -64,9 +65,11 @@ def _open_idx(options: ReadOptions, path: str) -> Splits:
 
 def _read_split(path: str, unlabeled: bool, name: str, files: Sequence[DataFile]) -> Examples:
     """Read the images of a split and, unless `unlabeled`, its labels."""
-    arrays, sources = dict[str, np.ndarray](), dict[str, DataFile]()
+    arrays = dict[str, np.ndarray]()
+    sources = dict[str, DataFile]()
     for file in files:
-        role, array = "labels" if "label" in file.path.name.lower() else "images", read_idx(str(file.path))
+        role = "labels" if "label" in file.path.name.lower() else "images"
+        array = read_idx(str(file.path))
         first = sources.setdefault(role, file)
         if not np.array_equal(arrays.setdefault(role, array), array):
             raise InputError(
@@ -76,7 +79,8 @@ def _read_split(path: str, unlabeled: bool, name: str, files: Sequence[DataFile]
         if role not in arrays:
             listing = ", ".join(file.path.name for file in files)
             raise InputError(f"{path} has no IDX file of {files[0].split} {role}, but only {listing}")
-    x, y = arrays["images"], arrays.get("labels")
+    x = arrays["images"]
+    y = arrays.get("labels")
     if y is not None and (y.ndim != 1 or x.ndim < 2 or len(x) != len(y) or not len(y)):
         raise InputError(
             f"{sources['labels'].path} has shape {list(y.shape)}, which does not match the shape {list(x.shape)} of "

@@ -44,7 +44,8 @@ def _list_split(root: Path, options: ReadOptions, path: str, files: Sequence[Dat
 
     The class of an image is the name of the first folder in its path, not counting a split folder such as `train`.
     """
-    x, names = object_array([file.path for file in files]), [file.name or file.path.name for file in files]
+    x = object_array([file.path for file in files])
+    names = [file.name or file.path.name for file in files]
     if options.unlabeled:
         return Examples(path, x, kind="image files", files=names)
     folders = [name.split("/")[:-1] for name in names]

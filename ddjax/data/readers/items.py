@@ -111,7 +111,8 @@ def find_batch_size(loaders: Sequence[Any]) -> int | str:
     """
     if len(sizes := {loader.batch_size for loader in loaders}) == 1 and None not in sizes:
         return sizes.pop()
-    sizes, limits = set(), set()  # `limits` has the sizes of the loaders with several batches
+    sizes = set()
+    limits = set()  # `limits` has the sizes of the loaders with several batches
     for loader in loaders:
         if loader.batch_size is None and _batch_sampler(loader) is None:
             continue
@@ -143,7 +144,8 @@ def select_batches(loader: Any, predicting: bool = False, keeps_last: bool = Fal
 
     With `keeps_last`, the `drop_last` of the loader is ignored.
     """
-    batches, count = _batch_sampler(loader), len(loader.dataset)
+    batches = _batch_sampler(loader)
+    count = len(loader.dataset)
     standard = batches is None or type(batches).__name__ == "BatchSampler"
     sampler = loader.sampler if batches is None else batches.sampler if standard else batches
     if is_instance(loader.dataset, "torch.utils.data", "IterableDataset"):
@@ -181,7 +183,8 @@ def _has_own_iteration(loader: Any) -> bool:
 
 def _iterate_loader(loader: Any, batches: list[list[int]], iterable: bool) -> Any:
     """Read what the `__iter__` of a DataLoader's subclass yields if its sampler selects `batches`."""
-    fixed, batched = copy.copy(loader), _batch_sampler(loader) is not None
+    fixed = copy.copy(loader)
+    batched = _batch_sampler(loader) is not None
     changes: dict[str, Any] = {"num_workers": 0, "persistent_workers": False, "timeout": 0, "_iterator": None}
     if not iterable:
         rows = [*itertools.chain(*batches)]

@@ -52,7 +52,8 @@ def read_json_file(file: Path, options: ReadOptions) -> Table:
     """
     import pyarrow as pa  # slow to import
 
-    path, content = str(file), read_json_content(file)
+    path = str(file)
+    content = read_json_content(file)
     rows = _parse_lines(path, content) if _has_lines(file, content) else _parse_document(path, content)
     blocks = []
     while block := [*itertools.islice(rows, _ROWS)]:

@@ -58,7 +58,8 @@ def _read_users(file: Path, options: ReadOptions) -> Iterator[Examples]:
         """Convert one user's examples to arrays as soon as they are parsed, because lists take far more memory."""
         if not isinstance(content.get("x"), list):
             return content
-        x, y = np.array(content["x"]), np.array(content["y"]) if "y" in content else None
+        x = np.array(content["x"])
+        y = np.array(content["y"]) if "y" in content else None
         if y is not None and len(x) != len(y):
             raise ValueError(f"a user has {format_count(len(x), 'input')}, but {format_count(len(y), 'target')}")
         return compact_inputs(x) if x.dtype.kind in "iuf" and not options.new else x, y

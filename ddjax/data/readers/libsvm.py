@@ -61,7 +61,8 @@ def _open_libsvm(options: ReadOptions, path: str) -> Splits:
         for name, content in zip(names, contents, strict=True):
             _refuse_line(name, content)
         raise InputError(f"{path} is not a readable LIBSVM file: {error}") from None
-    xs, ys = parts[::2], parts[1::2]
+    xs = parts[::2]
+    ys = parts[1::2]
     for name, x, y in zip(names, xs, ys, strict=True):
         if not len(y):
             raise InputError(f"{name} is not a readable LIBSVM file: it is empty")
@@ -99,7 +100,8 @@ def _find_test_file(file: Path) -> Path | None:
 def _refuse_line(path: str, content: bytes) -> None:
     """Find the first unreadable line, by bisection, and raise `InputError`; do nothing if all lines are readable."""
     lines = content.split(b"\n")
-    good, bad = 0, len(lines)
+    good = 0
+    bad = len(lines)
     if _can_parse(lines):
         return
     while bad - good > 1:

@@ -91,9 +91,11 @@ def wrap_dataset(data: Any, choose_name: Callable[[str], str], *, reference: boo
         digest = digest_arrays(array.astype(str) if array.dtype.kind in "OT" else array for array in arrays)
         uses = DATASETS["npz"].uses
     elif kind_of(data) == "dataframe":
-        digest, uses = _digest_frame(data) or _digest_tables(parts), (*DATASETS["csv"].uses, "sample_rate")
+        digest = _digest_frame(data) or _digest_tables(parts)
+        uses = (*DATASETS["csv"].uses, "sample_rate")
     else:
-        digest, uses = _digest_tables(parts), TABLE_USES
+        digest = _digest_tables(parts)
+        uses = TABLE_USES
     entry = DatasetEntry(choose_name(objects.kind), objects.build, uses=uses, read=objects.read)
     if reference:
         return WrappedDataset(entry, digest[:12], {})
@@ -365,7 +367,8 @@ def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool, rea
             raise InputError(f"only some of the DataFrames have the columns {join_names(sorted(map(repr, different)))}")
         inputs = inputs[columns]
     as_table = as_table and kind_of(inputs) == "dataframe"
-    is_sparse, y = scipy.sparse.issparse(inputs) and inputs.ndim == 2, np.atleast_1d(to_numpy(targets, True))
+    is_sparse = scipy.sparse.issparse(inputs) and inputs.ndim == 2
+    y = np.atleast_1d(to_numpy(targets, True))
     x: Any = inputs if as_table else SparseRows(inputs) if is_sparse else np.atleast_1d(to_numpy(inputs, True))
     if len(x) != len(y):
         raise InputError(f"x and y must have the same number of examples, got {len(x)} and {len(y)}")

@@ -103,7 +103,8 @@ def _read_devices(options: ReadOptions, path: str, files: Sequence[DataFile]) ->
 
     If all device names are numbers, the files are read in numerical order.
     """
-    numbered, parts = all(file.device.isdecimal() for file in files), []
+    numbered = all(file.device.isdecimal() for file in files)
+    parts = []
     numbered = numbered and len({int(file.device) for file in files}) == len(files)
     for file in sorted(files, key=lambda file: int(file.device)) if numbered else files:
         part = _read_examples(options, str(file.path), "")
@@ -124,7 +125,8 @@ def _check_names(path: str, required: Sequence[str], names: Sequence[str]) -> No
 
 def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
     """Read the arrays `x{suffix}` and `y{suffix}`, such as `x_train`, along with the archive's owners and metadata."""
-    required, arrays = _required_array_names(options, suffix), dict[str, Any]()
+    required = _required_array_names(options, suffix)
+    arrays = dict[str, Any]()
     owner = "" if options.unlabeled or options.new or suffix == "_test" else options.owner_key or "owner"
     with _report_errors(path), zipfile.ZipFile(Path(path).expanduser()) as archive:
         members = {member.filename.removesuffix(".npy"): member for member in archive.infolist()}
@@ -145,7 +147,9 @@ def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
                 check_memory(path, members[name].file_size)
                 with _report_errors(path, name), archive.open(members[name]) as stream:
                     arrays[name] = np.lib.format.read_array(stream, allow_pickle=False)
-    x, y, owners = arrays[f"x{suffix}"], arrays.get(f"y{suffix}"), arrays.get(owner)
+    x = arrays[f"x{suffix}"]
+    y = arrays.get(f"y{suffix}")
+    owners = arrays.get(owner)
     if owners is not None and x.ndim and (owners.shape != (len(x),) or owners.dtype.kind not in "iubfUS"):
         raise InputError(
             f"{path}: {owner} must hold one number or name for each of the {len(x)} training examples, got "

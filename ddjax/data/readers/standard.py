@@ -91,7 +91,8 @@ def read_standard_images(name: str, request: ReadOptions) -> Dataset:
     x, y, x_test, y_test = arrays
     if name == "cifar10":
         order = _order_cifar10_batches(y, files[0])
-        x, y = x[order], y[order]
+        x = x[order]
+        y = y[order]
     return Dataset(x, y, x_test, y_test, len(classes), classes=classes)
 
 
@@ -166,7 +167,8 @@ def read_femnist(request: ReadOptions, writers: int = 0) -> Dataset:
     file = _download("femnist", "flwrlabs/femnist", "data/train-00000-of-00001.parquet", request)
     with _reading(file):
         table = _read_parquet(file, ["writer_id", "character"])
-        x, y = _decode_images(file, "image"), table["character"].to_numpy().astype(np.int32)
+        x = _decode_images(file, "image")
+        y = table["character"].to_numpy().astype(np.int32)
         groups = _group_rows(table["writer_id"])
     rng = np.random.default_rng(request.seed)
     groups = {name: rng.permutation(rows) for name, rows in _draw_owners(groups, writers, "writers", rng).items()}
@@ -204,7 +206,8 @@ def read_shakespeare(request: ReadOptions, roles: int = 0) -> Dataset:
             parse_options=csv.ParseOptions(newlines_in_values=True),
             convert_options=csv.ConvertOptions(column_types=dict.fromkeys(("character_id", "x", "y"), pa.string())),
         )
-        x, y = _encode_characters(table["x"], _WINDOW), _encode_characters(table["y"], 1)[:, 0].astype(np.int32) - 1
+        x = _encode_characters(table["x"], _WINDOW)
+        y = _encode_characters(table["y"], 1)[:, 0].astype(np.int32) - 1
         groups = _group_rows(table["character_id"])
     groups = {name: rows for name, rows in groups.items() if len(rows) - len(rows) * 4 // 5 >= _WINDOW}
     groups = _draw_owners(groups, roles, "roles", np.random.default_rng(request.seed))
@@ -265,7 +268,8 @@ def _make_owned_dataset(
 
     `train` maps each owner to the row numbers of its training examples, and `test` lists the test rows of each owner.
     """
-    rows, test_rows = np.concatenate([*train.values()]), np.concatenate(test)
+    rows = np.concatenate([*train.values()])
+    test_rows = np.concatenate(test)
     owner = np.repeat(np.arange(len(train)), [len(part) for part in train.values()])
     notes = (f"{note}; --partition=natural gives them devices of their own",)
     arrays = x[rows], y[rows], x[test_rows], y[test_rows]
@@ -276,7 +280,8 @@ def _download(name: str, repository: str, file: str, request: ReadOptions, remed
     """Return the local path of a file from the Hub; download the file only if it is not yet cached."""
     import huggingface_hub
 
-    cache, revision = os.path.expanduser(request.data_dir) or None, _REVISIONS.get(repository)
+    cache = os.path.expanduser(request.data_dir) or None
+    revision = _REVISIONS.get(repository)
     options: dict[str, Any] = {"repo_type": "dataset", "revision": revision}
     fetch = partial(huggingface_hub.hf_hub_download, repository, file, cache_dir=cache, **options)
     with contextlib.suppress(OSError):

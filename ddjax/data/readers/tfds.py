@@ -116,7 +116,9 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
     if class_names and set(classes) == set(class_names):  # keep the order of the classes in the dataset
         labels = {name: label for label, name in enumerate(class_names)}
         place = np.array([labels[name] for name in classes], np.int32)
-        y, y_test, classes = place[y], place[y_test], tuple(class_names)
+        y = place[y]
+        y_test = place[y_test]
+        classes = tuple(class_names)
     owner: np.ndarray | None = None
     owners: tuple[str, ...] = ()
     if request.owner_key:
@@ -201,7 +203,8 @@ def _summarize_error(error: Exception) -> str:
 def _select_keys(request: ReadOptions, name: str, info: Any) -> tuple[list[str], str]:
     """Return the names of the input features and of the target."""
     features, supervised = info.features, info.supervised_keys
-    inputs, target = [feature for feature in request.input_key.split("+") if feature], request.target_key
+    inputs = [feature for feature in request.input_key.split("+") if feature]
+    target = request.target_key
     if supervised and len(supervised) >= 2:
         if not inputs:
             first = supervised[0]

@@ -47,7 +47,8 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
         _check_present(table, name, table.data[name], 0)
         x = object_array([value.values.to_numpy(zero_copy_only=False) for value in table.data[name]])
     else:
-        x, kind = read_array(table, name, table.rows, compact=not options.new), "arrays"
+        x = read_array(table, name, table.rows, compact=not options.new)
+        kind = "arrays"
     y = None if options.unlabeled else read_array(table, roles.target, table.rows)
     source = {"sample_rate": rate} if kind == "audio" else {}
     return Examples(table.path, x, y, None, kind, table.by_row("file"), table.classes.get(roles.target, ()), source)
@@ -158,7 +159,8 @@ def _decode_audio(table: Table, name: str, files: np.ndarray) -> tuple[np.ndarra
         raise InputError(
             f"{table.path}: the files in the column {name!r} are not images; for audio, {install_hint('hub')}"
         ) from None
-    clips, rates = list[np.ndarray](), set[int]()
+    clips = list[np.ndarray]()
+    rates = set[int]()
     for file in files:
         try:
             clip, rate = soundfile.read(file, dtype="float32", always_2d=True)

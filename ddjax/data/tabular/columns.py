@@ -190,7 +190,8 @@ def _read_dates(name: str, texts: Sequence[str], numbers: Numbers) -> ParsedColu
         if form == _ISO and not np.isnan(readings[0][~numbers.missing]).any():
             break
     place = max(range(len(readings)), key=lambda place: np.isfinite(readings[place]).sum())
-    best, form = readings[place], columns[place][1]
+    best = readings[place]
+    form = columns[place][1]
     strange = np.flatnonzero(np.isnan(best) & ~numbers.missing)
     if 2 * len(strange) >= len(present):
         return None

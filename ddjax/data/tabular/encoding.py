@@ -34,7 +34,8 @@ def fit_columns(
     Raises:
       InputError: a column has no value, a malformed value, or too many different texts.
     """
-    columns, notes = list[Column](), list[str]()
+    columns = list[Column]()
+    notes = list[str]()
     free_texts: dict[str, int] = {}
     for name in table.names:
         if name in roles.ignored:
@@ -44,7 +45,8 @@ def fit_columns(
         elif name != roles.target:
             column = parsed[name]
             _check_values(table, name, column)
-            missing, present = int(column.missing.sum()), train[~column.missing[train]]
+            missing = int(column.missing.sum())
+            present = train[~column.missing[train]]
             notes += [column.note] if column.note else []
             if column.kind != "texts" and len(present):
                 columns.append(Column(name, "number", missing, np.nan, (), "", column.numbers.decimal, column.form))
@@ -100,7 +102,8 @@ def encode_columns(
                 )
             inputs.append(numbers.values[None])
         elif column.kind == "category":
-            texts, missing = table.texts(column.name), parsed[column.name].missing
+            texts = table.texts(column.name)
+            missing = parsed[column.name].missing
             # R and Excel write TRUE, and pandas writes True.
             spell: Any = str.casefold if sorted(map(str.casefold, column.categories)) == ["false", "true"] else str
             places = {spell(text): place for place, text in enumerate(column.categories)}
@@ -130,7 +133,8 @@ def _check_values(table: Table, name: str, column: ParsedColumn) -> None:
     A column is unusable if it is empty, mixes texts with numbers or dates, has dates whose day and month are ambiguous,
     or has an extremely large number.
     """
-    strange, place = column.numbers.strange, f"{table.path}: column {name!r}"
+    strange = column.numbers.strange
+    place = f"{table.path}: column {name!r}"
     if column.missing.all():
         raise InputError(f"{place} has no value; use --ignore_columns={name}")
     if column.kind == "texts":

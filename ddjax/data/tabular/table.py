@@ -175,7 +175,8 @@ def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
     """
     written = [clean_text(name) for name in data.column_names]
     names = [name or f"column {place}" for place, name in enumerate(written, 1)]
-    ignored, places = parse_column_names(ignore_columns, names), dict[str, int]()
+    ignored = parse_column_names(ignore_columns, names)
+    places = dict[str, int]()
     for place, name in enumerate(names):
         if (first := places.setdefault(name, place)) != place and name not in ignored:
             raise InputError(
@@ -207,7 +208,8 @@ def concatenate_tables(path: str, tables: Sequence[Table]) -> Table:
         return tables[0]._replace(path=path)
     first = tables[0]
     if all(table.data.schema == first.data.schema and table.classes == first.classes for table in tables):
-        data, classes = pa.concat_tables([table.data for table in tables]), dict(first.classes)
+        data = pa.concat_tables([table.data for table in tables])
+        classes = dict(first.classes)
     else:
         by_name = [dict(zip(table.names, table.data.columns, strict=True)) for table in tables]
         united, classes = {}, {}
@@ -241,7 +243,8 @@ def _unite_classes(name: str, tables: Sequence[Table], parts: list[Any]) -> tupl
         pairs = zip(tables, parts, strict=True)
         return [pa.array(table.texts(name)) if name in table.classes else part for table, part in pairs], ()
     names = tuple(dict.fromkeys(text for table in tables for text in table.classes.get(name, ())))
-    labels, parts = {text: label for label, text in enumerate(names)}, [*parts]
+    labels = {text: label for label, text in enumerate(names)}
+    parts = [*parts]
     for place, table in enumerate(tables):
         if (stated := table.classes.get(name, ())) != names[: len(stated)]:
             parts[place] = pa.array([labels.get(text, -1) for text in table.texts(name)], pa.int64())
@@ -319,7 +322,8 @@ def innermost_type(stored: "pa.DataType") -> tuple["pa.DataType", int]:
 
     depth = 0
     while hasattr(stored, "value_type") and not pa.types.is_dictionary(stored):
-        stored, depth = stored.value_type, depth + 1
+        stored = stored.value_type
+        depth = depth + 1
     return stored, depth
 
 

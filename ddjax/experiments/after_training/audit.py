@@ -62,12 +62,15 @@ def run_membership_audit(
       DivergedError: a device diverges in the additional training rounds that the audit runs.
     """
     entry, settings, _ = resolved
-    problem, every, rounds = simulation.problem, settings.parameters_every, int(state.round)
+    problem = simulation.problem
+    every = settings.parameters_every
+    rounds = int(state.round)
     exchanges = 0 < every <= rounds
     open_models = exchanges or entry.offers != "soft_decisions"
     mixed = every == 1 or (open_models and not exchanges)  # whether `state` has models that were just mixed
     if exchanges:  # continue up to the round before the next exchange of parameters
-        copy, until = jax.tree.map(jnp.copy, state), (rounds // every + 1) * every - 1
+        copy = jax.tree.map(jnp.copy, state)
+        until = (rounds // every + 1) * every - 1
         state, _ = simulation.advance(jax.random.key(settings.seed), copy, simulation.zeros(), until)
     senders = proxy_population(population)
     groups = [group._replace(learner=_with_adam(group.learner)) for group in senders.groups]
@@ -76,7 +79,8 @@ def run_membership_audit(
     def score(
         state: PyTree, problem: Problem, rows: jax.Array, tests: jax.Array, holders: jax.Array, key: jax.Array
     ) -> tuple[jax.Array, ...]:
-        task, reference = infer_task(problem.y), problem.reference[:]
+        task = infer_task(problem.y)
+        reference = problem.reference[:]
         compare = soft_cross_entropy if task is CLASSIFICATION else task.loss
         devices = _devices_at_round_start(population, state)
         sender_models = get_proxies(devices)

@@ -32,7 +32,8 @@ def canary_epsilon_bound(settings: Settings, simulation: Simulation, population:
       simulation: simulation of the run, whose task must be classification.
       population: devices of the run.
     """
-    problem, rng = simulation.problem, np.random.default_rng([settings.seed, 3])
+    problem = simulation.problem
+    rng = np.random.default_rng([settings.seed, 3])
     indices, counts = map(sharding.to_host, (problem.private_indices, problem.private_counts))
     numbers = count_canaries(counts, population)
     is_example = np.arange(indices.shape[1]) < counts[:, None]

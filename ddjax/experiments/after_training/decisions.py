@@ -29,7 +29,8 @@ def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> tupl
     The result is two pairs `(classes, probabilities)`. The first holds `[N, T]` arrays for the shared test set. The
     second holds `[P]` arrays for all local test examples, each predicted by its owner; `None` without local test sets.
     """
-    devices, predict = problem.private_counts.shape[0], partial(algorithm.predict, state)
+    devices = problem.private_counts.shape[0]
+    predict = partial(algorithm.predict, state)
 
     def common(x: jax.Array) -> tuple[jax.Array, jax.Array]:
         s = predict(x)
@@ -67,7 +68,9 @@ def roc_auc(y: np.ndarray, decided: np.ndarray, soft: np.ndarray, classes: int) 
 def _score_devices(name: str, score: Score, run: Experiment, state: Any, last: Evaluation) -> dict[str, np.ndarray]:
     """Score all devices on the test set and, if they have them, on their local test sets."""
     (decided, soft), private = jax.tree.map(np.asarray, run.simulation.apply(_predict_classes, state))
-    y, classes, devices = sharding.to_host(run.problem.y_test), run.facts["outputs"], range(len(last.score))
+    y = sharding.to_host(run.problem.y_test)
+    classes = run.facts["outputs"]
+    devices = range(len(last.score))
     scores = {name: [score(y, decided[n], soft[n], classes) for n in devices]}
     if private and run.problem.private_test:
         _, y, holders = map(sharding.to_host, run.problem.private_test)
@@ -132,7 +135,8 @@ def _mean_confusion_matrix(run: Experiment, state: Any, last: Evaluation) -> np.
     The array is `[K, K]`; a row is NaN if the test set lacks the class.
     """
     (decided, _), _ = run.simulation.apply(_predict_classes, state)
-    y, classes = sharding.to_host(run.problem.y_test), run.facts["outputs"]
+    y = sharding.to_host(run.problem.y_test)
+    classes = run.facts["outputs"]
     counts = sum(confusion_counts(y, row, classes) for row in np.asarray(decided)[~np.isnan(last.score)])
     sizes = np.sum(counts, axis=1, keepdims=True)
     return np.where(sizes > 0, counts / np.maximum(sizes, 1), np.nan)

@@ -68,14 +68,16 @@ def score_new_devices(
         models = newcomers.init(jax.random.fold_in(run, 2))
         if entry.offers == "parameters":
             if "personal" in entry.traits:
-                params, single = state.common, not entry.mixes
+                params = state.common
+                single = not entry.mixes
             elif single := not hasattr(state, "devices"):
                 params = state.params
             else:
                 params = state.devices[0].params
             models = (Device(jax.tree.map(lambda leaf: mean(leaf[None] if single else leaf), params), ()),)
         elif entry.offers == "soft_decisions":
-            batch, key = settings.reference_batch_size, jax.random.fold_in(run, 3)
+            batch = settings.reference_batch_size
+            key = jax.random.fold_in(run, 3)
             models = _distill_new_devices(newcomers, models, problem, decisions, batch, steps, key)
         total, examples, _ = score_local_test_sets(
             partial(newcomers.predict, models), count, *(problem.new_devices or ())
@@ -94,7 +96,8 @@ def _build_new_devices(
     resolved: ResolvedSettings, simulation: Simulation, population: Population, hosts: np.ndarray
 ) -> Population:
     """Build the new devices; each is attached to an existing device in `hosts`, and gets its architecture."""
-    groups, problem = device_groups(resolved.settings), simulation.problem
+    groups = device_groups(resolved.settings)
+    problem = simulation.problem
     numbers = np.repeat(np.arange(len(groups)), [group.size for group in groups])[hosts]
     sizes = np.bincount(numbers, minlength=len(groups)).tolist()
     joined = [group._replace(size=size) for group, size in zip(groups, sizes, strict=True) if size]
@@ -133,7 +136,8 @@ def _distill_new_devices(
 
     `decisions` maps `B` reference inputs to the soft labels `[M, B, K]` that the new devices learn.
     """
-    size, task = len(problem.reference), infer_task(problem.y)
+    size = len(problem.reference)
+    task = infer_task(problem.y)
     compare = soft_cross_entropy if task is CLASSIFICATION else task.loss
     targets = map_in_blocks(lambda x: decisions(x).swapaxes(1, 2), len(problem.private_counts), problem.reference)
 

@@ -51,7 +51,8 @@ def describe_regression(row: dict, baseline: Sequence[dict], tolerance: float) -
     previous = next((stored for stored in baseline if _row_key(stored) == _row_key(row)), row)
     changes = ["no longer fits"] if previous["fits"] and not row["fits"] else []
     for name in FIGURES:
-        old, new = previous[name], row[name]
+        old = previous[name]
+        new = row[name]
         if old is not None and new is not None and new > old * (1 + tolerance):
             changes.append(f"{name} {old:.4g} → {new:.4g}")
     if changes and previous["versions"] != row["versions"]:

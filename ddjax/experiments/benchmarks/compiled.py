@@ -86,7 +86,8 @@ class Program:
 
     def _walk(self, computation: str, times: int) -> Iterator[Operation]:
         for line in self._computations[computation]:
-            kind, attributes = line[3], line[4]
+            kind = line[3]
+            attributes = line[4]
             if kind == "while":
                 yield from self._walk(_called_computation(line, "body"), times * self._trips(line))
             elif kind == "call":

@@ -42,7 +42,8 @@ class TimedSimulation:
         is_local_cpu = jax.default_backend() == "cpu" and jax.process_count() == 1
         mesh = make_device_mesh(jax.devices()[: len(problem.private_counts)] if is_local_cpu else None)
         self.simulation = Simulation(algorithm, problem, mesh)
-        self._key, self._done = jax.random.key(0), 0
+        self._key = jax.random.key(0)
+        self._done = 0
         self._state = self.simulation.init(self._key)
         self.run = self._evaluate if evaluates else self._advance
         self.seconds_compile = self.run(1 if evaluates else 0)
@@ -69,13 +70,15 @@ class _TimedBatch:
 
     def __init__(self, case: Case, problem: Problem):
         self.simulation, self._batch = workloads.build_batch(case, problem, make_device_mesh(jax.local_devices()[:1]))
-        size, self._done = case.runs_at_once or 1, 0
+        size = case.runs_at_once or 1
+        self._done = 0
         self._states = self._batch.stack([self.simulation.init(jax.random.key(0))] * size)
         self._totals = stack_totals([self.simulation.zeros()] * size)
         self.seconds_compile = self.run(0)
 
     def run(self, rounds: int) -> float:
-        start, self._done = time.perf_counter(), self._done + rounds
+        start = time.perf_counter()
+        self._done = self._done + rounds
         self._states, totals, ends = self._batch.advance(self._states, self._totals, self._done - rounds, self._done)
         jax.tree.map(lambda leaf: leaf[0], totals).check(ends[0])  # the run with the largest learning rate
         return time.perf_counter() - start
@@ -219,10 +222,12 @@ def measure_row(settings: BenchmarkSettings, execution_settings: Settings, case:
         for name, (run, rounds) in runs.items():
             time.sleep(_PAUSE)
             steps = rounds * case.devices * ((case.runs_at_once or 1) if name == "ddjax" else 1)
-            before, scale = time.process_time(), 1e6 / steps
+            before = time.process_time()
+            scale = 1e6 / steps
             times[name].append(scale * run(rounds))
             cpu_times[name].append(scale * (time.process_time() - before))
-    us_per_step, to_parts = median(times["ddjax"]), []
+    us_per_step = median(times["ddjax"])
+    to_parts = []
     if case.work == "distillation":
         parts = [sum(pair) for pair in zip(*(times[part] for part in PARTS), strict=True)]
         to_parts = [us_ddjax / part for us_ddjax, part in zip(times["ddjax"], parts, strict=True)]

@@ -29,9 +29,12 @@ class Network:
     """
 
     def __init__(self, case: Case, problem: Problem):
-        inputs, hidden = math.prod(case.input_shape), [128] * (case.models == "mlp")
-        widths, key = [inputs, *hidden, workloads.CLASSES], jax.random.key(0)
-        self.case, self.matrix = case, jnp.asarray(case.network().matrices[0].toarray(), jnp.float32)
+        inputs = math.prod(case.input_shape)
+        hidden = [128] * (case.models == "mlp")
+        widths = [inputs, *hidden, workloads.CLASSES]
+        key = jax.random.key(0)
+        self.case = case
+        self.matrix = jnp.asarray(case.network().matrices[0].toarray(), jnp.float32)
         self.data = problem.x.reshape(-1, inputs), problem.y, problem.private_indices
         self.reference = problem.reference.reshape(-1, inputs)
         params = [
@@ -59,7 +62,9 @@ class Network:
 
     def _round(self, key: jax.Array, state: Any, data: Any, shared: jax.Array) -> Any:
         (params, z), (x, y, _) = state, data
-        sampled, rows, distills = self.private_rows(key), self.reference_rows(key), self.case.work == "distillation"
+        sampled = self.private_rows(key)
+        rows = self.reference_rows(key)
+        distills = self.case.work == "distillation"
 
         def loss(params, x, y, targets):
             private = -jnp.take_along_axis(jax.nn.log_softmax(logits(params, x)), y[:, None], 1).mean()

@@ -37,7 +37,8 @@ def problem_shapes(case: Case, network: Network) -> Problem:
     def shape(*dimensions: int, dtype: Any = jnp.float32) -> Any:
         return jax.ShapeDtypeStruct(dimensions, dtype)
 
-    total, tests = case.devices * case.examples_per_device, case.test_examples or 1
+    total = case.devices * case.examples_per_device
+    tests = case.test_examples or 1
     return Problem(
         x=shape(total, *case.input_shape),
         y=shape(total, dtype=jnp.int32),
@@ -83,7 +84,9 @@ def plan_row(target: Target, case: Case) -> dict:
     with tempfile.TemporaryDirectory() as folder:
         _configure_compiler(target, case, folder)
         planned = build_simulation(case, sharding.make_device_mesh(compile_only_devices(target)))
-        start, compiled, refusal = time.perf_counter(), None, None
+        start = time.perf_counter()
+        compiled = None
+        refusal = None
         try:
             if case.runs_at_once:
                 compiled = workloads.build_batch(case, planned.problem, planned.mesh)[1].lower().compile()
@@ -95,7 +98,8 @@ def plan_row(target: Target, case: Case) -> dict:
             refusal = str(error).splitlines()[0]
         seconds = time.perf_counter() - start
         row: dict[str, Any] = read_costs(target, case, compiled, Path(folder)) if compiled else dict.fromkeys(_READ)
-    held, temporary = row["held_bytes"], row["temporary_bytes"]
+    held = row["held_bytes"]
+    temporary = row["temporary_bytes"]
     return {
         "target": target.name,
         "chips": target.chips,

@@ -92,7 +92,8 @@ def parse_target(spec: str) -> Target:
     if not importlib.util.find_spec(accelerator.package.replace("-", "_")):
         raise InputError(f"--target={spec} needs {accelerator.package}, which is not installed; {install}")
     for package in ("jaxlib", accelerator.package):
-        needed, installed = _required_version(package, accelerator.extra), version(package)
+        needed = _required_version(package, accelerator.extra)
+        installed = version(package)
         if not installed.startswith(needed):
             raise InputError(
                 f"--target={spec}: JAX {version('jax')} needs {package} {needed}, but {installed} is installed; "
@@ -138,5 +139,6 @@ def compile_only_devices(target: Target) -> list[jax.Device]:
         hosts = {"chips_per_host_bounds": (1, 1, 1)} if target.chips == 1 else {}
         name = f"v5e:{_SLICES[target.chips]}"
         return list(topologies.get_topology_desc(name, platform="tpu", **hosts).devices)
-    topology, config = f"1x1x{target.chips}", _H100.read_text("utf-8")
+    topology = f"1x1x{target.chips}"
+    config = _H100.read_text("utf-8")
     return list(topologies.get_topology_desc(platform="cuda", topology=topology, target_config=config).devices)

@@ -217,7 +217,9 @@ class Network:
 
     def _distill(self) -> None:
         rows = self.reference_rows()
-        reference, z, soft_decisions = self.reference[rows], self.estimate[:, rows], []
+        reference = self.reference[rows]
+        z = self.estimate[:, rows]
+        soft_decisions = []
         targets = z.clamp(0, 1)
         for n, (model, optimizer, x, y) in enumerate(self.devices):
             sampled = self.private_rows(n)

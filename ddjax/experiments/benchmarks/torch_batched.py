@@ -29,7 +29,8 @@ class Network:
     """
 
     def __init__(self, case: Case, problem: Problem, compiled: bool = False):
-        self.case, hidden = case, [128] * (case.models == "mlp")
+        self.case = case
+        hidden = [128] * (case.models == "mlp")
         widths = [math.prod(case.input_shape), *hidden, workloads.CLASSES]
         self.x, self.reference = (torch.from_numpy(np.array(x)).flatten(1) for x in (problem.x, problem.reference))
         self.y, self.rows = (torch.from_numpy(np.array(y)).long() for y in (problem.y, problem.private_indices))
@@ -77,7 +78,8 @@ class Network:
         """Take one SGD step on every device; return the soft decisions on `reference`, or `None` without it."""
         passes = self._forward(x)
         private = (passes[-1][1].softmax(2) - F.one_hot(y, workloads.CLASSES)) / y.shape[1]
-        work, s = [(passes, self._errors(passes, private))], None
+        work = [(passes, self._errors(passes, private))]
+        s = None
         if reference is not None:
             passes = self._forward(reference)
             s = passes[-1][1].softmax(2)

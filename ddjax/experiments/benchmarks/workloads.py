@@ -86,7 +86,8 @@ class Case(NamedTuple):
 
 def random_problem(case: Case) -> Problem:
     """Make a problem with random examples; training on them costs as much as training on real data."""
-    rng, total = np.random.default_rng(0), case.devices * case.examples_per_device
+    rng = np.random.default_rng(0)
+    total = case.devices * case.examples_per_device
 
     def inputs(count: int) -> jax.Array:
         return jnp.asarray(rng.standard_normal((count, *case.input_shape), np.float32))

@@ -152,7 +152,10 @@ class _Search(Generic[E]):
         self.best: E = default
         self.strategies: Strategies = {}
         self._rebuild, self._names, self._options = rebuild, names, options
-        self._start, self._speedup, self._timed, self._cut_short = time.monotonic(), 1.0, 0, False
+        self._start = time.monotonic()
+        self._speedup = 1.0
+        self._timed = 0
+        self._cut_short = False
         self._tried: list[Strategies] = []
         self._mesh = default.simulation.mesh
         self._programs = {_identify_program(default)}
@@ -171,7 +174,8 @@ class _Search(Generic[E]):
 
     def _time(self, experiment: E, rounds: int) -> float:
         """Run the experiment's first `rounds` rounds, and return the seconds that the slowest process takes."""
-        simulation, key = experiment.simulation, jax.random.key(experiment.resolved.settings.seed)
+        simulation = experiment.simulation
+        key = jax.random.key(experiment.resolved.settings.seed)
         state, totals = jax.block_until_ready((self._copy(self._state), simulation.zeros()))
         start = time.perf_counter()
         jax.block_until_ready(simulation.advance(key, state, totals, rounds))

@@ -36,9 +36,11 @@ class Blueprint:
         black: float,
         context: Any,
     ):
-        self._resolved, self._recorder = resolved, _Recorder(resolved)
+        self._resolved = resolved
+        self._recorder = _Recorder(resolved)
         self._arguments = shapes, outputs, groups
-        self._black, self._given = black, (resolved.entry, outputs, groups, black, context)
+        self._black = black
+        self._given = (resolved.entry, outputs, groups, black, context)
         recorder: Any = self._recorder
         self._recorded = ResolvedSettings(resolved.entry, recorder, recorder)
 
@@ -64,7 +66,9 @@ class _Recorder:
     """Stand-in for both `ResolvedSettings.settings` and `ResolvedSettings.used`, which notes the names asked for."""
 
     def __init__(self, resolved: ResolvedSettings):
-        self._resolved, self._read, self._tested = resolved, set[str](), set[str]()
+        self._resolved = resolved
+        self._read = set[str]()
+        self._tested = set[str]()
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

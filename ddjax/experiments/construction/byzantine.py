@@ -58,13 +58,15 @@ class ThreatModel(NamedTuple):
         if infer_task(problem.y) is not CLASSIFICATION:
             reason = "the task is regression" if problem.y.dtype.kind == "f" else "the task is no plain classification"
             raise InputError(f"--liars={self.kind} changes class labels, but {reason}")
-        labels, indices = np.array(problem.y), np.asarray(problem.private_indices)
+        labels = np.array(problem.y)
+        indices = np.asarray(problem.private_indices)
         held = np.arange(indices.shape[1]) < np.asarray(problem.private_counts)[:, None]
         held &= np.asarray(self._byzantine)[:, None]
         if entry.relabel:
             labels[indices[held]] = entry.relabel(labels[indices[held]], classes)
         if entry.trigger:
-            x, rows = np.array(problem.x), indices[:, ::2][held[:, ::2]]
+            x = np.array(problem.x)
+            rows = indices[:, ::2][held[:, ::2]]
             tests = np.asarray(problem.x_test)[np.asarray(problem.y_test) != 0]
             if not len(tests):
                 raise InputError("a backdoor needs test examples of other classes than the first")

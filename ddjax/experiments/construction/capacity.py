@@ -121,7 +121,8 @@ def _problem_shapes(resolved: ResolvedSettings, sample: Dataset, examples: int, 
     settings, devices = resolved.settings, topology.network.devices
     reference = settings.reference_size or min(2000, examples // 4)
     private = settings.examples_per_device * devices or examples - reference - settings.validation_examples
-    tests, counts = settings.eval_examples or len(sample.x_test), np.zeros(0, np.int32)
+    tests = settings.eval_examples or len(sample.x_test)
+    counts = np.zeros(0, np.int32)
 
     def shape(like: np.ndarray, *leading: int) -> Any:
         return jax.ShapeDtypeStruct((*leading, *like.shape[1:]), like.dtype)

@@ -204,7 +204,8 @@ def _build_experiment(
         hyperparameters["weights"] = inputs.read_weights(settings)
     mixer = factory.build_mixer(entry.mixes, effective, hyperparameters)
     topology = factory.build_run_topology(resolved, mixer)
-    groups, profiles = device_groups(settings), load_profiles(effective.clock, settings.devices, settings.seed)
+    groups = device_groups(settings)
+    profiles = load_profiles(effective.clock, settings.devices, settings.seed)
     mesh = mesh or sharding.make_device_mesh()
     if settings.debug:
         mesh = sharding.make_device_mesh(jax.local_devices()[:1])
@@ -227,7 +228,8 @@ def _build_experiment(
         views = choose_views(problem, convolutional and not signals)
         effective = dataclasses.replace(effective, views=views)
         resolved = resolved._replace(settings=effective)
-    outputs, black = facts["outputs"], factory.black_pixel(facts) if settings.augment else 0.0
+    outputs = facts["outputs"]
+    black = factory.black_pixel(facts) if settings.augment else 0.0
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)
     if settings.weights:
         hyperparameters["weights"] = _match_weights(effective, problem, facts, groups, hyperparameters["weights"])
@@ -280,7 +282,8 @@ def _build_experiment(
             plain = resolved._replace(settings=dataclasses.replace(effective, convolution="native"))
             speeds = build_timing(resolved, problem, population(hyperparameters, plain), profiles)
         if resolution.is_timed(entry, settings):
-            problem, speeds = problem._replace(timing=speeds), None
+            problem = problem._replace(timing=speeds)
+            speeds = None
         debug, precision = settings.debug, settings.precision
         context = mesh, tree_shapes(speeds), resolved.settings.cuda_graph, debug, precision
         make = Blueprint(resolved, data_shapes, outputs, groups, black, context)
@@ -294,7 +297,8 @@ def _build_experiment(
         ):
             problem = pad_indices(problem, reused or make, hyperparameters)
         if like and reused and like.fits(problem) and like.takes(hyperparameters):
-            make, simulation = reused, like.with_problem(problem, hyperparameters, speeds)
+            make = reused
+            simulation = like.with_problem(problem, hyperparameters, speeds)
         else:  # raises errors for a wrong combination of settings before any file is written
             with strategies.loop_in_cuda_graph(resolved.settings.cuda_graph):
                 simulation = (EagerSimulation if debug else Simulation)(
@@ -305,7 +309,8 @@ def _build_experiment(
                     speeds,
                     inspects=_runs_users_code(effective),
                 )
-        algorithm, devices = make(hyperparameters), make.build_population(hyperparameters)
+        algorithm = make(hyperparameters)
+        devices = make.build_population(hyperparameters)
         placed_problem = simulation.problem  # on the accelerators, so that the copy on the host can be freed
         return Experiment(
             requested,

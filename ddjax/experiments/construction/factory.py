@@ -170,7 +170,8 @@ def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topol
     entry, settings, used = resolved
     spec = settings.topology if "topology" in used else "ring"
     weights = settings.mixing_weights if "mixing_weights" in used else ""
-    stochastic, product = entry.weights(mixer, settings), settings.mixing_product
+    stochastic = entry.weights(mixer, settings)
+    product = settings.mixing_product
     if mixer and "by_link" in mixer.traits and not TOPOLOGIES.parse(spec).entry.whole:
         product = product or "gather"
     if "topology" in used or weights:

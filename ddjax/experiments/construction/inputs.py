@@ -435,7 +435,8 @@ def weight_files(flags: Mapping[str, Any]) -> dict[str, str]:
       >>> weight_files({"weights": "mlp:a.safetensors", "models": "mlp:2+cnn:2", "proxy": ""})
       {'mlp': 'a.safetensors'}
     """
-    text, names = flags["weights"], [part.partition(":")[0] for part in flags["models"].split("+")]
+    text = flags["weights"]
+    names = [part.partition(":")[0] for part in flags["models"].split("+")]
     names = list(dict.fromkeys([*names, *filter(None, [flags["proxy"]])]))
     start, *parts = re.split(rf"(?:^|\+)({'|'.join(map(re.escape, names))}):", text)
     if start and (parts or len(names) > 1):

@@ -97,7 +97,8 @@ def check_state(
         notes.append("the optimizer adds the same noise on all devices; --gradient_noise adds independent noise")
     if find_states(state, optax.contrib.ScheduleFreeState):
         notes.append("the scores are those of the parameters in training, not of optax's schedule_free_eval_params")
-    cycles, skipping = find_states(state, *_CYCLES), find_states(state, optax.MultiStepsState, *SKIPPING)
+    cycles = find_states(state, *_CYCLES)
+    skipping = find_states(state, optax.MultiStepsState, *SKIPPING)
     varies = settings.learning_rate_schedule != "constant" or settings.learning_rate_warmup > 0
     counts_steps = has_own_learning_rate(settings.optimizer) or is_complete_schedule(settings.learning_rate_schedule)
     if cycles and "learning_rate" in resolved.entry.taken:
@@ -164,7 +165,8 @@ def _restarts_optimizer(
     resolved: ResolvedSettings, problem: Problem, build_algorithm: Callable[[ResolvedSettings], Algorithm]
 ) -> bool:
     """Return whether a round of the algorithm calls the optimizer's `init`."""
-    spec, calls = resolved.settings.optimizer, list[None]()
+    spec = resolved.settings.optimizer
+    calls = list[None]()
     entry = OPTIMIZERS.parse(spec).entry
 
     def build(*arguments: Any) -> optax.GradientTransformation:

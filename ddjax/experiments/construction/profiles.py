@@ -165,7 +165,8 @@ def read_profile(path: str, devices: int) -> Profile:
     parsed = parse_columns(table, [*spelled.values()])
     values: dict[str, Any] = {}
     for name, column in spelled.items():
-        numbers, most = parsed[column].numbers, _UPPER_LIMITS.get(name)
+        numbers = parsed[column].numbers
+        most = _UPPER_LIMITS.get(name)
         values[name] = numbers.values
         for row, (text, value) in enumerate(zip(table.texts(column), numbers.values, strict=True)):
             if row in numbers.strange or not _NUMBER.fullmatch(text) or (most and not 0 < value <= most):

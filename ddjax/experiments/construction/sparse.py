@@ -85,7 +85,8 @@ def _explain_dense_linear_model(settings: Settings, dataset: Dataset) -> str:
     """Return why `linear` cannot keep these data sparse; empty if it can."""
     if MATRIX not in dataset.source or settings.models.partition(":")[0] != "linear":
         return ""
-    matrix, is_regression = dataset.source[MATRIX], dataset.y_train.dtype.kind == "f"
+    matrix = dataset.source[MATRIX]
+    is_regression = dataset.y_train.dtype.kind == "f"
     remedy = f"give --standardize=none, or --models={'least_squares' if is_regression else 'logistic'}"
     if is_regression and matrix.shape[1] < least_squares.LARGEST:
         return "--models=linear needs dense inputs for its closed-form solution; give --models=least_squares"

@@ -43,7 +43,8 @@ def compare_inputs(path: str, stored: Mapping[str, Any], schema: Mapping[str, An
     Raises:
       InputError: an input feature is at a different position than in the data on which the weights were trained.
     """
-    before, after = stored["inputs"], schema["inputs"]
+    before = stored["inputs"]
+    after = schema["inputs"]
     pairs = [(old, new) for old, new in zip(before, after, strict=False) if old != new]
     if shifted := [new for _, new in pairs if new in before]:
         name = shifted[0]

@@ -33,7 +33,8 @@ def fault_lines(experiment: Experiment) -> Iterator[str]:
     """
     settings = experiment.settings
     network: Any = experiment.topology.network  # `Faulty` if it has rates
-    count, texts = count_from_fraction(settings.participation, settings.devices), []
+    count = count_from_fraction(settings.participation, settings.devices)
+    texts = []
     for name in (*FAULTS, "link_rates", "message_delay"):
         if (value := getattr(settings, name)) == setting_fields(settings)[name].default:
             continue
@@ -121,19 +122,20 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
     texts = {"value": quantity or "value"} | dict(entry.contents)
     contents = {name: text.format(**words) for name, text in texts.items()}
     if mixed:
-        quantity, text = entry.mixes, mixing.contents[kind].format(value=contents["value"])
+        quantity = entry.mixes
+        text = mixing.contents[kind].format(value=contents["value"])
     elif settings.parameters_every:
-        quantity, text = (
-            "parameters",
-            f"{kind}, every {format_count(settings.parameters_every, 'round').removeprefix('1 ')}",
-        )
+        quantity = "parameters"
+        text = f"{kind}, every {format_count(settings.parameters_every, 'round').removeprefix('1 ')}"
         settings = for_parameters(settings)
         mixing = MIXERS.parse(settings.mixing).entry
     else:
-        quantity, text = "", contents.get(kind, kind)
+        quantity = ""
+        text = contents.get(kind, kind)
         compressed = compressed and "compressor" in entry.taken and kind not in UNCOMPRESSED_KINDS
         if "method" in entry.traits:
-            text, compressed = kind.removeprefix(COMPRESSED), kind.startswith(COMPRESSED)
+            text = kind.removeprefix(COMPRESSED)
+            compressed = kind.startswith(COMPRESSED)
     compressor = settings.compressor or mixing.usual.get(quantity, {}).get("compressor", "")
     return text + (f", compressed by {compressor}" if compressed and compressor not in ("", "identity") else "")
 

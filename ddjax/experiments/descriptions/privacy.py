@@ -67,7 +67,8 @@ def _rounded_range(values: np.ndarray) -> list[float]:
 def list_unprotected(experiment: Experiment) -> list[str]:
     """List what the privacy guarantee does not cover: quantities computed from private examples outside DP-SGD."""
     metadata, entry = experiment.facts, experiment.resolved.entry
-    inputs, scaling = metadata["inputs"], metadata["standardized"]["inputs"]["how"]
+    inputs = metadata["inputs"]
+    scaling = metadata["standardized"]["inputs"]["how"]
     by_column = metadata["columns"] or any(record["how"] == "columns" for record in metadata["standardized"].values())
     noise = metadata["reference"]["source"] == "noise"
     # Pixels are scaled by the reference set, which is public; without one, they are scaled by private examples.

@@ -28,7 +28,8 @@ def render_confusion_matrix(path: Path, extension: str) -> bytes:
         raise InputError(f"{str(path)!r} is missing; a run writes it with --metrics=confusion") from None
     except (OSError, ValueError, KeyError):
         raise InputError(f"{str(path)!r} is damaged: it has no rows of class, decision and share") from None
-    side, labels = min(4 + 0.5 * len(names), 10), [shorten_label(name) for name in names]
+    side = min(4 + 0.5 * len(names), 10)
+    labels = [shorten_label(name) for name in names]
     with default_style():
         fig = Figure(figsize=(side + 1, side), layout="constrained")
         axis = fig.subplots()

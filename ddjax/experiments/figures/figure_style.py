@@ -90,7 +90,8 @@ def choose_looks(curves: Sequence[tuple[str, str]]) -> list[int]:
     Args:
       curves: the algorithm of each curve, and a description of its settings, which is empty for the defaults.
     """
-    uses, looks = [0] * len(COLORS), {}
+    uses = [0] * len(COLORS)
+    looks = {}
     for curve in sorted(range(len(curves)), key=lambda n: (curves[n][0] not in _USUAL_COLORS, len(curves[n][1]))):
         usual = _USUAL_COLORS.get(curves[curve][0])
         color = min(range(len(COLORS)), key=lambda color: (uses[color], color != usual))

@@ -25,7 +25,8 @@ def graph_layout(devices: int, links: np.ndarray, topology: str = "", server: bo
         return np.append(_circular_layout(devices), [[0.0, 0.0]], 0)
     graph = nx.empty_graph(devices)
     graph.add_edges_from(links[(links < devices).all(1)])
-    edges, degrees = graph.number_of_edges(), np.array([degree for _, degree in graph.degree])
+    edges = graph.number_of_edges()
+    degrees = np.array([degree for _, degree in graph.degree])
     if not edges:
         root = math.ceil(math.sqrt(devices))
         return grid_layout(devices, next((c for c in range(root, 2 * root) if devices % c == 0), root))

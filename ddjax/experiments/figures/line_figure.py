@@ -118,7 +118,8 @@ def format_mean(mean: float, half: float = math.nan) -> str:
 
 def legend_swatch(look: int) -> str:
     """Return an `<svg>` element for a legend: a short line in the colour and style numbered `look` (`choose_looks`)."""
-    color, dashes = COLORS[look % len(COLORS)], _DASHES[look // len(COLORS) % len(_DASHES)]
+    color = COLORS[look % len(COLORS)]
+    dashes = _DASHES[look // len(COLORS) % len(_DASHES)]
     path = f'<path d="M0 4h28" stroke="{color}" stroke-width="3" stroke-dasharray="{dashes}"/>'
     return f'<svg viewBox="0 0 28 8" aria-hidden="true">{path}</svg>'
 
@@ -240,7 +241,9 @@ def _draw_line(axis: Axes, line: Line, look: int, panel: Panel) -> Line2D:
 
     The line and the intervals get the same id in the SVG.
     """
-    color, as_band, spacing = COLORS[look % len(COLORS)], panel.ticks is None, max(1, len(line.x) // 6)
+    color = COLORS[look % len(COLORS)]
+    as_band = panel.ticks is None
+    spacing = max(1, len(line.x) // 6)
     (drawn,) = axis.plot(
         line.x,
         line.mean,
@@ -306,13 +309,16 @@ def _limit_y_axis(axis: Axes, panel: Panel) -> bool:
     least = least[least > 0] if "y" in panel.logarithmic else least
     if not len(least):
         return False
-    low, high = float(transform(least.min())), float(transform(most.max()))
+    low = float(transform(least.min()))
+    high = float(transform(most.max()))
     slack = _MAX_STRETCH * (high - low)
     if slack == 0:
         return False
-    floor, ceiling = float(inverse(low - slack)), float(inverse(high + slack))
+    floor = float(inverse(low - slack))
+    ceiling = float(inverse(high + slack))
     cut = reached.min() < floor or reached.max() > ceiling
-    low, high = float(transform(max(floor, reached.min()))), float(transform(min(ceiling, reached.max())))
+    low = float(transform(max(floor, reached.min())))
+    high = float(transform(min(ceiling, reached.max())))
     margin = 0.05 * (high - low)
     axis.set_ylim(float(inverse(low - margin)), float(inverse(high + margin)))
     return cut
@@ -320,7 +326,8 @@ def _limit_y_axis(axis: Axes, panel: Panel) -> bool:
 
 def _tick_labels(ticks: np.ndarray, logarithmic: bool) -> list[str]:
     """Label the ticks that lie far enough apart; the others get no label."""
-    labels, last = [], -math.inf
+    labels = []
+    last = -math.inf
     positions = np.log(ticks) if logarithmic else ticks
     for tick, position in zip(ticks, positions, strict=True):
         fits = position - last >= 0.12 * np.ptp(positions)

@@ -136,10 +136,13 @@ def graph_figure(run: Run, name: str) -> Figure:
       run: run to draw.
       name: name of the algorithm, for the title.
     """
-    devices, task = len(run.models), TASKS[run.metric]
+    devices = len(run.models)
+    task = TASKS[run.metric]
     norm, colormap = color_scale(run.scores, run.metric)
     large = devices > DRAWN_DEVICES
-    marks, circled, server = assign_markers(run.models), False, has_server(run.links, devices)
+    marks = assign_markers(run.models)
+    circled = False
+    server = has_server(run.links, devices)
     side = 3.1 if devices <= 100 else 5.0
     columns = len(run.rounds) if devices <= 100 else min(2, len(run.rounds))
     rows = math.ceil(len(run.rounds) / columns)
@@ -148,7 +151,8 @@ def graph_figure(run: Run, name: str) -> Figure:
         grid = fig.subplots(rows, columns, squeeze=False).ravel()
         positions = None if large else graph_layout(devices, run.links.ends, run.flags.get("topology", ""), server)
         for axis, round, scores in zip(grid, run.rounds, run.scores, strict=False):
-            mean, worst = np.nanmean(scores), getattr(np, f"nan{task.worst}")(scores)
+            mean = np.nanmean(scores)
+            worst = getattr(np, f"nan{task.worst}")(scores)
             axis.set_title(
                 f"round {round:,}\nmean {format_score(run.metric, mean)}, worst {format_score(run.metric, worst)}"
             )
@@ -191,7 +195,8 @@ def has_server(links: Links, devices: int) -> bool:
 
 def color_scale(scores: np.ndarray, metric: str) -> tuple[colors.Normalize, str]:
     """Return a colour scale for all scores, and the name of a colour map that shows better scores brighter."""
-    low, high = float(np.nanmin(scores)), float(np.nanmax(scores))
+    low = float(np.nanmin(scores))
+    high = float(np.nanmax(scores))
     if AXES[metric][1] == "log" and low > 0:
         return colors.LogNorm(low, max(high, 1.01 * low)), "viridis_r"
     lower_is_better = TASKS[metric].worst == "max"
@@ -235,7 +240,8 @@ def draw_devices(
     width = float(np.clip(0.7 * distance * side * 72 / 2.3, 5, 16))  # width of a marker, in points
     edge: dict[str, Any] = {"edgecolors": _INK, "linewidths": 0.6 if width > 5 else 0.2}
     for model in dict.fromkeys(models.tolist()):
-        members, marker = models == model, marks[model]
+        members = models == model
+        marker = marks[model]
         look: dict[str, Any] = {"c": scores[members], "norm": norm, "cmap": colormap, "marker": marker, "zorder": 3}
         x, y = at[:devices][members].T
         axis.scatter(x, y, s=width**2 * SIZES.get(marker, 1.0), plotnonfinite=True, **look, **edge)
@@ -257,10 +263,12 @@ def draw_links(axis: Axes, at: np.ndarray, links: Links, topology: str = "") -> 
     pairs, bytes, two_way = merge_directions(links)
     if not 0 < len(pairs) <= DRAWN_LINKS:
         return
-    share, fade = bytes / bytes.max(), min(1.0, math.sqrt(100 / len(pairs)))
+    share = bytes / bytes.max()
+    fade = min(1.0, math.sqrt(100 / len(pairs)))
     width = (0.4 + 1.8 * share) * max(fade, 0.3)
     shade = [(0.35, 0.35, 0.35, alpha) for alpha in (0.25 + 0.5 * share) * fade]
-    start, end = at[pairs[:, 0]], at[pairs[:, 1]]
+    start = at[pairs[:, 0]]
+    end = at[pairs[:, 1]]
     if topology == "torus":
         start, end, width, shade = _split_wrapping_links(start, end, width, shade)
     axis.add_collection(LineCollection(list(np.stack([start, end], 1)), linewidths=width, colors=shade, zorder=1))

@@ -53,17 +53,19 @@ def draw_partition(counts: np.ndarray, sizes: np.ndarray, names: list[str], kind
       kind: label of the class axis; `target` if the classes are ordered bins of a regression target.
       title: title of the figure.
     """
-    (classes, devices), shares, device_label = counts.shape, counts / np.maximum(sizes, 1), "device"
+    (classes, devices) = counts.shape
+    shares = counts / np.maximum(sizes, 1)
+    device_label = "device"
     if devices > _MAX_UNSORTED_DEVICES:
         if kind == "target":
-            order, criterion = np.argsort(np.arange(classes) @ shares, kind="stable"), "targets"
+            order = np.argsort(np.arange(classes) @ shares, kind="stable")
+            criterion = "targets"
         else:
-            order, criterion = np.lexsort((-shares.max(0), shares.argmax(0))), "most frequent class"
-        shares, sizes, device_label = (
-            shares[:, order],
-            sizes[order],
-            f"{devices:,} devices, sorted by their {criterion}",
-        )
+            order = np.lexsort((-shares.max(0), shares.argmax(0)))
+            criterion = "most frequent class"
+        shares = shares[:, order]
+        sizes = sizes[order]
+        device_label = f"{devices:,} devices, sorted by their {criterion}"
     height = np.clip(0.3 * classes, 1.8, 7)
     fig = Figure(figsize=(np.clip(3.5 + 0.45 * devices, 7, 11), height + 2.2), layout="constrained")
     top, axis = fig.subplots(2, sharex=True, height_ratios=(1, height))

@@ -151,7 +151,8 @@ def _label_curves(settings: list[dict[str, str]]) -> list[str]:
 
 def _shorten_path(path: str, paths: Collection[str]) -> str:
     """Shorten a path to the fewest trailing components that distinguish it from the other paths."""
-    parts, other_parts = Path(path).parts, [Path(text).parts for text in paths if text != path]
+    parts = Path(path).parts
+    other_parts = [Path(text).parts for text in paths if text != path]
     lengths = (n for n in range(1, len(parts)) if all(pieces[-n:] != parts[-n:] for pieces in other_parts))
     return str(Path(*parts[-next(lengths, len(parts)) :])) if parts else ""
 
@@ -242,7 +243,8 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
     One panel plots the score against rounds. The others plot it against traffic, simulated time and simulated energy.
     Each score by a user's function gets a further row, with panels for rounds and traffic.
     """
-    task, labels = TASKS[metric], _label_curves([flags for flags, _ in groups.values()])
+    task = TASKS[metric]
+    labels = _label_curves([flags for flags, _ in groups.values()])
     costs = {"megabytes": "MB per device, including the reference set and a server's share"}
     for _, seeds in groups.values():
         costs |= simulated_cost_labels(seeds[0])
@@ -338,7 +340,8 @@ def plot_partition(figure: Path, run: Path) -> None:
     Raises:
       InputError: the folder holds no run or no table of its partition, or Matplotlib cannot write the format.
     """
-    extension, flags = _figure_format(figure), _read_settings(run)
+    extension = _figure_format(figure)
+    flags = _read_settings(run)
     spec = flags["partition"] or json.loads((run / "config.json").read_text("utf-8")).get("picked", {}).get(
         "partition", ""
     )

@@ -32,7 +32,9 @@ def render_timeline(table: Path, title: str, extension: str) -> bytes:
     durations = (jobs["end"] - jobs["start"]).groupby(jobs["device"]).mean().sort_values()
     devices = durations.index[:: -(-len(durations) // _DEVICES)]
     jobs = jobs[jobs["device"].isin(devices)]
-    rows, start, content = devices.get_indexer(pd.Index(jobs["device"])), jobs["start"], io.BytesIO()
+    rows = devices.get_indexer(pd.Index(jobs["device"]))
+    start = jobs["start"]
+    content = io.BytesIO()
     with default_style():
         figure = Figure(figsize=(9, 1.8 + 0.2 * len(devices)), layout="constrained")
         axes = figure.subplots()

@@ -31,7 +31,8 @@ def format_score(metric: str, score: float) -> str:
 
 def summarize_evaluation(evaluation: Evaluation) -> str:
     """Describe the mean score and the worst device's score in a few words."""
-    metric, score = evaluation.metric, drop_nan(evaluation.score)
+    metric = evaluation.metric
+    score = drop_nan(evaluation.score)
     worst = getattr(score, TASKS[metric].worst)()
     return f"{metric} {format_score(metric, score.mean())}, worst {format_score(metric, worst)}"
 

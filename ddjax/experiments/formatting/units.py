@@ -24,7 +24,8 @@ def format_bytes(count: float, unit: str = "") -> str:
 
 def common_unit(counts: Collection[float]) -> str:
     """Pick a unit in which the largest byte count is at least 1, and every nonzero count is at least 0.01."""
-    most, least = float(f"{max(counts):.3g}"), min(filter(None, counts), default=0)
+    most = float(f"{max(counts):.3g}")
+    least = min(filter(None, counts), default=0)
     return next((unit for unit, scale in _UNITS.items() if most >= scale and least >= scale / 100), "bytes")
 
 

@@ -82,7 +82,8 @@ def fingerprint_contents(value: Any) -> str:
 
 def _digest_until_complete(walk: "_WideWalk", value: Any) -> str:
     while True:  # an attribute can lead to further code, which names further attributes
-        names, walk.seen = len(walk.names), set()
+        names = len(walk.names)
+        walk.seen = set()
         digest = walk.digest(value)
         if len(walk.names) == names:
             return digest
@@ -216,7 +217,8 @@ class _ConfigurationWalk(_WideWalk):
         self._texts: set[str] = set()
 
     def describe(self, value: Any) -> Iterator[str | bytes]:
-        is_new, parts = id(value) not in self.seen, list[Any]()
+        is_new = id(value) not in self.seen
+        parts = list[Any]()
         if isinstance(value, str) and value.isidentifier():  # `getattr` may get it as a name, or as a part of one
             self._texts.add(value)
             self.names.add(f"'{value}")  # so that the traversal is repeated
@@ -235,7 +237,8 @@ class _ConfigurationWalk(_WideWalk):
             yield from self.describe(part)
 
     def attributes(self, value: Any) -> list[Any]:
-        parts, kind = super().attributes(value), type(value)
+        parts = super().attributes(value)
+        kind = type(value)
         if isinstance(value, property | functools.cached_property):
             return [value.fget if isinstance(value, property) else value.func]
         if isinstance(value, functools._lru_cache_wrapper):
@@ -302,7 +305,8 @@ class _ContentWalk(_ConfigurationWalk):
         return [str(value.dtype), tuple(value.shape)] if isinstance(value, np.ndarray | jax.Array) else []
 
     def attributes(self, value: Any) -> list[Any]:
-        parts, kind = super().attributes(value), type(value)
+        parts = super().attributes(value)
+        kind = type(value)
         if not _is_library(kind) or kind.__name__.endswith(_CONFIGURATIONS) or isinstance(value, _UNDERSTOOD):
             return parts
         if kind.__module__.partition(".")[0] in _INERT or (isinstance(value, io.IOBase) and not _is_input(value)):

@@ -212,7 +212,8 @@ def _find_local_imports(path: Path) -> list[Path]:
     if path.parent.name == "site-packages":  # installed packages, whose versions a run records
         return []
     homes = {path.parent, *(file.parent for file in _included)}
-    modules, todo = {path}, [path]
+    modules = {path}
+    todo = [path]
     while todo:
         module = todo.pop()
         try:

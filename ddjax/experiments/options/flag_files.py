@@ -181,7 +181,8 @@ def _split_flags(line: str) -> list[str]:
     """
     flags = [""]
     for part in _PARTS.finditer(line.strip()):
-        kind, text = part.lastgroup or "", part[part.lastgroup or 0]
+        kind = part.lastgroup or ""
+        text = part[part.lastgroup or 0]
         if kind == "comment":
             break
         if kind == "unclosed":

@@ -218,8 +218,10 @@ class ObjectNames:
         # One object has one name, even if it is both the dataset and the reference dataset.
         key = "" if kind in ("dataset", "reference_dataset", "extra_test") else kind, id(value)
         if key not in self._specs:
-            earlier, self.implied = self.implied, self._implications.setdefault(key, {})
-            self._specs[key], self.implied = BoundSpec(namers[kind](value), self.objects), earlier
+            earlier = self.implied
+            self.implied = self._implications.setdefault(key, {})
+            self._specs[key] = BoundSpec(namers[kind](value), self.objects)
+            self.implied = earlier
         for implication in self._implications[key].items():  # again for each grid, which begins without any
             self._imply(*implication)
         return self._specs[key]
@@ -248,7 +250,8 @@ class ObjectNames:
                 with torch_state():
                     contents = fingerprint_contents(model)
                 model = model if contents.startswith(OPAQUE) else modules.setdefault(contents, model)
-            name, count = self.name("models", model), devices // len(models) + (place < devices % len(models))
+            name = self.name("models", model)
+            count = devices // len(models) + (place < devices % len(models))
             if groups and groups[-1][0] == name:
                 groups[-1][1] += count
             else:

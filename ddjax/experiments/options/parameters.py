@@ -139,13 +139,15 @@ def list_parameter_fields(settings: type) -> dict[str, Field]:
 @functools.lru_cache(maxsize=16)
 def _merge_fields(settings: type, declared: tuple[Field, ...], added: tuple[Field, ...]) -> dict[str, Field]:
     """Give each name one field, which accepts what any of its definitions accepts; each run checks its own value."""
-    builtin, merged = builtin_fields(settings), dict[str, Field]()
+    builtin = builtin_fields(settings)
+    merged = dict[str, Field]()
     # A parameter named after a setting of the whole process, such as `host_devices`, is refused in its own runs.
     for field in (*(field for field in declared if builtin.get(field.name, field).sweep is Sweep.LIST), *added):
         if (former := merged.get(name := field.name) or builtin.get(name, field)) == field:
             merged[name] = field
             continue
-        shown, remark = former if name in builtin else field, " Another algorithm may give this name its own meaning."
+        shown = former if name in builtin else field
+        remark = " Another algorithm may give this name its own meaning."
         merged[name] = dataclasses.replace(
             shown,
             kind=field.kind if field.kind is former.kind else object,

@@ -356,7 +356,8 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
 
 def _find_ambiguous_names(resolved: ResolvedSettings, settings: Settings) -> Iterator[str]:
     """Yield an error message for each parameter whose name has a second meaning in the same run."""
-    builtin, selected = builtin_fields(settings), select_parameters(settings)
+    builtin = builtin_fields(settings)
+    selected = select_parameters(settings)
     for entry, registry in list_selected_entries(vars(settings)):
         for name, field in list_entry_fields(entry, registry).items():
             check_parameter_name(name)

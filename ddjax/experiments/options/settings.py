@@ -41,7 +41,8 @@ _tuning = partial(_execution, section="Execution tuning", kw_only=True, sweep=Sw
 
 def _accept_keywords_of_train(cls: Any) -> Any:
     """Let the constructor of a settings class, and thus `dataclasses.replace`, take what `ddjax.train` takes."""
-    construct, builtin = cls.__init__, builtin_fields(cls)
+    construct = cls.__init__
+    builtin = builtin_fields(cls)
 
     def is_plain(name: str, value: Any) -> bool:
         if (field := builtin.get(name)) is None:
@@ -51,9 +52,11 @@ def _accept_keywords_of_train(cls: Any) -> Any:
 
     @wraps(construct)
     def __init__(self: Any, *args: Any, **keywords: Any) -> None:
-        keywords, inherited = dict(zip(cls.__match_args__, args, strict=False), **keywords), frozenset[str]()
+        keywords = dict(zip(cls.__match_args__, args, strict=False), **keywords)
+        inherited = frozenset[str]()
         is_copy = "added" in keywords  # as by `dataclasses.replace`, which passes every field
-        added, split_options = dict(keywords.pop("added", ())), keywords.pop("split_options", ())
+        added = dict(keywords.pop("added", ()))
+        split_options = keywords.pop("split_options", ())
         is_registered = str(keywords.get("algorithm", cls.algorithm)).partition(":")[0] in ALGORITHMS
         if keywords.keys() - builtin.keys() or not (is_copy or is_registered):
             include_named_files(keywords)  # they may add parameters
@@ -1029,7 +1032,8 @@ class Settings:
 
     def values(self) -> dict[str, Any]:
         """Return name → JSON-compatible value, for every built-in setting and every parameter that is set."""
-        fields, added = setting_fields(self), dict(self.added)
+        fields = setting_fields(self)
+        added = dict(self.added)
         keys = [key for key, field in fields.items() if key in vars(self) or key in added or key != field.name]
         values = {fields[key].name: fields[key].cast(getattr(self, key)) for key in keys}
         return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}

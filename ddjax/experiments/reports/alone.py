@@ -41,7 +41,8 @@ def compare_with_local(sweep: Sweep, curves: Curves) -> tuple[Curves, list[Panel
       `fraction_harmed`). For each plotted curve, the figure uses the run with the largest value on the report's x axis
       and the smallest seed. Without `local` runs or local test sets, the curves are unchanged and the list is empty.
     """
-    runs, pairs = curves.cells, _pair_with_local(sweep, curves.cells)
+    runs = curves.cells
+    pairs = _pair_with_local(sweep, curves.cells)
     if not pairs:
         return curves, []
     shares = pd.Series({run: fraction_harmed(pair, sweep.metric) for run, pair in pairs.items()})
@@ -90,7 +91,8 @@ def fraction_harmed(pair: Pair, metric: str) -> float:
       standard error is unknown.
     """
     alone, together = (_read_example_scores(folder / "private_test.csv", metric) for folder in pair.folders)
-    scores, devices = pair.scores, pair.scores.shape[1]
+    scores = pair.scores
+    devices = pair.scores.shape[1]
     sign = 1 if TASKS[metric].best == "max" else -1
     if alone is not None and together is not None and alone["device"].equals(together["device"]):
         difference = sign * (alone[metric] - together[metric]).to_numpy(float)
@@ -100,7 +102,8 @@ def fraction_harmed(pair: Pair, metric: str) -> float:
         mean = scores.mean(0)
         fewest = read_example_counts(pair.folders[1])["private_least"]  # excludes the local test examples
         count = np.full(devices, round(fewest * pair.held_out / (1 - pair.held_out)))
-        gain, variance = count * (scores[0] - scores[1]), 2 * count * mean * (1 - mean)
+        gain = count * (scores[0] - scores[1])
+        variance = 2 * count * mean * (1 - mean)
     else:
         return np.nan
     counted = np.isfinite(scores).all(0) & (count >= _MIN_TEST_EXAMPLES)
@@ -122,7 +125,8 @@ def _pair_with_local(sweep: Sweep, runs: pd.DataFrame) -> dict[str, Pair]:
 
     Runs without such a baseline, or without scores on local test sets, are left out.
     """
-    column, scores = f"{sweep.metric}_private", {}
+    column = f"{sweep.metric}_private"
+    scores = {}
     for run in runs.index[(runs["status"] == "done") & runs.index.isin(sweep.folders)]:
         _, table = read_devices(sweep.folders[run] / "devices.csv")
         if column in table:

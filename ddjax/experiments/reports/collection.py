@@ -184,7 +184,8 @@ class Report:
                 for dataset, runs in cells.groupby("dataset", sort=False)
                 if (runs["status"] == "done").any()
             }
-        panels, looks = {}, dict[str, int]()
+        panels = {}
+        looks = dict[str, int]()
         for dataset, report in reports.items():
             looks = report._looks | looks
             for panel in report._panels:
@@ -214,11 +215,9 @@ class Report:
 
     def _write_files(self, output: Path, width: str | float, options: dict[str, Any], mirror: Mirror) -> Path:
         sweep, curves = self._sweep, self._curves
-        comparison, inches, previous_files = (
-            self._compare(**options),
-            parse_width(width),
-            _previous_report_files(output),
-        )
+        comparison = self._compare(**options)
+        inches = parse_width(width)
+        previous_files = _previous_report_files(output)
         drawings = [(panel, draw_panel(panel, curves.labels, curves.looks, inches)) for panel in self._panels]
         if has_different_devices(sweep):
             drawings += filter(None, [draw_graphs(sweep, curves)])

@@ -152,7 +152,8 @@ def compare_runs(
         sweep, curves, _parse_names(sweep, rows), None if columns is None else _parse_names(sweep, columns)
     )
     runs["row"] = _title_rows(runs, row_names)
-    cells, lacking = [], set()
+    cells = []
+    lacking = set()
     for column, members in _split_columns(sweep, runs, column_names, quantity):
         groups = dict(list(members.groupby("row", sort=False)))
         lacking |= {(row, column) for row, group in groups.items() if group["lacking"].any()}
@@ -176,7 +177,8 @@ def compare_runs(
     if lacking:
         texts |= dict.fromkeys(lacking, "n/a" if missed else "–")
         marks.append(f"{'n/a' if missed else 'A dash'} means that the runs {reason}.")
-    index, headings = runs["row"].unique(), list(dict.fromkeys(numbers["column"]))
+    index = runs["row"].unique()
+    headings = list(dict.fromkeys(numbers["column"]))
     table = pd.DataFrame(
         [[texts.get((row, column), "not run") for column in headings] for row in index],
         pd.Index(
@@ -220,7 +222,8 @@ def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.S
     if column not in available:
         raise unknown_name_error("metric", metric, {*costs, *available} - {"round", "own"})
     name = next((measure.label for measure in measures.values() if measure.column == column), column.replace("_", " "))
-    name, percent = name.removeprefix("mean "), "accuracy" in column or column == "attack_success_rate"
+    name = name.removeprefix("mean ")
+    percent = "accuracy" in column or column == "attack_success_rate"
     quantity = f"{name[:1].upper()}{name[1:]}{' (%)' * percent} after the last round"
     values = sweep.cells[column] * (100 if percent else 1)
     is_higher_better = sweep.own_scores.get(column.rpartition("_")[0], _HIGHER_IS_BETTER.match(column))
@@ -280,7 +283,8 @@ def _title_privacy(runs: pd.DataFrame, names: list[str]) -> pd.Series:
 
 def _title_rows(runs: pd.DataFrame, names: list[str]) -> list[str]:
     """Return the title of each run's row; it omits settings that the run does not use, except privacy and attacks."""
-    parts, privacy = [], [name for name in names if name in PRIVACY]
+    parts = []
+    privacy = [name for name in names if name in PRIVACY]
     for name in names:
         if name in privacy:
             parts += [_title_privacy(runs, names)] if name == privacy[0] else []
@@ -334,10 +338,13 @@ def _split_columns(
 
 def _split_by_setting(runs: pd.DataFrame, name: str, specs: Mapping[str, str]) -> dict[str, pd.DataFrame]:
     """Return value → the runs that stand under this value of a setting; `specs` maps each value to its full text."""
-    ran, unused = values_as_run(runs, name), (runs[name] == "").groupby(runs["row"]).transform("all")
-    members, placed = {}, ~unused
+    ran = values_as_run(runs, name)
+    unused = (runs[name] == "").groupby(runs["row"]).transform("all")
+    members = {}
+    placed = ~unused
     for value in ran[~unused].unique():
-        spec, repeats = specs.get(value, value), unused
+        spec = specs.get(value, value)
+        repeats = unused
         if name in _NEVER_REPEATED:
             repeats = unused & runs["algorithm"].map(functools.partial(is_immune, name=name, value=spec))
         if name == "liars" and not is_in_force(name, spec):

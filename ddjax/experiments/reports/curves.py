@@ -73,10 +73,12 @@ def mark_missing_conditions(sweep: Sweep, curves: Curves) -> Curves:
 
     This includes the condition on the x axis, since a curve that ignores it is drawn at each of its values.
     """
-    runs, labels = sweep.cells, [*curves.labels]
+    runs = sweep.cells
+    labels = [*curves.labels]
     names = [name for name in (*curves.naming, curves.x) if name in BINDING or (name == curves.x and name in ABSENT)]
     for curve, members in curves.cells.groupby("curve"):
-        flags, words = runs.loc[members.index], []
+        flags = runs.loc[members.index]
+        words = []
         for name in names:
             lacking = members["x"].isna().all() if name == curves.x else (flags[name] == "").all()
             algorithm, values = flags["algorithm"].iloc[0], {*runs[name]} - {""}

@@ -71,7 +71,8 @@ def draw_graphs(sweep: Sweep, curves: Curves) -> tuple[Panel, Drawing] | None:
             any_server |= server
             text = textwrap.fill(curves.labels[row["curve"]], 30)
             extreme = getattr(np, f"nan{worst}")(values)
-            mean, worst_score = format_score(sweep.metric, np.nanmean(values)), format_score(sweep.metric, extreme)
+            mean = format_score(sweep.metric, np.nanmean(values))
+            worst_score = format_score(sweep.metric, extreme)
             axis.set_title(f"{escape_mathtext(text)}\nmean {mean}, worst {worst_score}", fontsize=7)
             axis.set_gid(f"curve-{row['curve']}")
             if len(values) > DRAWN_DEVICES:

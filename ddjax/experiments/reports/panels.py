@@ -29,7 +29,8 @@ def format_count(number: int, noun: str) -> str:
 def describe_seeds(table: pd.DataFrame) -> str:
     """Say how many seeds finished per row of the summary `table`, as in `3 seeds` or `2 to 3 seeds`."""
     counts = table.loc[table["done"] > 0, "done"]
-    least, most = counts.min(), counts.max()
+    least = counts.min()
+    most = counts.max()
     return (f"{least} to " if least < most else "") + format_count(most, "seed")
 
 
@@ -89,7 +90,8 @@ def _panels_against_x(
     silent_note: str,
     note: str,
 ) -> list[Panel]:
-    x, free = curves.x, table[table["x"].isna()]
+    x = curves.x
+    free = table[table["x"].isna()]
     if x:  # a curve that does not use x is drawn at each value of x
         table = pd.concat([table.dropna(subset="x"), *(free.assign(x=tick) for tick in ticks)]).sort_values("x")
     else:
@@ -155,11 +157,14 @@ def _panels_over_rounds(sweep: Sweep, curves: Curves, ticks: np.ndarray, silent_
             caption = f"{axis[:1].upper()}{axis[1:]}{at_tick}.{note}"
             rounds.append(Panel(f"{name}_vs_rounds{suffix}", ("round", axis), lines, caption, scale))
         for cost, axis in costs.items():
-            name, about, drawn = cost, f"the simulated {axis}.", rows
+            name = cost
+            about = f"the simulated {axis}."
+            drawn = rows
             if untimed := ", ".join(curves.labels[curve] for curve in rows.loc[rows[cost].isna(), "curve"].unique()):
                 about += f" Left out, because they ran without this clock: {untimed}."
             if cost == "megabytes":
-                name, drawn = "bytes", rows[~rows["curve"].isin(silent)]
+                name = "bytes"
+                drawn = rows[~rows["curve"].isin(silent)]
                 about = f"the MB per device: bytes that devices and a server send, and the reference set.{silent_note}"
             lines = _table_to_lines(drawn.assign(x=drawn[cost]), metric, "x" + log_y)
             caption = f"{text}, against {about}{note}"
@@ -173,7 +178,8 @@ def _panels_over_devices(sweep: Sweep, curves: Curves, ticks: np.ndarray, note: 
     Runs that did not store the scores of their devices are left out.
     """
     runs = curves.cells[(curves.cells["status"] == "done") & curves.cells.index.isin(sweep.folders)]
-    x, log_y = curves.x, "y" * (AXES[sweep.metric][1] == "log")
+    x = curves.x
+    log_y = "y" * (AXES[sweep.metric][1] == "log")
     share = np.linspace(0, 1, _SHARES)
     quantiles = share if TASKS[sweep.metric].worst == "min" else 1 - share
     figures = []

@@ -162,7 +162,8 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
     }
     if upgraded:
         flags = pd.DataFrame.from_dict(upgraded, orient="index")
-        runs, names = flags.combine_first(runs), list(dict.fromkeys([*flags, *names]))
+        runs = flags.combine_first(runs)
+        names = list(dict.fromkeys([*flags, *names]))
     with _explain_read_errors(folder / "cells"):
         if "configs" in texts:
             configs = json.loads(texts["configs"])

@@ -152,7 +152,8 @@ def _settings_table(sweep: Sweep, curves: Curves) -> Table:
 
     A value that holds for only some curves, such as a tuned learning rate, is followed by their names.
     """
-    runs, fields = curves.cells[curves.cells["status"] != "failed"], builtin_fields(Settings)
+    runs = curves.cells[curves.cells["status"] != "failed"]
+    fields = builtin_fields(Settings)
     automatic = {run: _read_automatic_settings(sweep.folders[run]) for run in runs.index if run in sweep.folders}
     titles = runs["curve"].map(lambda curve: label_title(curves.labels[curve]))
     rows = []

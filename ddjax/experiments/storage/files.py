@@ -22,7 +22,8 @@ _TRIES = 1000  # attempts to make a folder that other runs keep removing, or who
 
 def csv_text(rows: Iterable[Mapping[str, Any]]) -> str:
     """Format rows, which all have the same columns, as CSV; return an empty text if there are no rows."""
-    text, writer = io.StringIO(newline=""), None
+    text = io.StringIO(newline="")
+    writer = None
     for row in rows:
         if writer is None:
             writer = csv.DictWriter(text, row)

@@ -25,14 +25,16 @@ def partition_rows(experiment: Experiment) -> Iterator[dict[str, Any]]:
     problem = experiment.problem
     y, indices, sizes = jax.tree.map(to_host, (problem.y, problem.private_indices, problem.private_counts))
     targets = np.asarray(y)[indices[np.arange(indices.shape[1]) < sizes[:, None]]]
-    column, names = "class", experiment.facts["classes"]
+    column = "class"
+    names = experiment.facts["classes"]
     if experiment.facts["task"] == "own":
         targets = targets[:, 0] if names else np.zeros(len(targets), int)  # a packed label is the only word of its row
         column = "class" if names else "target"
         names = names or ["any"]
     elif names is None:
         scaling = experiment.facts["standardized"]["targets"]
-        scale, offset = np.ravel(scaling.get("scale", 1))[0], np.ravel(scaling.get("offset", 0))[0]
+        scale = np.ravel(scaling.get("scale", 1))[0]
+        offset = np.ravel(scaling.get("offset", 0))[0]
         targets, names = _bin_targets(targets.reshape(len(targets), -1)[:, 0].astype(float) * scale + offset)
         column = "target"
     holders = np.repeat(np.arange(len(sizes)), sizes)

@@ -34,10 +34,12 @@ def changed_reading(before: Mapping[str, Any], after: Mapping[str, Any]) -> str:
 def _describe_columns(metadata: Mapping[str, Any]) -> dict[str, str]:
     """Map each input column and the target to a phrase that says how it is interpreted, as in `numbers around 3`."""
     scaled = metadata.get("standardized", {})
-    centres, place = scaled.get("inputs", {}).get("offset"), 0
+    centres = scaled.get("inputs", {}).get("offset")
+    place = 0
     meanings = {}
     for column in metadata.get("columns", ()):
-        kind, categories = column["kind"], column["categories"]
+        kind = column["kind"]
+        categories = column["categories"]
         text = {"number": "numbers", "text": "text", "ignored": "no input"}.get(kind, "")
         if kind == "number" and isinstance(centres, list):
             text += f" around {centres[place]:.6g}"

@@ -40,7 +40,8 @@ _find_version = functools.cache(version)
 
 def build_config(experiment: Experiment) -> dict:
     """Return the content of `config.json`: all settings as run, dataset metadata, versions and backend."""
-    settings, metadata = experiment.settings, experiment.facts.copy()
+    settings = experiment.settings
+    metadata = experiment.facts.copy()
     if "owners" in metadata:
         owners = metadata["owners"] = metadata["owners"].copy()
         owners["devices"], owners["new_devices"] = (
@@ -156,7 +157,9 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
       reference: bytes of the reference sets that devices received before the first round (see
         `messages.reference_bytes`).
     """
-    metric, score, traffic = evaluation.metric, drop_nan(evaluation.score), evaluation.bytes
+    metric = evaluation.metric
+    score = drop_nan(evaluation.score)
+    traffic = evaluation.bytes
     seconds = evaluation.seconds_train
     directions = list_metric_directions(settings)
     return {

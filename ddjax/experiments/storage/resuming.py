@@ -79,7 +79,8 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
     except (OSError, ValueError, RuntimeError) as error:
         reason = getattr(error, "strerror", None) or error
         raise InputError(f"output_dir {settings.output_dir!r}: {reason}") from None
-    config, definitions = saved_config(path), setting_fields(Settings)
+    config = saved_config(path)
+    definitions = setting_fields(Settings)
     if (files := config["flags"]["include"]) and not settings.include:
         copies = [path / "models" / Path(file).name for file in files]
         places = [str(copy) if copy.is_file() else file for copy, file in zip(copies, files, strict=True)]
@@ -160,7 +161,9 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
 
     `config` is the result of `saved_config`. The error message names the first setting that differs.
     """
-    saved, elsewhere, picked = config["flags"], find_moved_files(settings, config), config.get("picked", {})
+    saved = config["flags"]
+    elsewhere = find_moved_files(settings, config)
+    picked = config.get("picked", {})
     fields = {field.name: field for field in setting_fields(settings).values()}
     exempt = {"rounds", *elsewhere, *ALGORITHMS.parse(settings.algorithm).entry.fixed}
     for name, value in settings.values().items():
@@ -170,7 +173,8 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
             past = f"had {former}" if former else "did not set it"
             hint = "; times need all rounds, so begin a new run in another --output_dir" if name == "clock" else ""
             raise InputError(f"cannot resume with --{name}={value}: the run {past}{hint}")
-    saved_files, files = config.get("include", ""), include_digests(settings.include)
+    saved_files = config.get("include", "")
+    files = include_digests(settings.include)
     if saved_files != files:
         raise InputError(
             f"cannot resume with the included files {files or 'none'}: the run had {saved_files or 'none'}"
@@ -202,7 +206,8 @@ def find_moved_files(settings: Settings, config: Mapping[str, Any]) -> dict[str,
 
     The contents of the files are not read.
     """
-    data, saved = config.get("data", {}), config["flags"]
+    data = config.get("data", {})
+    saved = config["flags"]
     files = ("dataset", "reference_dataset", "extra_test")
     names = [name for name in files if saved[name] in data.get("files", ())]
     if "digest" in data and _strip_graph_paths(saved["topology"]) == _strip_graph_paths(settings.topology):

@@ -57,7 +57,8 @@ class RunFolder:
     def __init__(self, settings: Settings, mirror: Mirror | None = None):
         if settings.resume and not settings.output_dir:
             raise InputError("--resume needs the --output_dir of the run to continue")
-        self._settings, self._mirror = settings, mirror or Mirror()
+        self._settings = settings
+        self._mirror = mirror or Mirror()
         self._writes = jax.process_index() == 0
         self._lock: FolderLock | None = None
         self._has_rows = False  # whether this process has opened the tables, so that they must exist

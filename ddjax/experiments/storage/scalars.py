@@ -33,7 +33,8 @@ class Scalars:
     """
 
     def __init__(self, folder: Path | None, settings: Mapping[str, Any] | None = None):
-        self._folder, self._settings = folder, settings or {}
+        self._folder = folder
+        self._settings = settings or {}
         self._writer: Any = None
         self._round = 0
         if folder:

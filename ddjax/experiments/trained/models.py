@@ -95,7 +95,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         contents: Contents | None = None,
     ):
         self._folder, self._config, self._read, self._included = folder, config, read, included
-        self._new_places, self._contents = places or {}, contents
+        self._new_places = places or {}
+        self._contents = contents
         self._learner = functools.cache(self._make_learner)
         self._functions: dict[str | int, TrainedModel] = {}
         if not (models := contents.models if contents else load_models(folder)):
@@ -194,8 +195,10 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
 
         from ddjax.models.pytorch.state_dict import complete_state_dict, construct_network
 
-        flags, metadata = self._config["flags"], self._config["data"]
-        weights, trained = self.weights(device), self.select(device)[0]
+        flags = self._config["flags"]
+        metadata = self._config["data"]
+        weights = self.weights(device)
+        trained = self.select(device)[0]
         with self._recorded():
             if not (self._can_construct(trained) or flags["adapters"]):
                 return {name: torch.from_numpy(np.array(array)) for name, array in weights.items()}
@@ -210,7 +213,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
 
     def variables(self, device: str | int) -> PyTree:
         """Return the variables of a device's JAX model; see `TrainedRun.variables`."""
-        weights, trained = self.weights(device), self.select(device)[0]
+        weights = self.weights(device)
+        trained = self.select(device)[0]
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
             if self._can_construct(trained):
                 raise InputError(f"{trained.model!r} is a PyTorch model, whose weights state_dict() returns")
@@ -219,7 +223,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             like = nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState)))
             params = SplitModule(module).restore_types(from_names(weights, like))
         if trained.view != (0, 1):
-            module, params = module.model, params["model"]
+            module = module.model
+            params = params["model"]
         return arrange_variables(module, by_name(params)) if isinstance(module, FunctionalModule) else params
 
     def arrange_inputs(self, x: np.ndarray, device: str | int | None) -> np.ndarray:
@@ -296,7 +301,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         With a user's own task, the result has the form of the models' outputs, with arrays `[n, M, …]`.
         `device` is as in `TrainedRun.predict`. `n` is the number of devices if `device` is `each`, and otherwise 1.
         """
-        models, metadata = self.select(device), self._config["data"]
+        models = self.select(device)
+        metadata = self._config["data"]
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
             if metadata["task"] == "own":
                 return self._predict_outputs(device, models, x)
@@ -338,7 +344,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return supervised_learner(self._constructor(model, view), optax.identity(), task=task, temperature=temperature)
 
     def _constructor(self, model: str, view: tuple[int, int]) -> Callable[[nnx.Rngs], nnx.Module]:
-        flags, metadata = self._config["flags"], self._config["data"]
+        flags = self._config["flags"]
+        metadata = self._config["data"]
         if not self._included and any(trained.included for trained in self._models if trained.model == model):
             if f",{model}:" in f",{self._config.get('objects')}":
                 raise InputError(
@@ -381,7 +388,8 @@ def _soft_decisions(groups: tuple[Group, ...], mean: bool, devices: tuple[Device
 
 def _explain_missing_models(folder: Path) -> str:
     """Say why a run has no trained models."""
-    start, path = f"{str(folder)!r} holds no trained models, because", shlex.quote(str(folder))
+    start = f"{str(folder)!r} holds no trained models, because"
+    path = shlex.quote(str(folder))
     resume = f"{command_invocation('train')} --resume --output_dir={path}"
     try:
         summary = json.loads((folder / "summary.json").read_text("utf-8"))

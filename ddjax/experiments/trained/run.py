@@ -152,7 +152,8 @@ class TrainedRun:
         return bool(self._contents.models) if self._contents else any(self.path.glob("models/*"))
 
     def _headline(self) -> str:
-        flags, last = self._flags, self.metrics.iloc[-1]
+        flags = self._flags
+        last = self.metrics.iloc[-1]
         metric = find_main_metrics(self.metrics.columns)[0]
         return (
             f"{flags['algorithm']} on {flags['dataset']}, {format_count(flags['devices'], 'device')}, round "
@@ -375,7 +376,8 @@ class RunCollector(Callback):
         """
         if run.summary:  # an error after the last round, which reaches the caller
             return
-        experiment, reference = run.experiment, reference_bytes(run.experiment)
+        experiment = run.experiment
+        reference = reference_bytes(run.experiment)
         last = evaluate_snapshot(experiment.simulation, run.snapshot, run.evaluation)
         rows = (
             run.rows

@@ -147,7 +147,9 @@ def _count_models(params: dict[str, Any]) -> int:
 def collect_models(experiment: Experiment, state: Any, selection: Selection) -> list[Trained]:
     """Copy the selected models to host memory. In a multi-process run, every process must call this function."""
     state = view_models(experiment.algorithm, state)
-    settings, owners, server = experiment.settings, records.device_owners(experiment), not hasattr(state, "devices")
+    settings = experiment.settings
+    owners = records.device_owners(experiment)
+    server = not hasattr(state, "devices")
     if server and hasattr(state, "params"):  # on the host, adding an axis compiles nothing
         state = SimpleNamespace(params=jax.tree.map(sharding.to_host, state.params))
     models, start = [], 0
