@@ -468,7 +468,7 @@ class Registry(Generic[E]):
         if self._closed:
             raise InputError(f"{self.kind} {entry.name!r}: this registry accepts no further entries")
         former = self._entries.get(entry.name)
-        (module, code) = _executing_module()
+        module, code = _executing_module()
         former_module, former_code = self._origins.get(entry.name, ("", None))
         reloaded = module == former_module and code is not former_code
         if former and self.is_taken(entry.name) and not (reloaded or all(map(_is_interactive, (former, entry)))):

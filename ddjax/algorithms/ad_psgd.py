@@ -63,7 +63,7 @@ def ad_psgd(population: Population) -> Algorithm:
     size = single_group(population, "ad_psgd").size
 
     def pace(problem: Problem) -> events.Pace:
-        message = stacked_bytes(population.parameters) * (size > 1)
+        message = stacked_bytes(population.parameters) if size > 1 else 0
         return events.Pace(population, problem, message, message)
 
     def init(key: jax.Array, problem: Problem) -> State:

@@ -39,7 +39,8 @@ def average_messages(
 
     if not isinstance(network, Faulty):
         return *mix(messages, network.at_round(keys.graph, round)), None
-    links, reached = network.inner.at_round(keys.graph, round), network.at_round(keys.graph, round).reached
+    links = network.inner.at_round(keys.graph, round)
+    reached = network.at_round(keys.graph, round).reached
     assert reached is not None
     if "relayed" in mixer.traits:
         return *mix(messages * (network.devices / count_sampled(network)), FaultyRound(*links, reached)), missed

@@ -199,10 +199,12 @@ def build_fedavg(
     predict = make_server_predict(rounds.group, population.size)
     extras: dict[str, Any] = {"shared": ("params", "lost", "optimizer", "server")}
     if variant.personalize:
-        predict, extras["devices"] = (
-            lambda state, x: population.predict(rounds.personalize(state), x),
-            rounds.personalize,
-        )
+
+        def predict_personalized(state: Any, x: jax.Array) -> jax.Array:
+            return population.predict(rounds.personalize(state), x)
+
+        predict = predict_personalized
+        extras["devices"] = rounds.personalize
     return Algorithm(rounds.init, rounds.round, predict, rounds.message_bytes, population.check, extras)
 
 

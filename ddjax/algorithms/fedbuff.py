@@ -179,7 +179,8 @@ def _build_server(
     size = population.size
     if not 0 <= concurrency <= size:
         raise InputError(f"concurrency must lie between 0 and the number of devices, {size:,}, got {concurrency:,}")
-    concurrency, weigh = concurrency or size, staleness_weight or polynomial_weight()
+    concurrency = concurrency or size
+    weigh = staleness_weight or polynomial_weight()
     restart_server, update_server = optimizer_steps(server_optimizer or optax.identity(), group.learner.trained)
 
     def message_bytes(problem: Problem) -> Traffic:
@@ -209,7 +210,7 @@ def _build_server(
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
         keys = round_keys(key)
-        (models, queue, idle) = replicate_stacked((state.models, state.queue, state.idle))
+        models, queue, idle = replicate_stacked((state.models, state.queue, state.idle))
         queue, idle, jobs = events.take_next_jobs(keys.graph, pace(problem), queue, idle, state.round, buffer_size)
         activity = state.activity.record(jobs, jobs.end[-1], state.round - jobs.version)
         order = jnp.argsort(jobs.device, stable=True)  # most devices then train on the shard that holds their examples

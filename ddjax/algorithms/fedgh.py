@@ -55,7 +55,8 @@ def fedgh(population: Population, *, server_learning_rate: float = 0.01, server_
 
     def message_bytes(problem: Problem) -> Traffic:
         heads = Heads(population, problem, "fedgh")
-        layer = (heads.width + heads.has_bias) * population.outputs_count(problem) * working_dtype().itemsize
+        values_per_output = heads.width + 1 if heads.has_bias else heads.width
+        layer = values_per_output * population.outputs_count(problem) * working_dtype().itemsize
         return Traffic(up={"prototype": class_means.class_mean_bytes(heads.width)}, down={"last layer": layer})
 
     return build_heterogeneous(population, init, step, message_bytes)

@@ -146,7 +146,8 @@ def _build_prototypes(
         return devices, (prototypes, heads.read(devices), init_server(key, classes, heads.width) if init_server else ())
 
     def step(turn: Turn, devices: Devices, server: PyTree) -> tuple[Devices, PyTree, Phase, Traffic]:
-        (received, trained_heads, params), heads = server, Heads(population, turn.problem, name)
+        received, trained_heads, params = server
+        heads = Heads(population, turn.problem, name)
 
         def collect(seen: Activations, weights: jax.Array) -> PyTree:
             features = pool_features(seen.features, heads.width)

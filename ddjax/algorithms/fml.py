@@ -63,7 +63,8 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
         return install(devices, params), (params, init_residuals(compressor, params, size))
 
     def step(turn: Turn, devices: Devices, server: PyTree) -> tuple[Devices, PyTree, Phase, Traffic]:
-        (params, residuals), link = server, server_link(compressor, turn.problem, size)
+        params, residuals = server
+        link = server_link(compressor, turn.problem, size)
         devices, phase = turn.train(population, devices, term=LossTerm(imitate))
         sent = jax.tree.map(lambda *parts: jnp.concatenate(parts), *(stacked.params.proxy for stacked in devices))
         average, residuals = aggregate_at_server(population, link, *turn, params, sent, residuals, equal_weights=True)

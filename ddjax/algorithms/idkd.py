@@ -139,7 +139,8 @@ def idkd(
             public = score(learner, device, reference[:])
             return device, public >= roc_threshold(private, count, public)
 
-        shared, private = (problem.x, problem.reference), (problem.private_indices, problem.private_counts)
+        shared = (problem.x, problem.reference)
+        private = (problem.private_indices, problem.private_counts)
         return map_devices(population, compare_scores, shared, devices, *private)[1]
 
     def homogenize(devices: tuple[Device, ...], problem: Problem, network: NetworkRound, state: State):

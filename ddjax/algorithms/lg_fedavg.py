@@ -43,7 +43,8 @@ def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -
         return heads.write(devices, head), (head, init_residuals(compressor, head, size))
 
     def step(turn: Turn, devices: Devices, server: PyTree) -> tuple[Devices, PyTree, Phase, Traffic]:
-        (head, residuals), heads = server, Heads(population, turn.problem, "lg_fedavg")
+        head, residuals = server
+        heads = Heads(population, turn.problem, "lg_fedavg")
         devices, phase = turn.train(heads.population, devices)
         link = server_link(compressor, turn.problem, size)
         sent = heads.read(devices)

@@ -43,7 +43,10 @@ def average_per_architecture(
 ) -> Algorithm:
     """Make `fedavg_per_architecture`; `fuse(turn, received devices, averaged models)` may change the averages."""
     architectures = group_by_architecture(population)
-    kinds = ["parameters" + f" of model {n + 1}" * (len(architectures) > 1) for n in range(len(architectures))]
+    if len(architectures) == 1:
+        kinds = ["parameters"]
+    else:
+        kinds = [f"parameters of model {n + 1}" for n in range(len(architectures))]
 
     def install(devices: Devices, models: list[PyTree]) -> Devices:
         params = {

@@ -136,7 +136,8 @@ def student_distillation(
         if isinstance(network, Faulty):
             missed = jnp.zeros(population.size, jnp.int32)
             if network.participation <= _STATELESS:
-                residuals, momenta = (None,) * len(groups), _first(residuals)
+                momenta = _first(residuals)
+                residuals = (None,) * len(groups)
         return State(jnp.zeros((), jnp.int32), devices, residuals, missed, momenta)
 
     def teach(

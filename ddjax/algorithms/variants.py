@@ -336,7 +336,7 @@ class Hooks(NamedTuple):
             warnings.warn(f"{place}: return Weights(weights) from the hook aggregate", DeprecationWarning, stacklevel=1)
             return Weights(value, server)
         if not isinstance(value, dict):
-            remedy = f"; {_UNFLATTEN}" * hasattr(value, "shape")
+            remedy = f"; {_UNFLATTEN}" if hasattr(value, "shape") else ""
             raise self.refuse(
                 "aggregate",
                 f"must return Weights(…), Update(…) or Parameters(…), but returned {_outline(value)}{remedy}",
@@ -387,7 +387,12 @@ def _record_variables(hook: Callable) -> dict[str, Any]:
     variables = {**outside.globals, **outside.nonlocals, **getattr(getattr(hook, "__self__", None), "__dict__", {})}
 
     def summarize(value: Any) -> Any:
-        items = value.values() if isinstance(value, dict) else value if isinstance(value, list | set) else [value]
+        if isinstance(value, dict):
+            items = list(value.values())
+        elif isinstance(value, list | set):
+            items = list(value)
+        else:
+            items = [value]
         return [repr(item) if isinstance(item, int | float) else id(item) for item in items]
 
     return {name: summarize(value) for name, value in variables.items()}

@@ -122,7 +122,10 @@ def train(
         collector = RunCollector()
         waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
         with signals.handle_signals("ddjax.train", ends=False, second_raises=True), waits:
-            outcome = run_training(request, [*[ProgressBar()] * verbose, collector, *observers], caller, Clock(PHASES))
+            all_callbacks = [collector, *observers]
+            if verbose:
+                all_callbacks.insert(0, ProgressBar())
+            outcome = run_training(request, all_callbacks, caller, Clock(PHASES))
             number = signals.pending_signal()
         if number and number != signal.SIGINT:
             signal.raise_signal(number)  # the checkpoint is written, so the program may end

@@ -138,6 +138,9 @@ def _check_purity(experiment: Experiment, request: GivenSettings) -> None:
         raise InputError("give --precision=float64 and set JAX's option jax_enable_x64, or do neither")
     present = request.present - request.inherited - {"recommended", "include"}
     names = [name for name in present if fields[name].role is Role.OUTPUT or fields[name].sweep is not Sweep.LIST]
-    names += [*unused_settings(settings, present), *["clock"] * bool(experiment.simulation.timing)]
-    if names := [*names, *(choice.spec for choice in enabled_measurements(settings))]:
+    names += unused_settings(settings, present)
+    if experiment.simulation.timing:
+        names.append("clock")
+    names += [choice.spec for choice in enabled_measurements(settings)]
+    if names:
         raise InputError(f"{', '.join(sorted(names))} would have no effect on the function of this run; leave it out")

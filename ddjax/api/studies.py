@@ -52,7 +52,7 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     """
     implied = {} if loss is None else convert_device_loss(loss)
     if twice := sorted(implied.keys() & settings.keys()):
-        remedy = ", or declare the loss with finite_sum=True" * (twice[0] == "batch_size")
+        remedy = ", or declare the loss with finite_sum=True" if twice[0] == "batch_size" else ""
         raise InputError(f"loss determines {twice[0]}; leave {twice[0]} out{remedy}")
     folder = settings.get("output_dir") or settings.pop("sweep_dir", None)
     saving = _save_on_signals("ddjax.convergence", verbose)

@@ -48,7 +48,7 @@ def in_keywords(message: str) -> str:
         if (field := _list_all_fields().get(stored_name(flag["name"] or ""))) is None:
             return flag[0]
         if (value := flag["value"]) is None:
-            return field.flag + "=True" * (field.kind is bool)
+            return f"{field.flag}=True" if field.kind is bool else field.flag
         quoted = field.kind in (str, tuple) and not re.fullmatch(r"'.*'|[A-Z_]+", value)
         return f"{field.flag}={value!r}" if quoted else f"{field.flag}={value}"
 
@@ -134,7 +134,8 @@ def _check_name(keyword: str, accepted: Mapping[str, Field]) -> None:
     if (name := stored_name(keyword)) in accepted:
         return
     if name in _list_all_fields() and "target_error" in accepted:
-        raise InputError(f"{keyword} has no effect on a convergence study" + "; use ddjax.train" * (name == "debug"))
+        remedy = "; use ddjax.train" if name == "debug" else ""
+        raise InputError(f"{keyword} has no effect on a convergence study{remedy}")
     for function, settings in (("train", Settings), ("sweep", SweepSettings), ("convergence", StudySettings)):
         if name in setting_fields(settings):
             raise InputError(f"{keyword} is a keyword of ddjax.{function} only")

@@ -25,7 +25,7 @@ def byte_counter_for(platform: str) -> Callable[[Any], int]:
         if len(shape.shape) < 2:
             return unpadded_bytes(shape)
         leading = shape.shape[:-2]
-        (rows, columns) = shape.shape[-2:]
+        rows, columns = shape.shape[-2:]
         filled = math.prod(leading) * (-(-rows // 8) * 8) * (-(-columns // 128) * 128) * shape.dtype.itemsize
         return min(filled, 2 * unpadded_bytes(shape))
 
@@ -90,7 +90,8 @@ def outline_program(jaxpr: Any) -> Iterator[tuple]:
 def matmul_flops(jaxpr: Any) -> Iterator[float]:
     """Yield the FLOPs of each matrix multiplication and convolution, summed over the iterations of enclosing scans."""
     for equation in jaxpr.eqns:
-        shapes, params = [variable.aval.shape for variable in equation.invars], equation.params
+        shapes = [variable.aval.shape for variable in equation.invars]
+        params = equation.params
         outputs = equation.outvars[0].aval.size if equation.outvars else 0  # jax.debug.print has no result
         if equation.primitive.name == "dot_general":
             yield 2 * outputs * math.prod(shapes[0][axis] for axis in params["dimension_numbers"][0][0])

@@ -94,7 +94,10 @@ def is_private(status: os.stat_result) -> bool:
     with contextlib.suppress(KeyError):
         group = grp.getgrgid(status.st_gid)
         personal_group = group.gr_name == pwd.getpwuid(status.st_uid).pw_name and not group.gr_mem
-    return status.st_uid == os.geteuid() and not status.st_mode & (stat.S_IWOTH | stat.S_IWGRP * (not personal_group))
+    forbidden_bits = stat.S_IWOTH
+    if not personal_group:
+        forbidden_bits |= stat.S_IWGRP
+    return status.st_uid == os.geteuid() and not status.st_mode & forbidden_bits
 
 
 def release_freed_memory() -> None:

@@ -53,7 +53,8 @@ class Memo:
             if key in self._entries:  # another thread was faster
                 return self._entries[key][0]
             if size <= self._limit:
-                self._entries[key], self._bytes = (value, size), self._bytes + size
+                self._entries[key] = (value, size)
+                self._bytes = self._bytes + size
             while self._bytes > self._limit or len(self._entries) > _ENTRIES:
                 self._bytes -= self._entries.popitem(last=False)[1][1]
         return value

@@ -87,9 +87,11 @@ def explain_mistakes(*special: tuple[str, str]) -> Iterator[None]:
         if not (frames := find_users_frames(error)):
             raise
         frame, line = frames[-1]
-        place, text = quote_line(frame.f_code.co_filename, line), str(error).strip().partition("\n")[0]
+        place = quote_line(frame.f_code.co_filename, line)
+        text = str(error).strip().partition("\n")[0]
         in_torch = any("/torch/" in entry.filename for entry in traceback.extract_tb(error.__traceback__))
-        symptoms = f"{'torch' * in_torch} {type(error).__name__}: {text}"
+        library = "torch" if in_torch else ""
+        symptoms = f"{library} {type(error).__name__}: {text}"
         advice = _explain_loop(frames) or next(
             (a for pattern, a in (*special, *_ADVICE.items()) if re.search(pattern, symptoms)), ""
         )

@@ -134,7 +134,7 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
       The row numbers `[C, n_max]` of the devices' examples in the collected data, followed by one `Examples` of
       collected rows for each item of `data`.
     """
-    (devices, max_examples) = indices.shape
+    devices, max_examples = indices.shape
     shards = sharding.shard_count()
     rows_per_shard = len(data[0].rows) // shards
     devices_per_shard = -(-devices // shards)

@@ -169,7 +169,12 @@ def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
         """
         parts = []
         while count > 0:
-            part = (x[:count] if distance > 0 else x[-count:]) if count < rows else x
+            if count >= rows:
+                part = x
+            elif distance > 0:
+                part = x[:count]
+            else:
+                part = x[-count:]
             routes = [((to + distance) % shards, to) for to in range(shards)]
             parts.append(jax.lax.ppermute(part, AXIS, routes) if distance % shards else part)
             count = count - rows

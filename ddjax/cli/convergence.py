@@ -77,9 +77,10 @@ def run_study(command_line: CommandLine) -> int:
             tolerate_figure_errors(message_prefix("convergence"), "the figures", f"all numbers are in {location}"),
         ):
             write_study(folder, curves, summary, settings)
-    lines = [*map(page.describe_curve, summary["curves"]), ""] * (not settings.target_error) + [
-        repr(Study(curves, settings))
-    ]
+    lines = []
+    if not settings.target_error:
+        lines += [*map(page.describe_curve, summary["curves"]), ""]
+    lines.append(repr(Study(curves, settings)))
     print("", *lines, "", f"written to {location}; summary.md has the tables and the figures", sep="\n")
     if diverged := "; ".join(curve.label for curve in curves if running.has_diverged(curve)):
         console.warn(f"these curves diverged; try a smaller step size: {diverged}")

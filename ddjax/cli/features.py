@@ -69,7 +69,8 @@ def _run_features(command_line: CommandLine) -> None:
     arguments = command_line.arguments
     if len(arguments) != 2:
         raise InputError(f"usage: {command_invocation('features')} MODEL DATA --output=FILE.npz")
-    (model, source), output = arguments, Path(settings.output).expanduser()
+    model, source = arguments
+    output = Path(settings.output).expanduser()
     if output.suffix != ".npz" or output.exists():
         raise InputError(f"--output={output} {'exists' if output.exists() else 'must end in .npz'}; name a new file")
     options = {name: command_line.values[name] for name in _READING}
@@ -162,7 +163,8 @@ class _Progress:
         self._bar.update(count)
         moment = time.monotonic()
         if self._bar.disable and moment - self._said > _SAY_EVERY:
-            self._said, remaining = moment, (moment - self._start) * (self._total / self._count - 1)
+            self._said = moment
+            remaining = (moment - self._start) * (self._total / self._count - 1)
             print(f"{self._count:,}/{self._total:,} examples, about {format_duration(remaining)} left", file=sys.stderr)
 
     def close(self) -> None:

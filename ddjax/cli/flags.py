@@ -107,7 +107,11 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
         object: flags.DEFINE_string,
     }
     for name, field in fields.items():
-        default = list(field.default) if field.kind is tuple else None if field.kind is object else field.default
+        default = field.default
+        if field.kind is tuple:
+            default = list(default)
+        elif field.kind is object:
+            default = None  # absl takes a string here; the field's own default is filled in after parsing
         define[field.kind](name, default, field.help, flag_values=definitions)
     expanded = _expand_switches(expand_flag_files(argv[1:]), fields)
     try:

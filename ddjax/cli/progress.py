@@ -171,7 +171,8 @@ class Display:
         parts = [self._scores + age]
         if (seconds := self._pace.seconds_left()) is not None:
             parts.append(f"{self._pace.rate():.3g} rounds/s")
-            parts += [f"about {format_duration(seconds)} left"] * (self._round < self._rounds)
+            if self._round < self._rounds:
+                parts.append(f"about {format_duration(seconds)} left")
         return ", ".join(parts if self._scores else parts[1:])
 
     def progress(self, progress: Progress) -> None:
@@ -187,7 +188,8 @@ class Display:
 
     def evaluation(self, latest: Evaluation) -> None:
         """Show the scores of the latest evaluation."""
-        self._scores, self._evaluated = summarize_evaluation(latest), latest.round
+        self._scores = summarize_evaluation(latest)
+        self._evaluated = latest.round
         self._bar.set_postfix_str(self._describe())
 
     def close(self) -> None:

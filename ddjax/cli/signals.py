@@ -160,7 +160,9 @@ def _watch_signals(script: str, event: threading.Event, handlers: Mapping[int, A
                 f"{script}: {describe_signal(number)}; ended immediately; {_state.hint or 'what was written is kept'}\n"
             )
             with contextlib.suppress(OSError):
-                os.write(2, ("\n" * os.isatty(2) + line).encode())
+                if os.isatty(2):  # a progress bar may be on the current line
+                    line = "\n" + line
+                os.write(2, line.encode())
             os._exit(128 + number)
 
     former = signal.set_wakeup_fd(outbox.fileno(), warn_on_full_buffer=False)

@@ -82,7 +82,8 @@ def tolerate_output_errors(script: str) -> Iterator[None]:
         if getattr(sys, name) is None:  # closed; the next file to be opened must not take its place
             setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115
     originals = sys.stdout, sys.stderr
-    sys.stdout, sys.stderr = _Stream(sys.stdout, f"{script}: stdout"), _Stream(sys.stderr)
+    sys.stdout = _Stream(sys.stdout, f"{script}: stdout")
+    sys.stderr = _Stream(sys.stderr)
     try:
         yield
     finally:

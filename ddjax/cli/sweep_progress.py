@@ -127,15 +127,18 @@ class Pace:
         def predict(program: _Program, amount: float) -> float:
             return next(amount * seconds[key] / work[key] for key in (program, program.algorithm, None) if work[key])
 
+        def predict_waiting(program: _Program) -> float:
+            duration = predict(program, program.waiting)
+            is_compiled = program.compilations or program.work
+            return duration if is_compiled else duration + slowness * program.compiling
+
         ends = [
             max(predict(self._program_of[name], self._works[name]) - (moment - self._running[name].begun), 0.0)
             if remaining is None
             else remaining
             for name, remaining in ahead.items()
         ]
-        waiting = sum(
-            predict(p, p.waiting) + slowness * p.compiling * (not (p.compilations or p.work)) for p in self._programs
-        )
+        waiting = sum(map(predict_waiting, self._programs))
         return max([(sum(ends) + waiting) / self._lanes, *ends, 0.0])
 
 
@@ -260,7 +263,12 @@ class Display(SweepDisplay):
             return
         spent = self._now() - self._start
         remaining = self._pace.seconds_left(self._now())
-        self._bar.n = 0.0 if remaining is None else spent / (spent + remaining) if spent + remaining else 1.0
+        if remaining is None:
+            self._bar.n = 0.0
+        elif spent + remaining == 0:
+            self._bar.n = 1.0
+        else:
+            self._bar.n = spent / (spent + remaining)
         self._bar.set_description_str(self._count(), refresh=False)
         self._bar.set_postfix_str(
             "" if self._done == self._total else "; ".join([*self._time_left(remaining), self._doing()])

@@ -136,7 +136,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     if options.task == NEXT_TOKEN:
         dataset = from_documents(texts[:rows], texts[rows:], options, path, owner, owners, notes)
         return dataset._replace(columns=(Column(roles.input, "text"),))
-    (train, test) = np.split(np.arange(table.rows), [rows])
+    train, test = np.split(np.arange(table.rows), [rows])
     positions = None
     if not (len(test) or options.unlabeled):
         train, test, split_notes, positions = draw_test_rows(rows, path, options, owner)
@@ -189,13 +189,18 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     x_test = train.x if test is None else test.x
     if train.kind == "image files" and not options.paths:
         x, input_notes = decode_images([*train.x, *(() if test is None else x_test)], path)
-        train, test, notes = train._replace(x=x[:rows]), test and test._replace(x=x[rows:]), notes + input_notes
+        train = train._replace(x=x[:rows])
+        test = test and test._replace(x=x[rows:])
+        notes = notes + input_notes
     elif train.kind == "audio":
         x, x_test, input_notes = equalize_lengths(train.x, x_test, source["sample_rate"])
-        train, test, notes = train._replace(x=x), test and test._replace(x=x_test), notes + input_notes
+        train = train._replace(x=x)
+        test = test and test._replace(x=x_test)
+        notes = notes + input_notes
     elif test and "vocabulary_size" in source:
         x, x_test = pad_to_longest([train.x, x_test])
-        train, test = train._replace(x=x), test._replace(x=x_test)
+        train = train._replace(x=x)
+        test = test._replace(x=x_test)
     is_numeric = train.kind in ("arrays", "fixed") and holds_numbers(train.x)
     keeps_inputs = is_records(train.x) or (options.as_given and is_numeric and "sample_rate" not in source)
     if options.unlabeled and keeps_inputs:
@@ -208,7 +213,9 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
         owner = train.owner if train.owner is not None and train.owner.shape == (rows,) else None
         training_rows, test_rows, split_notes, positions = draw_test_rows(rows, path, options, owner)
         _check_examples(path, train, None, options, keeps_inputs)
-        train, test, notes = train.select(training_rows), train.select(test_rows), notes + split_notes
+        test = train.select(test_rows)
+        train = train.select(training_rows)
+        notes = notes + split_notes
     else:
         _check_examples(path, train, test, options, keeps_inputs)
     owner, owners = index_owners(path, options.owner_key or "owner", train)

@@ -70,7 +70,8 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
     notes: list[str] = []
     if train.ndim == 2 and task != "regression" and one_hot(train) and one_hot(test):
         notes.append("one-hot rows are read as classes; to predict them as numbers, use --task=regression")
-        train, test = train.argmax(1), test.argmax(1)
+        train = train.argmax(1)
+        test = test.argmax(1)
     if train.ndim == 2 and (task == "classification" or train.dtype.kind != "f") and task != "regression":
         row = int(np.argmax((train != 0).sum(1) != 1))
         raise InputError(

@@ -244,7 +244,7 @@ def describe_owners(
         training device.
     """
     owner = np.asarray(dataset.owner)
-    (rows, holders) = new
+    rows, holders = new
     of_devices = [np.unique(owner[part]) for part in parts]
     new_parts = np.split(rows, np.flatnonzero(np.diff(holders)) + 1) if len(rows) else []
     of_new = [np.unique(owner[part]) for part in new_parts]

@@ -46,7 +46,9 @@ def draw_quadratics(
     gradients = rng.normal(size=(devices, dimension, 1))
     optimum *= distance / np.linalg.norm(optimum)
     gradients -= gradients.mean(0)
-    gradients *= heterogeneity and (heterogeneity * devices) ** 0.5 / np.linalg.norm(gradients)
+    # The centred gradient of a single device has the norm 0.
+    scale = (heterogeneity * devices) ** 0.5 / np.linalg.norm(gradients) if heterogeneity else 0.0
+    gradients *= scale
     b = a @ optimum[:, None] - np.linalg.solve(a.mT, gradients)
     x, y = (rows.reshape(devices * dimension, -1) * (dimension / 2) ** 0.5 for rows in (a, b))
     return Dataset(x, y, x, y, 1, np.arange(devices).repeat(dimension), scaled=True)

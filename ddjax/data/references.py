@@ -89,7 +89,8 @@ def draw_external_reference(
         return inputs
     if dataset.tokens:
         return rng.choice(x.ravel(), (size, *x.shape[1:]))
-    x, axis = np.asarray(x), 0 if x.ndim == 2 else None
+    x = np.asarray(x)
+    axis = 0 if x.ndim == 2 else None
     values = rng.normal(x.mean(axis, dtype=float), x.std(axis, dtype=float), (size, *x.shape[1:]))
     if x.dtype.kind in "iu":
         values = np.clip(np.round(values), x.min(axis), x.max(axis))

@@ -47,7 +47,8 @@ class Former(NamedTuple):
             common = next(place for place, name in enumerate(self.order) if name in self.defaults)
             order = self.first if self.first and len(args) > 3 and args[3] in _SUMS else self.order
             if order is self.first or (len(args) > common and not isinstance(args[common], Mapping | Set)):
-                args, kwargs = (), dict(zip(order, args, strict=False)) | kwargs
+                kwargs = dict(zip(order, args, strict=False)) | kwargs
+                args = ()
             if former := {name: kwargs.pop(name) for name in self.defaults.keys() & kwargs.keys()}:
                 message = f"{function.__qualname__} takes {self.where} in place of {', '.join(sorted(former))}"
                 warnings.warn(message, DeprecationWarning, stacklevel=2)
@@ -134,8 +135,12 @@ def _into_traits(former: Values, present: Values) -> Values:
     """Translate the removed fields of an algorithm's registry entry to its fields `traits`, `refuses` and `offers`."""
     names = {name for name in ("pooled", "labels", "personal") if former.get(name, name in present["traits"])}
     refuses = dict(present["refuses"]) if isinstance(present["refuses"], Mapping) else {}
-    values = {"traits": names, "refuses": refuses | ({"clock": former["untimed"]} if former.get("untimed") else {})}
-    return values | ({"offers": "parameters" * former.get("common", False)} if former.get("personal") else {})
+    if former.get("untimed"):
+        refuses["clock"] = former["untimed"]
+    values: dict[str, Any] = {"traits": names, "refuses": refuses}
+    if former.get("personal"):
+        values["offers"] = "parameters" if former.get("common") else ""
+    return values
 
 
 def _about_entry(name: str, entry: Any) -> Any:

@@ -148,7 +148,8 @@ def _describe_training(experiment: Experiment) -> str:
         text = f"{settings.optimizer}, with your Optax schedule over optimizer steps"
     else:
         text = f"{settings.optimizer}, learning rate {experiment.learning_rate:g}"
-        text += f" ({settings.learning_rate_schedule})" * (settings.learning_rate_schedule != "constant")
+        if settings.learning_rate_schedule != "constant":
+            text += f" ({settings.learning_rate_schedule})"
     if settings.learning_rate_warmup:
         text += f", warm-up of {format_count(settings.learning_rate_warmup, 'round')}"
     if radius := experiment.resolved.settings.sam_radius:
@@ -158,7 +159,8 @@ def _describe_training(experiment: Experiment) -> str:
     if decay := settings.weight_decay or default_weight_decay(settings.optimizer):
         text += f", weight decay {decay:g}"
     for name, words in ("l1_penalty", "L1 penalty"), ("nonconvex_penalty", "nonconvex penalty"):
-        text += f", {words} {weight:g}" if (weight := getattr(settings, name)) else ""
+        if weight := getattr(settings, name):
+            text += f", {words} {weight:g}"
     if settings.augment:
         text += f", augmentation {settings.augment} (a black pixel is {black_pixel(experiment.facts):.3g})"
     return text
@@ -172,13 +174,13 @@ def _describe_weights(experiment: Experiment) -> list[str]:
     files = weight_files(experiment.settings.values())
     lines = []
     for model, names in experiment.facts.get("weights", {}).items():
-        reinitialized = (
-            f"; {join_names(names['random'])} are initialized randomly, because the file has none for these outputs"
-        )
-        unused = f"; not used: {join_names(names['unused'])}"
-        lines.append(
-            f"{model} from {files[model]}{reinitialized * bool(names['random'])}{unused * bool(names['unused'])}"
-        )
+        line = f"{model} from {files[model]}"
+        if names["random"]:
+            reinitialized = join_names(names["random"])
+            line += f"; {reinitialized} are initialized randomly, because the file has none for these outputs"
+        if names["unused"]:
+            line += f"; not used: {join_names(names['unused'])}"
+        lines.append(line)
     return lines
 
 
@@ -236,7 +238,9 @@ def data_lines(experiment: Experiment) -> list[str]:
         and settings.evaluate_on != "training"
         and not (settings.audit or learns_from_reference(experiment.resolved.entry))
     ):
-        remedy = "leave out --reference_size and " * bool(settings.reference_size) + "set --reference_dataset=none"
+        remedy = "set --reference_dataset=none"
+        if settings.reference_size:
+            remedy = f"leave out --reference_size and {remedy}"
         lines.append(
             f"note       {settings.algorithm} uses no reference set, but {examples['reference']:,} training examples "
             f"are withheld for it, as in distillation; {remedy} to give them to the devices"
@@ -365,7 +369,7 @@ def _describe_reference_batch(experiment: Experiment) -> str:
     times = f"{draws:,.0f}" if draws >= 10 else f"{draws:.2g}"
     if "asynchronous" in experiment.resolved.entry.traits:
         return f"; {drawn:,} of the {total:,} reference examples per job"
-    views = f", with the views {experiment.resolved.settings.views}" * ("views" in experiment.resolved.used)
+    views = f", with the views {experiment.resolved.settings.views}" if "views" in experiment.resolved.used else ""
     return (
         f"; {drawn:,} of the {total:,} reference examples per round{views}, each drawn about {times} times in the run"
     )

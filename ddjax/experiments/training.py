@@ -98,9 +98,10 @@ class _AutotuneAdvice(Callback):
             return
         self._decided = True
         if (seconds := progress.seconds_train * (settings.rounds / progress.round - 1)) > LONG_RUN:
+            resumed = ", also for a resumed run" if run.folder else ""
             self._say(  # on a new line, because a progress bar may be on the screen
                 f"\n  note       about {format_duration(seconds)} of training remain; --autotune may find a faster "
-                "execution strategy" + ", also for a resumed run" * bool(run.folder)
+                f"execution strategy{resumed}"
             )
 
 
@@ -286,11 +287,13 @@ def _mesh_as_in_command(settings: Settings) -> tuple[jax.sharding.Mesh | None, s
         return None, ""
     count = settings.host_devices or host.available_cores()
     available = jax.device_count()
-    note = (
-        f"JAX was already running with {available} instead of {count} CPU devices, so this run has the results of "
-        f"--host_devices={available}"
-    )
-    return sharding.make_device_mesh(jax.devices()[:count]), note * (available < count)
+    note = ""
+    if available < count:
+        note = (
+            f"JAX was already running with {available} instead of {count} CPU devices, so this run has the results of "
+            f"--host_devices={available}"
+        )
+    return sharding.make_device_mesh(jax.devices()[:count]), note
 
 
 def _draw(folder: RunFolder, warn: Callable[[str], None]) -> None:

@@ -29,9 +29,8 @@ def call_with_features(
     named = by_name(params)
     layer = find_last_layer(program, [*named])
     matrices = [name for name in layer if named[name].ndim > 1]
-    matrices = [
-        name for name in matrices if len(matrices) == 1 or min(named[name].shape[:2]) > 1
-    ]  # not a weight's norm
+    if len(matrices) > 1:  # leave out the norm of a weight
+        matrices = [name for name in matrices if min(named[name].shape[:2]) > 1]
     features = None
     if len(matrices) == 1:
         from_matrix = {id(program.invars[[*named].index(matrices[0])])}
@@ -43,13 +42,16 @@ def call_with_features(
                 shape = cast(jax.core.ShapedArray, operands[0].aval).shape
                 size = named[matrices[0]].size
                 classes = shapes[0].shape[-1]
-                widths = (
-                    (size // classes, size) if classes == 2 else (size // classes,)
-                )  # two classes may have one logit
+                widths = [size // classes]
+                if classes == 2:  # two classes may have one logit
+                    widths.append(size)
                 features = operands[0] if shape[:1] == x.shape[:1] and np.prod(shape[1:]) in widths else None
             if operands or reads_matrix:
                 (from_inputs if operands else from_matrix).update(map(id, step.outvars))
-    extended = program.replace(outvars=[*program.outvars, *[features] * (features is not None)])
+    outvars = list(program.outvars)
+    if features is not None:
+        outvars.append(features)
+    extended = program.replace(outvars=outvars)
     results = jax.core.eval_jaxpr(extended, traced.consts, *jax.tree.leaves((params, x)))
     returned = jax.tree.unflatten(jax.tree.structure(shapes), results[: len(program.outvars)])
     return returned, None if features is None else results[-1].reshape(len(x), -1)

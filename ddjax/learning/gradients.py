@@ -31,7 +31,8 @@ def compute_gradients(
     All devices have one architecture. `draw` is the number of the minibatch within the round; with `full`, all examples
     are used instead.
     """
-    (group,), streams = population.groups, _list_streams(population.size, draw)[ids]
+    (group,) = population.groups
+    streams = _list_streams(population.size, draw)[ids]
     group = group._replace(learner=group.learner._replace(update=lambda device, gradient: Device(gradient, ())))
     single = dataclasses.replace(
         population, batch_size=0 if full else population.batch_size, local_steps=1, local_epochs=0
@@ -71,7 +72,9 @@ def compute_chosen_gradients(
 
         return carry, jax.vmap(on_minibatch)(jnp.arange(len(chosen)), chosen)
 
-    indices, x, y = problem.private_indices[ids], problem.x, problem.y
+    indices = problem.private_indices[ids]
+    x = problem.x
+    y = problem.y
     if not isinstance(ids, slice) and getattr(x, "spread", False):
         indices, x, y = gather_device_examples(indices, x, y)
     streams = _list_streams(population.size, draw)[ids]

@@ -27,7 +27,8 @@ def find_normalization_layers(module: nnx.Module, linen_layers: Any = ()) -> fro
     if linen_layers is None:
         return None
     classes = {path: tuple(kind.__name__ for kind in type(layer).__mro__) for path, layer in nnx.iter_modules(module)}
-    classes |= {("model",) * isinstance(module, OnView) + (name,): kinds for name, kinds in linen_layers}
+    prefix = ("model",) if isinstance(module, OnView) else ()
+    classes |= {(*prefix, name): kinds for name, kinds in linen_layers}
     for path, network in find_networks(module).items():
         classes |= {(*path, name): kinds for name, kinds in network.layers.items()}
     return frozenset(

@@ -361,9 +361,10 @@ class Population:
                 sums = info.loss, info.distillation_loss, collected
                 return (new_device, summed, info.soft_decisions, carried), sums
 
-            count = divisor = self.steps_per_round(part.size)
+            planned = count = divisor = self.steps_per_round(part.size)
             if part.active is not None:
-                count, divisor = jnp.where(part.active, count, 0), jnp.maximum(count, 1)
+                count = jnp.where(part.active, planned, 0)
+                divisor = jnp.maximum(planned, 1)
             device = device._replace(optimizer=set_schedule_count(device.optimizer, round * steps))
             zeros = jax.tree.map(jnp.zeros_like, device.params) if correct else None
             decisions = None if part.targets is None else jnp.zeros_like(part.targets)
@@ -374,7 +375,10 @@ class Population:
             mean = jax.tree.map(lambda leaf: leaf / divisor, total)
             return device, Phase(sums[0], sums[1], jnp.int32(count), last, mean, sums[2], carried)
 
-        indices, counts, x, y = problem.private_indices[ids], problem.private_counts[ids], problem.x, problem.y
+        indices = problem.private_indices[ids]
+        counts = problem.private_counts[ids]
+        x = problem.x
+        y = problem.y
         if not isinstance(ids, slice) and getattr(x, "spread", False):
             indices, x, y = gather_device_examples(indices, x, y)
         common_round, rounds = (None, round) if jnp.ndim(round) else (round, None)

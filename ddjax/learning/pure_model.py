@@ -82,10 +82,12 @@ class PureModel:
     def __init__(self, build: Callable[[nnx.Rngs], nnx.Module], classifies: bool = False):
         module = make_abstract_module(build)
         self._model = build if isinstance(build, Constructor) else Constructor(build)
-        self._split, self._behavior = SplitModule(module), self._model.behavior
+        self._split = SplitModule(module)
+        self._behavior = self._model.behavior
         self.has_statistics = self._behavior.has_statistics if self._behavior else bool(self._split.statistics)
         self.is_random = (self._behavior or self._split).is_random
-        self._classifies, self._probabilities = classifies, dict[bool, bool]()
+        self._classifies = classifies
+        self._probabilities = dict[bool, bool]()
         self._interface = self._model.interface
         self._keeps_outputs = bool(self._interface and self._interface.keeps_outputs)
         self._paths = [*list_parameters(module)]
@@ -132,7 +134,8 @@ class PureModel:
             if at_each_token and hasattr(module, "at_each_token"):
                 return module.at_each_token(x)
             if isinstance(module, OnView):
-                module, x = module.model, module.select(x)
+                x = module.select(x)
+                module = module.model
             outputs = call_module(module, self._prepare_inputs(x), training, key)
             if self._keeps_outputs:
                 return outputs

@@ -211,8 +211,7 @@ def apply_attack(
         raise InputError(
             "this attack sends each neighbour a different value, so it needs devices that mix with neighbours"
         )
-    keys = jax.random.split(key, len(liars))
-    honest = ~liars | liars.all()
+    keys, honest = jax.random.split(key, len(liars)), ~liars | liars.all()
 
     def corrupt(leaf: jax.Array, start: jax.Array | None = None) -> jax.Array:
         def mean(values: jax.Array) -> jax.Array:

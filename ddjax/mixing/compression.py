@@ -117,8 +117,7 @@ def uint8() -> Compressor:
     """
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
-        low = x.min()
-        high = x.max()
+        low, high = x.min(), x.max()
         step = jnp.maximum((high - low) / 255, jnp.finfo(x.dtype).tiny)
         return low + jnp.round((x - low) / step) * step
 
@@ -129,8 +128,7 @@ def round_to_bits(bits: int) -> Compressor:
     """Round each entry randomly and without bias to `2 ** bits` evenly spaced levels, as `uint8` has 256."""
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
-        low = x.min()
-        top = 2**bits - 1
+        low, top = x.min(), 2**bits - 1
         step = jnp.maximum((x.max() - low) / top, jnp.finfo(x.dtype).tiny)
         return low + jnp.minimum(jnp.floor((x - low) / step + jax.random.uniform(key, x.shape, x.dtype)), top) * step
 
@@ -246,8 +244,7 @@ def top_k_mask_by_bits(x: jax.Array, k: int) -> jax.Array:
 
     magnitude_bits = 8 * x.dtype.itemsize - 1  # without the sign bit
     threshold = largest_satisfying(magnitude_bits, lambda candidate: count(bits >= candidate) >= k)
-    above = bits > threshold
-    equal = bits == threshold
+    above, equal = bits > threshold, bits == threshold
     needed = k - count(above)
     end = largest_satisfying(len(x).bit_length(), lambda candidate: count(equal & (positions < candidate)) <= needed)
     return above | (equal & (positions < end))

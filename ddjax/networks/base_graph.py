@@ -89,7 +89,9 @@ def simple_base(nodes: Sequence[int], k: int) -> list[Links]:
             elif done == 0 and number < last:
                 links += _link_later_parts(parts[number:], sections[number], k)
             elif done >= 0:
-                links += _cyclic_round(section_rounds[number], done - (number < last))
+                # Every part but the last has spent one of these rounds on its links to the later parts.
+                averaged = done - 1 if number < last else done
+                links += _cyclic_round(section_rounds[number], averaged)
         rounds.append(links)
     return rounds
 

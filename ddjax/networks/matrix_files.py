@@ -109,7 +109,8 @@ def _parse_weighted_links(path: str, lines: list[tuple[int, str]], devices: int)
     for number, line in lines:
         n, m, weight = _LINK.findall(line)[0]
         try:
-            link, value = (int(n), int(m)), float(weight.strip(",").replace(",", "."))
+            link = (int(n), int(m))
+            value = float(weight.strip(",").replace(",", "."))
         except ValueError:
             raise InputError(f"{path}:{number}: the weight must be a number, got {weight!r}") from None
         if max(link) >= devices or link in weights:

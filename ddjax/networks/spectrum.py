@@ -98,8 +98,12 @@ def _step_limit(matrix: scipy.sparse.csr_array) -> float:
 def _push_sum_limit(matrices: Matrices) -> float:
     """Find the largest stable consensus step size for distillation with push-sum, once its weights converge."""
     devices = matrices[0].shape[0]
-    reason = "it changes" if len(matrices) > 1 else f"it has more than {_DENSE} devices" if devices > _DENSE else ""
-    if not reason:
+    reason = ""
+    if len(matrices) > 1:
+        reason = "it changes"
+    elif devices > _DENSE:
+        reason = f"it has more than {_DENSE} devices"
+    else:
         matrix = matrices[0].toarray()
         settled = np.linalg.matrix_power(matrix, 10_000) @ np.ones(devices)
         if settled.min() < 1e-4:

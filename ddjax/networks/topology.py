@@ -198,7 +198,8 @@ def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
     offsets = [1 - devices, -1, 1, devices - 1]
     degrees = np.full(devices, 2.0)
     links = scipy.sparse.diags_array([1.0] * 4, offsets=offsets, shape=(devices, devices), format="csr")
-    links.indices, links.indptr = links.indices.astype(np.int64), links.indptr.astype(np.int64)
+    links.indices = links.indices.astype(np.int64)
+    links.indptr = links.indptr.astype(np.int64)
     matrix = metropolis_hastings(Adjacency(links, degrees, degrees, directed=False))
     return _store_matrices([matrix], Request(devices, "metropolis_hastings", 0, stochastic, product))._replace(
         name="ring"

@@ -51,7 +51,8 @@ class Batch:
         ]
         structure = jax.tree.structure(inputs[0])
         leaves, axes = zip(*map(_stack_unless_equal, *map(jax.tree.leaves, inputs)), strict=True)
-        self._inputs, programs = (self._replicate(leaves), jax.device_put(constants)), open_core(self._first).derived
+        self._inputs = (self._replicate(leaves), jax.device_put(constants))
+        programs = open_core(self._first).derived
         if (axes, observe) not in programs:
             programs[axes, observe] = _compile_batch(self._first, structure, axes, observe)
         self._programs: _Programs = programs[axes, observe]
@@ -104,7 +105,7 @@ def _compile_batch(
     simulation: Simulation, structure: Any, axes: tuple[int | None, ...], observe: Callable | None
 ) -> _Programs:
     step = open_core(simulation).step
-    (shapes, layout) = jax.tree.flatten(simulation.shapes.state)
+    shapes, layout = jax.tree.flatten(simulation.shapes.state)
     counter = jax.tree.unflatten(layout, range(len(shapes))).round
 
     def step_run(round: jax.Array, state: Any, totals: Totals, end: jax.Array, inputs: tuple) -> tuple:
@@ -211,7 +212,9 @@ def iterate_batch(
         until = min(done + pace, stop)
         states, totals, ends = batch.advance(states, totals, done, until)
         elapsed = time.perf_counter() - start
-        seconds, done, pace = seconds + elapsed, until, adapt_pace(until - done, elapsed)
+        seconds = seconds + elapsed
+        pace = adapt_pace(until - done, elapsed)
+        done = until
         progress(Progress(done, seconds, compiling))
         for run in [run for run in list_active() if done == stop or totals.failed[run].any()]:
             try:

@@ -73,7 +73,8 @@ def _find_first_nan(round: Any, arguments: tuple) -> str:
             with jax.debug_nans(True), jax.debug_infs(infinities), mute_debugging():
                 round(*arguments)
         except FloatingPointError as error:
-            frames, operation = find_users_frames(error), str(error).partition("\n")[0].rpartition(" in ")[2]
+            frames = find_users_frames(error)
+            operation = str(error).partition("\n")[0].rpartition(" in ")[2]
             kind = "an infinity" if "(inf)" in str(error) else "the first NaN"
             if frames:
                 return (

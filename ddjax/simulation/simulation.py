@@ -317,10 +317,13 @@ class Simulation:
                 "other hyperparameters only on a single shard"
             )
         clone = copy.copy(self)
-        clone._current, clone._weights = self._make(hyperparameters), self._place(class_weights(placed.y_test))
+        clone._current = self._make(hyperparameters)
+        clone._weights = self._place(class_weights(placed.y_test))
         clone._current.check(problem)
         clone._unplaced = self._unplaced and problem
-        clone.problem, clone.hyperparameters, clone.timing = placed, hyperparameters, timing and self._place(timing)
+        clone.problem = placed
+        clone.hyperparameters = hyperparameters
+        clone.timing = timing and self._place(timing)
         return clone
 
     def with_algorithm(self, algorithm: Algorithm, state: Any) -> "Simulation":
@@ -331,7 +334,8 @@ class Simulation:
         """
         clone = copy.copy(self)
         clone._source, clone._algorithm, clone._current, clone._faulty = algorithm, algorithm, algorithm, False
-        clone.shapes, clone.layout = self.shapes._replace(state=state), sharding.stacked_shardings(self.mesh, state)
+        clone.shapes = self.shapes._replace(state=state)
+        clone.layout = sharding.stacked_shardings(self.mesh, state)
         clone._compile(clone._trace(state))
         return clone
 
@@ -441,7 +445,9 @@ class Simulation:
         Returns:
           The state in the last round, and the results of `measure` in all `rounds`, stacked `[T, …]`.
         """
-        state, totals, rows = jax.tree.map(jnp.copy, state), self.begin(state), []
+        totals = self.begin(state)
+        state = jax.tree.map(jnp.copy, state)  # the loop donates its state, but the caller keeps this one
+        rows = []
         for until in np.asarray(rounds):
             state, totals = self._run_until(key, state, totals, until)
             with jax.set_mesh(self.mesh):

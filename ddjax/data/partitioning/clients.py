@@ -122,8 +122,11 @@ def apply_index_file(path: str, dataset: Dataset, devices: int) -> tuple[Dataset
         )
     if not tests:
         lost = len(np.unique(np.concatenate([part[part >= size] for part in parts])))
+        parts = [part[part < size] for part in parts]
+        if not lost:
+            return dataset, parts, ()
         note = f"the partition differs from {path}: the test set takes {lost:,} of the examples that it lists"
-        return dataset, [part[part < size] for part in parts], (note,) * bool(lost)
+        return dataset, parts, (note,)
     test = np.concatenate(tests)
     listed = np.concatenate(parts)
     if len(both := np.intersect1d(test, listed)):

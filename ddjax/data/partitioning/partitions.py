@@ -98,13 +98,15 @@ def class_shares(labels: np.ndarray, total: int, devices: int, rng: np.random.Ge
     parts: Parts = [chosen[:0]] * devices
     for c in np.unique(labels[chosen]):
         rows = chosen[labels[chosen] == c]
-        shares = rng.dirichlet(np.full(devices, alpha)) * [len(part) < total / devices for part in parts]
+        has_room = [len(part) < total / devices for part in parts]
+        shares = np.where(has_room, rng.dirichlet(np.full(devices, alpha)), 0.0)
         ends = np.cumsum(shares / shares.sum())[:-1] if shares.sum() > 0 else np.arange(1, devices) / devices
         pieces = np.split(rows, np.rint(ends * len(rows)).astype(int))
         parts = [np.concatenate(pair) for pair in zip(parts, pieces, strict=True)]
     for n in [n for n, part in enumerate(parts) if not len(part)]:
         largest = max(range(devices), key=lambda m: len(parts[m]))
-        parts[n], parts[largest] = parts[largest][:1], parts[largest][1:]
+        parts[n] = parts[largest][:1]
+        parts[largest] = parts[largest][1:]
     return parts
 
 

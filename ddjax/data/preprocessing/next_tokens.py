@@ -44,7 +44,8 @@ def from_documents(
     Raises:
       InputError: there are fewer than five examples.
     """
-    (texts, rows), (tests, _) = _chunk_texts(train), _chunk_texts(test)
+    texts, rows = _chunk_texts(train)
+    tests, _ = _chunk_texts(test)
     if len(texts) > len(train):
         notes += (f"texts of more than {LONGEST} words are cut, and each part is an example",)
     positions = None
@@ -54,7 +55,10 @@ def from_documents(
         order, tested, about, positions = draw_test_rows(
             len(texts), source, options, None if owner is None else owner[rows]
         )
-        texts, tests, rows, notes = [texts[n] for n in order], [texts[n] for n in tested], rows[order], notes + about
+        tests = [texts[n] for n in tested]
+        texts = [texts[n] for n in order]
+        rows = rows[order]
+        notes = notes + about
     none: Any = np.zeros(0, np.int32)
     dataset = Dataset(none, none, none, none, 1, None if owner is None else owner[rows], owners=owners, rows=positions)
     return with_next_tokens(dataset._replace(**text_attributes(texts, tests, notes)), build_vocabulary(texts))

@@ -192,8 +192,9 @@ def reference_notes(scaling: Scaling, size: int) -> list[str]:
     """Return a warning if the input scale was estimated from too few reference examples; `size` is their number."""
     if scaling.how != "whole" or not 0 < size < _ENOUGH:
         return []
+    examples = "examples" if size > 1 else "example"
     return [
-        f"the scale of the inputs is uncertain, because it comes from {size} reference example{'s' * (size > 1)}; use "
+        f"the scale of the inputs is uncertain, because it comes from {size} reference {examples}; use "
         f"--reference_size={_ENOUGH} or more, or --standardize=none"
     ]
 
@@ -241,7 +242,8 @@ def by_column(x: np.ndarray) -> Scaling:
             scale[number] = np.abs(column - offset[number]).max() or 1.0
             kinds.append("range")
         else:
-            offset[number], scale[number] = column.mean(), column.std()
+            offset[number] = column.mean()
+            scale[number] = column.std()
             kinds.append("deviation")
     return Scaling("columns", offset, scale, tuple(kinds))
 

@@ -68,9 +68,13 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
     x_test = token_ids(raw.test, x_train.shape[1], tokenizer)
     notes = dataset.notes if "" in models else tuple(note for note in dataset.notes if note not in raw.notes)
     for model, part in zip(models, parts, strict=True):
-        full = int((part > 0).all(1).sum()) if model and part.shape[1] == _LONGEST else 0
-        cut = f"; {full:,} of {len(part):,} training texts fill {_LONGEST} tokens, and what follows is cut" * (full > 0)
-        notes += (f"devices with {model} get its tokens{cut}",) if model else ()
+        if not model:
+            continue
+        note = f"devices with {model} get its tokens"
+        full = int((part > 0).all(1).sum()) if part.shape[1] == _LONGEST else 0
+        if full:
+            note += f"; {full:,} of {len(part):,} training texts fill {_LONGEST} tokens, and what follows is cut"
+        notes += (note,)
     source = dict(dataset.source) | {"tokenizer": tokenizer}
     dataset = dataset._replace(x_train=x_train, x_test=x_test, notes=notes, source=source)
     return with_next_tokens(dataset, load_pretrained(tokenizer).vocabulary) if dataset.next_token else dataset

@@ -261,10 +261,11 @@ class Preprocessing(NamedTuple):
         if x.shape[1:] != shape and x.ndim == 4 and np.moveaxis(x, 1, -1).shape[1:] == shape:
             x = np.moveaxis(x, 1, -1)
         if x.shape[1:] != shape or x.dtype.kind not in ("iu" if inputs["tokens"] else "biuf"):
-            single = x.shape == shape or (not x.ndim and x.dtype.kind in "UST")
+            is_single = x.shape == shape or (not x.ndim and x.dtype.kind in "UST")
+            remedy = "; pass a single example as [x]" if is_single else ""
             raise InputError(
                 f"{path}: the models take inputs [{', '.join(map(str, ('examples', *shape)))}], but got "
-                f"{list(x.shape)} ({x.dtype})" + "; pass a single example as [x]" * single
+                f"{list(x.shape)} ({x.dtype}){remedy}"
             )
         check_finite(path, "x", x)
         if not inputs["tokens"]:
@@ -308,13 +309,10 @@ class Preprocessing(NamedTuple):
             if kind == "sounds":
                 raw._check_sample_rate(arrays)
                 x = pad_audio([*x], raw.inputs["samples"])
-            x = (
-                decode_utf8(x, arrays.path).tolist()
-                if texts
-                else np.moveaxis(x, 1, -1)
-                if channels_first(x.shape)
-                else x
-            )
+            if texts:
+                x = decode_utf8(x, arrays.path).tolist()
+            elif channels_first(x.shape):
+                x = np.moveaxis(x, 1, -1)
         with tqdm(total=len(x), desc="features", unit=" examples", delay=5, leave=False) as bar:
             return Encoded(compute_features(extractor.load_model(), kind, extractor.scale, x, bar.update), notes, used)
 
@@ -348,7 +346,8 @@ def _read_numbers(table: Table, name: str) -> np.ndarray:
 
 
 def _format_columns(names: Sequence[str]) -> str:
-    return f"the column{'s' * (len(names) > 1)} {join_names([*map(repr, names)])}"
+    noun = "columns" if len(names) > 1 else "column"
+    return f"the {noun} {join_names([*map(repr, names)])}"
 
 
 def _check_range(path: str, x: np.ndarray, dtype: np.dtype) -> None:

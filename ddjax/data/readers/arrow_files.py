@@ -75,10 +75,14 @@ def _read_parquet(file: Path, options: ReadOptions) -> "pa.Table":
             batches.append(pa.table(batch.columns if options.new else [*map(shrink_lists, batch.columns)], names))
     data = pa.concat_tables(batches, promote_options="permissive")
     _check_text_size(file, data)
-    columns = [
-        pa.nulls(len(data)) if name in ignored else data[name].cast(texts[name]) if name in texts else data[name]
-        for name in schema.names
-    ]
+    columns = []
+    for name in schema.names:
+        if name in ignored:
+            columns.append(pa.nulls(len(data)))
+        elif name in texts:
+            columns.append(data[name].cast(texts[name]))
+        else:
+            columns.append(data[name])
     return pa.table(columns, schema.names, metadata=schema.metadata)
 
 

@@ -71,7 +71,9 @@ def read_table(path: str, encoding: str = "", comment: str = "", ignore_columns:
     if skipped:
         title = next(filter(str.strip, rows[0]))
         notes += (f"the header is on line {lines[skipped]}; what is above it ({clean_text(title)!r}) is not read",)
-    head, rows, lines = [clean_text(name) for name in rows[skipped]], rows[skipped + 1 :], lines[skipped:]
+    head = [clean_text(name) for name in rows[skipped]]
+    rows = rows[skipped + 1 :]
+    lines = lines[skipped:]
     _check_header(path, head, rows, lines[0])
     if _has_row_names(head, rows, separator):
         head = ["", *head]

@@ -256,7 +256,8 @@ def _name_splits(path: str, marks: Mapping[Parts, _Mark]) -> dict[Parts, str]:
     for parts, mark in marks.items():
         name = re.sub(r"[\W_]*\d+", "", mark.name)
         split = name if mark.names_split and name.lower() != mark.word else SPLIT_WORDS.get(mark.word, "train")
-        splits[parts], prefix = split, "/".join(mark.prefix)
+        splits[parts] = split
+        prefix = "/".join(mark.prefix)
         prefixes.setdefault(split, {}).setdefault(re.sub(r"\d+", "", prefix), str(Path(path, prefix)))
     for split, folders in prefixes.items():
         if len(folders) > 1:
@@ -286,7 +287,11 @@ def _name_devices(splits: Mapping[Parts, str], file_format: str) -> dict[Parts, 
         by_folder = len(folders) > 1
         by_stem = len(set(pairs.values())) > len(folders)
         for parts, (folder, stem) in pairs.items():
-            words = [name for name in folder if by_folder and name.lower() not in SPLIT_WORDS] + [stem] * by_stem
+            words = []
+            if by_folder:
+                words += [name for name in folder if name.lower() not in SPLIT_WORDS]
+            if by_stem:
+                words.append(stem)
             devices[parts] = "/".join(filter(None, words)) or (stem or "." if by_folder or by_stem else "")
     return devices
 

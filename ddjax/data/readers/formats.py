@@ -82,7 +82,11 @@ def detect_format(path: Path) -> str:
         return "libsvm"
     if not announced and "idx" in path.name.lower() and not first_lines(path)[:1].isprintable():
         return "idx"
-    return announced or ("leaf" if is_leaf(path) else "csv" if has_columns(first_lines(path)) else "")
+    if announced:
+        return announced
+    if is_leaf(path):
+        return "leaf"
+    return "csv" if has_columns(first_lines(path)) else ""
 
 
 def _detect_folder_format(root: Path) -> str:

@@ -147,16 +147,27 @@ def select_batches(loader: Any, predicting: bool = False, keeps_last: bool = Fal
     batches = _batch_sampler(loader)
     count = len(loader.dataset)
     standard = batches is None or type(batches).__name__ == "BatchSampler"
-    sampler = loader.sampler if batches is None else batches.sampler if standard else batches
+    sampler: Any
     if is_instance(loader.dataset, "torch.utils.data", "IterableDataset"):
         sampler = range(count)
+    elif batches is None:
+        sampler = loader.sampler
+    elif standard:
+        sampler = batches.sampler
+    else:
+        sampler = batches
     name = f"the DataLoader's {'sampler' if standard else 'batch_sampler'} {type(sampler).__name__}"
     most = None if hasattr(sampler, "__len__") else _MOST_REPEATS * count
     passes = [[*itertools.islice(sampler, most)] for _ in range(2)]
     first, second = ([*map(int, items if standard else itertools.chain(*items))] for items in passes)
     varies = sorted(first) != sorted(second) or getattr(sampler, "replacement", False)
     if not first or varies or len(passes[0]) == most:
-        reason = "draws other examples in each epoch" if varies else "does not end" if first else "selects no example"
+        if varies:
+            reason = "draws other examples in each epoch"
+        elif first:
+            reason = "does not end"
+        else:
+            reason = "selects no example"
         raise InputError(f"{name} {reason}, but ddjax reads fixed examples; pass a Subset of its dataset instead")
     shuffles = first != second or any(is_instance(sampler, "torch.utils.data", kind) for kind in _RANDOM_SAMPLERS)
     if shuffles and predicting:

@@ -193,13 +193,11 @@ class _Objects(NamedTuple):
         """Name of the target column of a table that was made from `(x, y)` or from dictionaries; else empty."""
         table = self.pieces[0].data
         names = [] if isinstance(table, Examples) else [*_TARGET_KEYS.intersection(table.column_names)]
-        return (
-            _TARGET
-            if self.kind == "arrays" and names
-            else names[0]
-            if self.kind in ITEM_KINDS and len(names) == 1
-            else ""
-        )
+        if self.kind == "arrays" and names:
+            return _TARGET
+        if self.kind in ITEM_KINDS and len(names) == 1:
+            return names[0]
+        return ""
 
     def splits(self, ignore_columns: str, sparse_above: int = 0) -> Splits:
         """Return the training data and the other splits as `Splits`, which has a reader function for each split."""
@@ -369,7 +367,13 @@ def _convert(data: Any, unlabeled: bool, columns: list[Any], as_table: bool, rea
     as_table = as_table and kind_of(inputs) == "dataframe"
     is_sparse = scipy.sparse.issparse(inputs) and inputs.ndim == 2
     y = np.atleast_1d(to_numpy(targets, True))
-    x: Any = inputs if as_table else SparseRows(inputs) if is_sparse else np.atleast_1d(to_numpy(inputs, True))
+    x: Any
+    if as_table:
+        x = inputs
+    elif is_sparse:
+        x = SparseRows(inputs)
+    else:
+        x = np.atleast_1d(to_numpy(inputs, True))
     if len(x) != len(y):
         raise InputError(f"x and y must have the same number of examples, got {len(x)} and {len(y)}")
     if not as_table:

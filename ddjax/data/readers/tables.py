@@ -89,7 +89,8 @@ def open_tables(options: ReadOptions, path: Any) -> Splits:
     """Return the splits of a table, or of a folder of tables."""
     if not isinstance(path, str | Path):
         return open_objects(path, options.ignore_columns)
-    path, root = str(path), Path(path).expanduser()
+    root = Path(path).expanduser()
+    path = str(path)
     file_format = detected if (detected := detect_format(root)) in TYPED_TABLES else "csv"
     documents = options.task == NEXT_TOKEN and _are_documents(path)
     splits = open_files(path, file_format, partial(_read_split, options, "documents" if documents else file_format))

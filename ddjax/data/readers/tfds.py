@@ -91,7 +91,8 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
         holders = np.array([*map(_decode_bytes, training.owners)]) if request.owner_key else None
         rows, tests, split_notes, positions = draw_test_rows(len(training.targets), f"tfds:{name}", request, holders)
         notes += split_notes
-        training, held_out = _select_rows(training, rows), _select_rows(training, tests)
+        held_out = _select_rows(training, tests)
+        training = _select_rows(training, rows)
     if not training.targets or not held_out.targets:
         raise InputError(
             f"tfds:{name} has {len(training.targets)} training examples and {len(held_out.targets)} test examples; at "
@@ -265,14 +266,16 @@ def _make_input_dataset(request: ReadOptions, name: str, features: Any, train: d
         return Dataset(x_train, no_targets, x_test, no_targets, 0, **attributes)
 
     if len(train) > 1:
-        columns, parts = [], ([], [])  # type: ignore[var-annotated]
+        columns = []
+        parts: tuple[list, list] = ([], [])
         for key in train:
             categories = tuple(getattr(features[key], "names", ()))
             columns.append(Column(key, "category" if categories else "number", categories=categories))
             for side, values in zip(parts, (train[key], test[key]), strict=True):
                 side.append(_feature_columns(name, key, features[key], values))
         return make(*(np.concatenate(side, 1) for side in parts), columns=tuple(columns))
-    (key, values), tests = *train.items(), test[next(iter(train))]
+    ((key, values),) = train.items()
+    tests = test[key]
     if isinstance(values[0], bytes):
         return make(**text_attributes([*map(_decode_bytes, values)], [*map(_decode_bytes, tests)]))
     rate = request.sample_rate or getattr(features[key], "sample_rate", None) or 0

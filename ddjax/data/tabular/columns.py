@@ -183,7 +183,9 @@ def _read_dates(name: str, texts: Sequence[str], numbers: Numbers) -> ParsedColu
 
     column = pd.Series(texts).mask(numbers.missing)
     plain = column.map({text: _without_signs(text) for text in set(present)}) if forms else column
-    columns = [(column, _ISO)] * iso + [(plain, form) for form in forms]
+    columns = [(plain, form) for form in forms]
+    if iso:
+        columns.insert(0, (column, _ISO))
     readings: list[np.ndarray] = []
     for dates, form in columns:
         readings.append(_days_since_epoch(dates, form))
@@ -312,7 +314,12 @@ def _parse_quantity(text: str) -> tuple[str, tuple] | None:
     """
     if time := _TIME.fullmatch(text):
         day, hour, minute, second, half = time.groups("0")
-        hours = 24 * int(day) + (int(hour) if half == "0" else int(hour) % 12 + 12 * (half in "pP"))
+        hours = int(hour)
+        if half != "0":  # a 12-hour clock, on which 12 a.m. is midnight
+            hours %= 12
+            if half in "pP":
+                hours += 12
+        hours += 24 * int(day)
         number = hours + int(minute) / 60 + float(second.replace(",", ".")) / 3600
         return f"{number:.12f}", (second == "0", half == "0")
     measured = _MEASURED.fullmatch(text)

@@ -120,7 +120,13 @@ def encode_columns(
 
 def list_input_names(columns: Sequence[Column]) -> list[str]:
     """Return, for each of the `P` input features, the name of the table column from which it is derived."""
-    return [column.name for column in columns for _ in column.categories or [""] * (column.kind == "number")]
+    names = []
+    for column in columns:
+        if column.categories:
+            names += [column.name] * len(column.categories)
+        elif column.kind == "number":
+            names.append(column.name)
+    return names
 
 
 def _quote_cell(table: Table, name: str, row: int) -> str:

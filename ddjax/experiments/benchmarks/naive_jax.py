@@ -30,7 +30,7 @@ class Network:
 
     def __init__(self, case: Case, problem: Problem):
         inputs = math.prod(case.input_shape)
-        hidden = [128] * (case.models == "mlp")
+        hidden = [128] if case.models == "mlp" else []
         widths = [inputs, *hidden, workloads.CLASSES]
         key = jax.random.key(0)
         self.case = case
@@ -43,7 +43,8 @@ class Network:
         ]
         z = jnp.full((case.devices, len(self.reference), widths[-1]), 1 / widths[-1])
         self.state: Any = params, z
-        self.key, self.round = jax.random.key(1), jax.jit(self._round)
+        self.key = jax.random.key(1)
+        self.round = jax.jit(self._round)
 
     def private_rows(self, key: jax.Array) -> jax.Array:
         """Draw the indices `[N, B]` of each device's minibatch.

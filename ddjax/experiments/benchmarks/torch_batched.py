@@ -30,7 +30,7 @@ class Network:
 
     def __init__(self, case: Case, problem: Problem, compiled: bool = False):
         self.case = case
-        hidden = [128] * (case.models == "mlp")
+        hidden = [128] if case.models == "mlp" else []
         widths = [math.prod(case.input_shape), *hidden, workloads.CLASSES]
         self.x, self.reference = (torch.from_numpy(np.array(x)).flatten(1) for x in (problem.x, problem.reference))
         self.y, self.rows = (torch.from_numpy(np.array(y)).long() for y in (problem.y, problem.private_indices))

@@ -217,7 +217,8 @@ class _Search(Generic[E]):
         if speedup < _BETTER:
             return False
         self.best, self.strategies = candidate, strategies
-        self._speedup, self._round_seconds = self._speedup * speedup, self._round_seconds / speedup
+        self._speedup = self._speedup * speedup
+        self._round_seconds = self._round_seconds / speedup
         return True
 
     def _compare(self, candidate: E) -> float:
@@ -225,8 +226,13 @@ class _Search(Generic[E]):
         speedups: list[float] = []
         end = min(self._elapsed() + _CONTEST_LIMIT, _TIME_LIMIT)
         for count in range(1, _PAIRS.stop):
-            order = 1 if count % 2 else -1
-            old, new = [self._time(experiment, self._rounds) for experiment in (self.best, candidate)[::order]][::order]
+            # The order alternates, so that neither experiment gains from always being timed first.
+            if count % 2:
+                old = self._time(self.best, self._rounds)
+                new = self._time(candidate, self._rounds)
+            else:
+                new = self._time(candidate, self._rounds)
+                old = self._time(self.best, self._rounds)
             speedups.append(old / new)
             clear = count in _PAIRS and (min(speedups) > _CLEAR or max(speedups) < 1 / _CLEAR)
             if clear or self._elapsed() > end:
@@ -254,7 +260,9 @@ class _Search(Generic[E]):
         effort = (
             f"{format_count(self._timed, 'alternative')} timed in {format_duration(time.monotonic() - self._start)}"
         )
-        return f"{_format_strategies(self.strategies)}{gain}; {effort}" + ", with no time for more" * self._cut_short
+        if self._cut_short:
+            effort += ", with no time for more"
+        return f"{_format_strategies(self.strategies)}{gain}; {effort}"
 
 
 def _try_strategies(search: _Search) -> None:
@@ -292,7 +300,12 @@ def _mixing_products(simulation: Simulation) -> list[str]:
     network = network.matrices if isinstance(network, Cycle) else network
     if not (simulation.message_bytes.peer and isinstance(network, Dense | Links)):
         return []
-    return ["gather", *["shift"] * bool(network.hops), *["dense"] * (network.devices <= _DENSE_DEVICES)]
+    products = ["gather"]
+    if network.hops:
+        products.append("shift")
+    if network.devices <= _DENSE_DEVICES:
+        products.append("dense")
+    return products
 
 
 def _offers_cuda_graph(simulation: Simulation) -> bool:

@@ -39,7 +39,8 @@ def check_and_describe_memory(simulation: Simulation) -> str:
     too rough to justify rejecting a run. If that estimate comes near the available memory, the run is compiled, and the
     compiler's memory analysis decides.
     """
-    (least, peak), free = memory.estimate_run_memory(simulation), _available_memory(simulation)
+    least, peak = memory.estimate_run_memory(simulation)
+    free = _available_memory(simulation)
     place = "free on this machine" if jax.default_backend() == "cpu" else "free on an accelerator"
     _check_fits(least, free, place)
     if _UNDERESTIMATE * peak > free:

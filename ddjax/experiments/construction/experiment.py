@@ -241,7 +241,8 @@ def _build_experiment(
                 f"{settings.algorithm} trains one model, but --models={settings.models} and "
                 f"--feature_views={settings.feature_views} make {len(groups)} groups of devices"
             )
-        problem, groups = data.pool(problem), [groups[0]._replace(size=1)]
+        problem = data.pool(problem)
+        groups = [groups[0]._replace(size=1)]
     step_size = factory.consensus_step_size(resolved, mixer, topology)
     # The compiled program gets only shapes, so that it does not keep the data in memory.
     data_shapes = tree_shapes(problem)

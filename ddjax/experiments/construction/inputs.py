@@ -79,14 +79,19 @@ def device_groups(settings: Settings) -> list[DeviceGroup]:
             raise InputError(
                 f"--feature_views={views} needs at least {views} devices per model, but {model} has {size}"
             )
-        groups += [DeviceGroup(model, size // views + (view < size % views), (view, views)) for view in range(views)]
+        share, remainder = divmod(size, views)
+        for view in range(views):
+            count = share + 1 if view < remainder else share
+            groups.append(DeviceGroup(model, count, (view, views)))
     return groups
 
 
 def group_labels(settings: Settings) -> list[str]:
     """Return the names of the groups of devices for tables and console output."""
-    views = settings.feature_views > 1
-    return [group.model + f" (view {group.view[0] + 1})" * views for group in device_groups(settings)]
+    groups = device_groups(settings)
+    if settings.feature_views > 1:
+        return [f"{group.model} (view {group.view[0] + 1})" for group in groups]
+    return [group.model for group in groups]
 
 
 def count_all_devices(settings: Settings) -> int:
@@ -136,7 +141,10 @@ def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str)
         return dataset
     readers = tokenizer_names(settings)
     if len(readers) > 1:
-        for flag in (*["task"] * dataset.next_token, "reference_dataset", "proxy", "weights"):
+        flags = ["reference_dataset", "proxy", "weights"]
+        if dataset.next_token:
+            flags.insert(0, "task")
+        for flag in flags:
             if value := getattr(settings, flag):
                 models = " and ".join(name or "other models" for name in readers)
                 raise InputError(f"--{flag}={value} needs models that read the same tokens, but {models} do not")
@@ -323,7 +331,8 @@ def prepare_inputs(
     if any(map(is_pretrained, _model_names(settings))) and not dataset.tokens:
         if settings.standardize not in ("", "pixels"):
             raise InputError(f"--standardize={settings.standardize} does not suit a pretrained model; leave it out")
-        choices["standardize"], notes = "pixels", list[str]()
+        choices["standardize"] = "pixels"
+        notes = list[str]()
     else:
         choices["standardize"], notes = _scale_for_trained_weights(settings, dataset)
     if MATRIX in dataset.source:  # the inputs are row numbers
@@ -349,7 +358,8 @@ def prepare_inputs(
         metadata["inputs"]["outputs_by_id"] = True
     notes += _compare_with_named_task(settings, metadata["task"])
     metadata["notes"] = metadata["notes"] + notes
-    metadata["digest"], metadata["files"] = digest_inputs(dataset, reference, topology), file_digests(settings)
+    metadata["digest"] = digest_inputs(dataset, reference, topology)
+    metadata["files"] = file_digests(settings)
     if reference is not None and reference.columns and not reference.tokens:
         metadata["notes"] += [f"{settings.reference_dataset}: {note}" for note in reference.notes]
     if not dataset.as_given:  # with a user's loss, the outputs of the models determine the task

@@ -126,7 +126,9 @@ def check_state(
         )
     if own_count and varies:
         raise InputError(f"{start}, and with it this optimizer's schedule; wrap it in optax.inject_hyperparams")
-    return notes + [f"{start}, and with it any schedule that is not in optax.inject_hyperparams"] * own_count
+    if own_count:
+        return [*notes, f"{start}, and with it any schedule that is not in optax.inject_hyperparams"]
+    return notes
 
 
 def _is_users(resolved: ResolvedSettings, setting: str) -> bool:

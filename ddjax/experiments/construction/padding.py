@@ -60,7 +60,8 @@ def _list_computed_arrays(program: Jaxpr) -> Iterator[tuple]:
     """Yield the operation, the length of a scan and the shape for each array that does not hold indices."""
     for equation in program.eqns:
         results: list[Any] = [variable.aval for variable in equation.outvars]
-        name, length = equation.primitive.name, equation.params.get("length")
+        name = equation.primitive.name
+        length = equation.params.get("length")
         yield from ((name, length, result.shape) for result in results if result.dtype != np.int32)
         for inner in jaxprs_in_params(equation.params):
             yield from _list_computed_arrays(inner)

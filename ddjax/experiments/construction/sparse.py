@@ -106,7 +106,8 @@ def attach_sparse_models(groups: list[Any], facts: Any) -> list[Any]:
         *facts["notes"],
         f"the inputs stay sparse, with {matrix.nnz / matrix.shape[0]:.0f} values per example",
     ]
-    (group,), classifies = groups, facts["task"] == "classification"
+    (group,) = groups
+    classifies = facts["task"] == "classification"
 
     def bind() -> str:
         digest = f"{digest_arrays([matrix.indptr, matrix.indices, matrix.data])} {matrix.shape} {classifies}"

@@ -71,8 +71,9 @@ def count_device_flops(
     """
     entry, settings, used = resolved
     size = len(problem.reference)
-    batch = min(settings.reference_batch_size or size, size) if "reference_batch_size" in used else 0
-    batch *= "reference_at_server" not in entry.traits
+    batch = 0  # reference examples on which a device computes in a round
+    if "reference_batch_size" in used and "reference_at_server" not in entry.traits:
+        batch = min(settings.reference_batch_size or size, size)
     steps = np.array([population.steps_per_round(int(count)) for count in problem.private_counts])
     examples = np.asarray(population.examples_per_round(problem)) / steps  # private examples per step
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
@@ -94,9 +95,9 @@ def count_device_flops(
         return examples * step_flops, batch * before, batch * after
     if "labels" in entry.traits:
         return 2 * examples * step_flops, size * forward, 0 * forward
-    if (
-        "distillation_epochs" in used or "digests" in entry.traits
-    ):  # passes over the reference examples, apart from the steps
+    distills_apart_from_steps = "distillation_epochs" in used or "digests" in entry.traits
+    if distills_apart_from_steps:
         return examples * step_flops, batch * forward, batch * settings.distillation_epochs * step_flops
     teaches = settings.consensus == "neighbors" or "teaches_first" in entry.traits
-    return (examples + batch) * step_flops, batch * forward * teaches, 0 * forward
+    teaching_flops = batch * forward if teaches else 0 * forward
+    return (examples + batch) * step_flops, teaching_flops, 0 * forward

@@ -16,7 +16,8 @@ def describe_schema(facts: Mapping[str, Any]) -> dict[str, Any]:
     inputs = []
     for column in facts["columns"]:
         inputs += [f"{column['name']}={category}" for category in column["categories"]]
-        inputs += [column["name"]] * (column["kind"] == "number")
+        if column["kind"] == "number":
+            inputs.append(column["name"])
     return {"inputs": inputs, "scaling": facts["standardized"]["inputs"], "classes": facts["classes"]}
 
 

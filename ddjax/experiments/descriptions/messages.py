@@ -67,7 +67,8 @@ def message_lines(experiment: Experiment, batch: int) -> Iterator[str]:
             # The server sends the uncompressed value if some devices missed its last reply.
             uncompressed = direction == "down" and count > messages.up.get(kind, count)
             content = _describe_content(experiment, kind.removeprefix(MISSED), batch, not uncompressed)
-            content += ", for each round that a returning device has missed" * kind.startswith(MISSED)
+            if kind.startswith(MISSED):
+                content += ", for each round that a returning device has missed"
             yield f"message    {_format_message_size(count)} {text}: {content}; {compare_with_model_size(count, model)}"
     if _lacks_error_feedback(experiment):
         compressor, mixing = experiment.resolved.settings.compressor, experiment.resolved.settings.mixing

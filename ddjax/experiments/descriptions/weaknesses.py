@@ -30,7 +30,9 @@ def suggest_variant(experiment: Experiment) -> str:
         and not any(is_in_force(name, getattr(settings, name)) for name in ABSENT if name not in _IGNORED)
         and not (settings.proxy or settings.parameters_every or experiment.problem.known is not None)
     )
-    return is_measured * (
+    if not is_measured:
+        return ""
+    return (
         "with linear models and MLPs, --algorithm=student_distillation --recommended was more accurate in our "
         "experiments, but computes more"
     )

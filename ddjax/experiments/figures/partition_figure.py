@@ -26,10 +26,12 @@ def render_partition(path: Path, title: str, extension: str) -> bytes:
         table = pd.read_csv(path, dtype={"class": str, "target": str}, keep_default_na=False)
         kind = "target" if "target" in table else "class"
         labels, names = pd.factorize(table[kind])
-        devices, examples = table["device"].to_numpy(int), table["examples"].to_numpy(int)
+        devices = table["device"].to_numpy(int)
+        examples = table["examples"].to_numpy(int)
         sizes = np.bincount(devices, examples)
         shown = np.sort(np.argsort(-np.bincount(labels, examples), kind="stable")[:_MAX_CLASSES])
-        counts, rows = np.zeros((len(shown), devices.max() + 1), int), np.isin(labels, shown)
+        counts = np.zeros((len(shown), devices.max() + 1), int)
+        rows = np.isin(labels, shown)
         counts[np.searchsorted(shown, labels[rows]), devices[rows]] = examples[rows]
     except FileNotFoundError:
         raise InputError(f"{str(path)!r} is missing; runs of earlier versions do not have it") from None
@@ -53,7 +55,7 @@ def draw_partition(counts: np.ndarray, sizes: np.ndarray, names: list[str], kind
       kind: label of the class axis; `target` if the classes are ordered bins of a regression target.
       title: title of the figure.
     """
-    (classes, devices) = counts.shape
+    classes, devices = counts.shape
     shares = counts / np.maximum(sizes, 1)
     device_label = "device"
     if devices > _MAX_UNSORTED_DEVICES:

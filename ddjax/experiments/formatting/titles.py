@@ -38,7 +38,8 @@ def algorithm_title(spec: str) -> str:
     title = ALGORITHMS[name].title if name in ALGORITHMS else ""
     if not title or title in {entry.title for entry in ALGORITHMS.own.values()}:  # a user's copy keeps its own name
         title = ALGORITHMS.own[name].title if name in ALGORITHMS.own else ""
-    return (title or name) + f" ({arguments})" * bool(arguments)
+    title = title or name
+    return f"{title} ({arguments})" if arguments else title
 
 
 def label_title(label: str) -> str:

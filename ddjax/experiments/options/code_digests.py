@@ -43,6 +43,9 @@ def digest_code(value: Any) -> str:
     The digest also covers the classes, functions and constants that the code uses from its own Python module. It is
     computed from bytecode, because a class from a notebook has no source file. The run names in stored sweeps depend on
     this digest, so the way it is computed must not change. `fingerprint_code` computes a digest that covers more.
+
+    A user can also pass one of ddjax's own mixers, compressors, schedules or losses as an object. The digest then
+    covers ddjax's bytecode, so even a refactoring of such a function renames stored runs and prevents their resumption.
     """
     return _Walk().digest(value)
 

@@ -71,7 +71,8 @@ def pin_files(paths: Iterable[str]) -> tuple[PinnedFile, ...]:
         for text in paths:
             if not isinstance(text, PinnedFile):
                 file = _include_file(text)
-                files[Path(text).name, file.digest], text = file, PinnedFile(text)
+                files[Path(text).name, file.digest] = file
+                text = PinnedFile(text)
                 text.digest, text.namespace = file.digest, file.namespace
             pinned.append(text)
         components = [named for file in files.values() for named in file.components]

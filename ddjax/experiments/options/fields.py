@@ -140,8 +140,10 @@ class Field:
             expectation = (
                 "several texts, as in ('a.py',)" if self.kind is tuple else f"a value of type {self.kind.__name__}"
             )
-            hint = "; a parameter has the type of its default, so write 1.0 for 1" * (self.section == ADDED_SECTION)
-            raise InputError(f"{self.name} takes {expectation}, got {value!r}{hint * (self.kind is int)}")
+            message = f"{self.name} takes {expectation}, got {value!r}"
+            if self.section == ADDED_SECTION and self.kind is int:
+                message += "; a parameter has the type of its default, so write 1.0 for 1"
+            raise InputError(message)
         if self.minimum is not None:
             self._check_bounds(self.kind(value), self.minimum)
 

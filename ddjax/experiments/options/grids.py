@@ -47,7 +47,7 @@ def split_formulas(values: str | Sequence[Any]) -> list[Any]:
 def name_grid(number: int, settings: Mapping[str, Any]) -> str:
     """Return a name such as `grid 2 (fedavg)`."""
     hint = settings.get("label") or settings.get("algorithm")
-    return f"grid {number}" + f" ({hint})" * isinstance(hint, str)
+    return f"grid {number} ({hint})" if isinstance(hint, str) else f"grid {number}"
 
 
 @contextlib.contextmanager
@@ -56,7 +56,8 @@ def blaming(name: str) -> Iterator[None]:
     try:
         yield
     except InputError as error:
-        error.args = (f"{name}: " * bool(name) + str(error),)
+        message = f"{name}: {error}" if name else str(error)
+        error.args = (message,)
         raise
 
 

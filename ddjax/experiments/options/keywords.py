@@ -109,7 +109,8 @@ def _convert_axes(
             if not all(map(callable, axes[name])) or axes.get(f"{name}_schedule", ["constant"]) != ["constant"]:
                 raise InputError(f"a schedule as {name} cannot be combined with numbers, or with {name}_schedule")
             axes[f"{name}_schedule"] = axes.pop(name)
-    names.implied, models = {}, axes.pop("models", None)
+    names.implied = {}
+    models = axes.pop("models", None)
     weights = axes.pop("weights", None)
     axes = {name: [_convert(fields[name], item, names) for item in axis] for name, axis in axes.items()}
     if names.unclear_batch_size and "batch_size" not in {*axes, *from_file}:
@@ -218,4 +219,6 @@ def _join_group(item: Any) -> str:
     """Format one item of the setting `include`, `zip` or `exclude` as it would be written on the command line."""
     if isinstance(item, Mapping):
         return ",".join(f"{name}={value}" for name, value in item.items())
-    return item if isinstance(item, str) else ",".join(item) if isinstance(item, list | tuple) else str(item)
+    if isinstance(item, list | tuple):
+        return ",".join(item)
+    return item if isinstance(item, str) else str(item)  # `str` would turn a `PinnedFile` into a plain path

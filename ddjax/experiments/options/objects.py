@@ -197,7 +197,10 @@ class ObjectNames:
         if isinstance(value, str | os.PathLike):
             return os.fspath(value)
         kind = setting.removeprefix("parameter_")
-        kind = "models" if kind == "proxy" else "schedule" if kind.endswith("_schedule") else kind
+        if kind == "proxy":
+            kind = "models"
+        elif kind.endswith("_schedule"):
+            kind = "schedule"
         namers: dict[str, Callable[[Any], str]] = {
             "algorithm": self._name_algorithm,
             "dataset": self._name_dataset,
@@ -245,13 +248,14 @@ class ObjectNames:
             )
         groups: list[list[Any]] = []
         modules: dict[str, Any] = {}
+        share, remainder = divmod(devices, len(models))
         for place, model in enumerate(models):
             if is_torch(model) and not isinstance(model, type):  # copies of one module are one architecture
                 with torch_state():
                     contents = fingerprint_contents(model)
                 model = model if contents.startswith(OPAQUE) else modules.setdefault(contents, model)
             name = self.name("models", model)
-            count = devices // len(models) + (place < devices % len(models))
+            count = share + 1 if place < remainder else share
             if groups and groups[-1][0] == name:
                 groups[-1][1] += count
             else:

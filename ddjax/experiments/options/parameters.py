@@ -45,9 +45,10 @@ def make_field(
 ) -> Field:
     """Return the setting for a parameter; the arguments after `section` are the attributes of its `Parameter`."""
     kind = next((kind for kind in (bool, int, str) if isinstance(default, kind)), float)
-    is_numeric = kind in (int, float)
     role = Role.HYPERPARAMETER if kind is float and not static else Role.PROGRAM
-    lowest = (max(minimum, 0) if positive else minimum) if is_numeric else None
+    lowest = None
+    if kind in (int, float):
+        lowest = max(minimum, 0) if positive else minimum
     default = None if default is None else kind(default)
     return Field(name, kind, default, help, section, role, minimum=lowest, maximum=maximum, positive=positive)
 
@@ -62,7 +63,9 @@ def list_entry_fields(entry: ConfiguredEntry, registry: Registry) -> dict[str, F
 
 def make_key(name: str, settings: Any) -> str:
     """Return the attribute of the class or instance `settings` that holds the parameter `name`."""
-    return name + "_" * (name in settings.__dataclass_fields__)
+    if name in settings.__dataclass_fields__:  # a setting already has this attribute
+        return name + "_"
+    return name
 
 
 def list_selected_entries(values: Mapping[str, Any]) -> Iterator[tuple[ConfiguredEntry, Registry]]:

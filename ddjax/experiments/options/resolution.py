@@ -319,7 +319,7 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
     yield from _find_ambiguous_names(resolved, settings)
     idle = {*resolved.entry.names} - resolved.used - resolved.entry.fixed.keys()
     if "asynchronous" in resolved.entry.traits and settings.participation < 1:
-        remedy = "; --concurrency limits how many train at a time" * ("concurrency" in resolved.used)
+        remedy = "; --concurrency limits how many train at a time" if "concurrency" in resolved.used else ""
         yield f"--participation does not work with {settings.algorithm}, whose devices share no rounds{remedy}"
     if settings.client_fraction < 1 and settings.participation < 1:
         yield "give --participation or --client_fraction, not both"

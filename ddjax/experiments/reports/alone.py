@@ -72,7 +72,7 @@ def compare_with_local(sweep: Sweep, curves: Curves) -> tuple[Curves, list[Panel
         (f"{name} alone", f"{name} together"),
         lines,
         caption,
-        "xy" * (scale == "log"),
+        "xy" if scale == "log" else "",
         scatter=True,
     )
     return curves._replace(cells=runs.assign(devices_harmed=shares)), [panel]

@@ -35,6 +35,7 @@ from ddjax.experiments.reports.tables import build_tables
 from ddjax.experiments.storage.files import write_atomically
 from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.sweeps.tables import csv_text
+from ddjax.phrases import format_count
 
 
 class Report:
@@ -64,11 +65,10 @@ class Report:
         self._picks_target = not sweep.targets and sweep.metric == "accuracy"
         self._goals = pick_target(curves.cells) if self._picks_target else sweep.targets
         self._curves, self._against_local = compare_with_local(sweep, add_bytes_to_target(sweep, curves, self._goals))
-        columns = [
-            *report_measures(sweep.metric, own_scores=sweep.own_scores),
-            *["devices_harmed"] * bool(self._against_local),
-            "megabytes",
-        ]
+        columns = list(report_measures(sweep.metric, own_scores=sweep.own_scores))
+        if self._against_local:
+            columns.append("devices_harmed")
+        columns.append("megabytes")
         self._summary = summarize_seeds(self._curves.cells, [*columns, *(f"to {goal:g}" for goal in self._goals)])
         sentences = [f"{text[0].upper()}{text[1:]}." for text in sweep.warnings]
         self.note = " ".join(filter(None, [*sentences, _shrinking_data_note(sweep, self._curves)]))
@@ -77,7 +77,7 @@ class Report:
         counts = ", ".join(f"{count} {status}" for status, count in self._sweep.cells["status"].value_counts().items())
         against = f" against {self._curves.x}" if self._curves.x else ""
         runs = count_planned_runs(self._sweep)
-        return f"{runs:,} run{'s' * (runs != 1)}, {counts}: {self._sweep.metric}{against}"
+        return f"{format_count(runs, 'run')}, {counts}: {self._sweep.metric}{against}"
 
     def table(
         self,

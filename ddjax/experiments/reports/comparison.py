@@ -168,12 +168,13 @@ def compare_runs(
             cells.append(cell | {"seeds": len(done), **counts, "best": row == best})
     numbers = pd.DataFrame(cells)
     if decimals is None:
-        typical = numbers["mean"].abs().median()
-        decimals = 1 if "(%)" in quantity else max(0, 2 - math.floor(math.log10(typical))) if typical > 0 else 0
+        decimals = _choose_decimals(quantity, numbers["mean"])
     texts = {(cell["row"], cell["column"]): _format_cell(cell, decimals) for cell in cells}
     missed = {key for key, text in texts.items() if text == "–"} - lacking
     reason = "had no such clock" if quantity.startswith("Simulated") else "lack this metric"
-    marks = ["A dash means that some run missed the target."] * bool(missed)
+    marks = []
+    if missed:
+        marks.append("A dash means that some run missed the target.")
     if lacking:
         texts |= dict.fromkeys(lacking, "n/a" if missed else "–")
         marks.append(f"{'n/a' if missed else 'A dash'} means that the runs {reason}.")
@@ -193,6 +194,16 @@ def compare_runs(
     return Comparison(numbers, table, " ".join([_write_caption(sweep, numbers, quantity, spread), *marks, *conditions]))
 
 
+def _choose_decimals(quantity: str, means: pd.Series) -> int:
+    """Return one decimal for percentages, and otherwise enough to give a typical mean three significant digits."""
+    if "(%)" in quantity:
+        return 1
+    typical = means.abs().median()
+    if typical > 0:
+        return max(0, 2 - math.floor(math.log10(typical)))
+    return 0
+
+
 def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.Series, pd.Index, str, int]:
     """Measure a metric for each run.
 
@@ -209,7 +220,8 @@ def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.S
     if target is not None and (metric not in costs or sweep.metric != "accuracy" or not 0 < target <= 1):
         raise InputError("a target is an accuracy in (0, 1], and needs the metric rounds, bytes or time")
     if metric in costs:
-        (column, name), rows = costs[metric], sweep.evaluations
+        column, name = costs[metric]
+        rows = sweep.evaluations
         measured = pd.Index(rows.loc[rows[column].notna(), "cell"].unique())
         if (target := max(sweep.targets, default=None) if target is None else target) is None:
             return rows.groupby("cell")[column].last(), measured, f"{name} of the whole run", -1
@@ -224,7 +236,8 @@ def _measure_runs(sweep: Sweep, metric: str, target: float | None) -> tuple[pd.S
     name = next((measure.label for measure in measures.values() if measure.column == column), column.replace("_", " "))
     name = name.removeprefix("mean ")
     percent = "accuracy" in column or column == "attack_success_rate"
-    quantity = f"{name[:1].upper()}{name[1:]}{' (%)' * percent} after the last round"
+    unit = " (%)" if percent else ""
+    quantity = f"{name[:1].upper()}{name[1:]}{unit} after the last round"
     values = sweep.cells[column] * (100 if percent else 1)
     is_higher_better = sweep.own_scores.get(column.rpartition("_")[0], _HIGHER_IS_BETTER.match(column))
     return values, values.dropna().index, quantity, 1 if is_higher_better else -1
@@ -249,7 +262,8 @@ def _choose_axes(
             name for name in dict.fromkeys((VERSION, *_CONDITIONS, curves.x)) if name in (*curves.naming, curves.x)
         ]
         columns = [name for name in varying if name and name not in rows and name not in sweep.picked]
-        columns += ["algorithm"] * bool(rows and "algorithm" not in rows and runs["algorithm"].nunique() > 1)
+        if rows and "algorithm" not in rows and runs["algorithm"].nunique() > 1:
+            columns.append("algorithm")
     rows = [name for name in rows or ["algorithm"] if name not in columns]
     for name in filter(None, (*curves.naming, curves.x)):
         stated = name not in (*rows, *columns) and (
@@ -349,7 +363,8 @@ def _split_by_setting(runs: pd.DataFrame, name: str, specs: Mapping[str, str]) -
             repeats = unused & runs["algorithm"].map(functools.partial(is_immune, name=name, value=spec))
         if name == "liars" and not is_in_force(name, spec):
             repeats = unused
-        members[value], placed = repeats | (ran == value), placed | repeats
+        members[value] = repeats | (ran == value)
+        placed = placed | repeats
     members = {value: ran == value for value in ran[~placed].unique()} | members
     values = [*members]
     if pd.to_numeric(pd.Series(values).replace("", "0"), errors="coerce").notna().all():
@@ -364,7 +379,8 @@ def _describe_conditions(sweep: Sweep, runs: pd.DataFrame, axes: list[str]) -> l
     for name in ABSENT:
         if name in (*axes, *sweep.picked, *BINDING, "delta", "clipping_norm") or name not in runs:
             continue
-        values, ran = {*sweep.cells[name]}, values_as_run(runs, name)
+        values = {*sweep.cells[name]}
+        ran = values_as_run(runs, name)
         without = runs[(runs[name] == "") & (ran == str(getattr(Settings, name)))]
         algorithms = [
             find_title(runs, algorithm)
@@ -396,7 +412,8 @@ def _format_cell(cell: dict[str, Any], decimals: int) -> str:
     if math.isnan(cell["mean"]):
         return "–"
     spread = "" if math.isnan(cell["spread"]) else f" ± {cell['spread']:,.{decimals}f}"
-    return f"{cell['mean']:z,.{decimals}f}{spread}" + "†" * bool(cell["diverged"] + cell["failed"])
+    mark = "†" if cell["diverged"] or cell["failed"] else ""
+    return f"{cell['mean']:z,.{decimals}f}{spread}{mark}"
 
 
 def _write_caption(sweep: Sweep, numbers: pd.DataFrame, quantity: str, spread: str) -> str:

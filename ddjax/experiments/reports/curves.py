@@ -81,7 +81,8 @@ def mark_missing_conditions(sweep: Sweep, curves: Curves) -> Curves:
         words = []
         for name in names:
             lacking = members["x"].isna().all() if name == curves.x else (flags[name] == "").all()
-            algorithm, values = flags["algorithm"].iloc[0], {*runs[name]} - {""}
+            algorithm = flags["algorithm"].iloc[0]
+            values = {*runs[name]} - {""}
             if not lacking or all(is_immune(algorithm, name, value) for value in values):
                 continue
             if name not in PRIVACY or not privacy_in_force(flags):

@@ -100,9 +100,12 @@ def _panels_against_x(
     log_x = "x" if x == "devices" or wide else ""
     off = bool(x and ((curves.cells["x"] == 0) & (curves.cells[x] == "")).any())
     zero = describe_absence(curves.cells, x) if x in PRIVACY else "off"
+    x_label = x.replace("_", " ")
+    if off:
+        x_label += f" (0: {zero})"
     sending = table[~table["curve"].isin(silent_curves(curves.cells))]
     specifications = [
-        (name, name, table, measure.label, measure.caption, "y" * bool(measure.logarithmic))
+        (name, name, table, measure.label, measure.caption, "y" if measure.logarithmic else "")
         for name, measure in report_measures(sweep.metric, sweep.measured, sweep.own_scores).items()
     ]
     for goal in goals:
@@ -119,7 +122,7 @@ def _panels_against_x(
     return [
         Panel(
             f"{name}_vs_{x or 'curves'}" + (f"-target={measure[3:]}" if name != measure else ""),
-            (x.replace("_", " ") + f" (0: {zero})" * off, label),
+            (x_label, label),
             _table_to_lines(rows, measure, log_x + log_y),
             text + note,
             log_x + log_y,
@@ -132,7 +135,7 @@ def _panels_against_x(
 
 def _panels_over_rounds(sweep: Sweep, curves: Curves, ticks: np.ndarray, silent_note: str, note: str) -> list[Panel]:
     runs, x, metric, label = curves.cells, curves.x, sweep.metric, sweep.measured
-    log_y = "y" * (AXES[metric][1] == "log")
+    log_y = "y" if AXES[metric][1] == "log" else ""
     silent = silent_curves(runs)
     costs = {
         "megabytes": "traffic (MB per device)",
@@ -179,7 +182,7 @@ def _panels_over_devices(sweep: Sweep, curves: Curves, ticks: np.ndarray, note: 
     """
     runs = curves.cells[(curves.cells["status"] == "done") & curves.cells.index.isin(sweep.folders)]
     x = curves.x
-    log_y = "y" * (AXES[sweep.metric][1] == "log")
+    log_y = "y" if AXES[sweep.metric][1] == "log" else ""
     share = np.linspace(0, 1, _SHARES)
     quantiles = share if TASKS[sweep.metric].worst == "min" else 1 - share
     figures = []

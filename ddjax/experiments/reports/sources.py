@@ -53,7 +53,8 @@ def attach_sweep_files(results: pd.DataFrame, folder: Path, permanent: bool) -> 
     texts = {path.name: path.read_text("utf-8") for name in (*_NO_ROWS, "selection.csv") for path in folder.glob(name)}
     plan = json.loads((folder / "sweep.json").read_text("utf-8")) | {"cells": {}}
     texts["configs"] = json.dumps(summarize_configs(str(folder), read_configs(folder)))
-    results.attrs["ddjax"] = {"folder": str(folder.resolve()) * permanent, "sweep.json": json.dumps(plan), **texts}
+    location = str(folder.resolve()) if permanent else ""
+    results.attrs["ddjax"] = {"folder": location, "sweep.json": json.dumps(plan), **texts}
     return results
 
 

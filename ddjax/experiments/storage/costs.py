@@ -84,7 +84,8 @@ def recompute_simulated_costs(folder: Path, columns: Mapping[str, np.ndarray], c
             raise InputError("its data or its graph have changed")
         rows = []
         for row in dry_run_costs(experiment):
-            rows += [row] * (row["round"] in rounds)
+            if row["round"] in rounds:
+                rows.append(row)
             if len(rows) == len(rounds):
                 break
         if any([row[name] for row in rows] != columns[name].tolist() for name in _COUNTED):

@@ -44,9 +44,8 @@ def build_config(experiment: Experiment) -> dict:
     metadata = experiment.facts.copy()
     if "owners" in metadata:
         owners = metadata["owners"] = metadata["owners"].copy()
-        owners["devices"], owners["new_devices"] = (
-            [*texts[:_NAMED], *["…"] * (len(texts) > _NAMED)] for texts in (owners["devices"], owners["new_devices"])
-        )
+        owners["devices"] = _abbreviate_names(owners["devices"])
+        owners["new_devices"] = _abbreviate_names(owners["new_devices"])
     title = "" if ALGORITHMS.is_builtin(experiment.resolved.entry.name) else algorithm_title(settings.algorithm)
     return {
         "flags": settings.values(),
@@ -62,17 +61,26 @@ def build_config(experiment: Experiment) -> dict:
     }
 
 
+def _abbreviate_names(names: list[str]) -> list[str]:
+    if len(names) > _NAMED:
+        return [*names[:_NAMED], "…"]
+    return list(names)
+
+
 def _find_convolution(experiment: Experiment) -> str:
     """Return the name of the implementation of convolutions that runs; empty if no model has a convolution."""
     settings = experiment.resolved.settings
-    names = [group.model for group in device_groups(settings)] + [settings.proxy] * bool(settings.proxy)
+    names = [group.model for group in device_groups(settings)]
+    if settings.proxy:
+        names.append(settings.proxy)
     with jax.set_mesh(experiment.simulation.mesh), execution.precision_scope(settings):
         return resolve_convolution(settings.convolution) if any(MODELS[name].convolutional for name in names) else ""
 
 
 def automatic_settings(experiment: Experiment) -> dict[str, Any]:
     """Return setting → value for the settings that ddjax chose: those left at 0 or empty, and autotuned ones."""
-    (entry, effective, used), examples = experiment.resolved, experiment.facts["examples"]
+    entry, effective, used = experiment.resolved
+    examples = experiment.facts["examples"]
     values = {
         "learning_rate": experiment.learning_rate,
         "consensus_step_size": experiment.consensus_step_size,
@@ -83,17 +91,15 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
         **MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {}),
     }
     picked = {name: value for name, value in values.items() if name in used and not getattr(effective, name)}
-    picked |= {
-        name: getattr(effective, name)
-        for name in (
-            "views",
-            *["mixing"] * ("exact_mean" in entry.traits),
-            "clock",
-            "update_clipping_norm",
-            *["server_learning_rate"] * bool(effective.server_optimizer),
-        )
-        if getattr(effective, name) != getattr(experiment.settings, name)
-    }
+    adjustable = ["views"]
+    if "exact_mean" in entry.traits:
+        adjustable.append("mixing")
+    adjustable += ["clock", "update_clipping_norm"]
+    if effective.server_optimizer:
+        adjustable.append("server_learning_rate")
+    for name in adjustable:
+        if getattr(effective, name) != getattr(experiment.settings, name):
+            picked[name] = getattr(effective, name)
     return picked | dict(experiment.tuning.strategies if experiment.tuning else {})
 
 

@@ -67,7 +67,8 @@ class RunFolder:
         self.path = Path(settings.output_dir) if self._mirror.url else self.path  # each process has its own copy
         is_apart = self._mirror.url and jax.process_count() > 1
         self.checkpoints = (HostCheckpoints if is_apart else Checkpoints)(self.path / "checkpoints")
-        self._metrics, self._devices = self.path / "metrics.csv", self.path / "devices.csv"
+        self._metrics = self.path / "metrics.csv"
+        self._devices = self.path / "devices.csv"
 
     def _acquire(self) -> str:
         """Lock the folder and return its path; when resuming, also check the saved settings and CSV files."""
@@ -78,7 +79,8 @@ class RunFolder:
         default = f"runs/{settings.algorithm.replace(':', '_')}-{name}-{stamp}"
         lock = FolderLock(settings.output_dir, default, settings.resume, ", or continue with --resume")
         try:
-            self._metrics, self._devices = lock.path / "metrics.csv", lock.path / "devices.csv"
+            self._metrics = lock.path / "metrics.csv"
+            self._devices = lock.path / "devices.csv"
             if settings.resume:
                 check_resume(settings, saved_config(lock.path))
                 if Checkpoints(lock.path / "checkpoints").latest() is not None:

@@ -371,7 +371,11 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
 
 def channels_first(x: np.ndarray) -> np.ndarray:
     """Turn images `[M, H, W]` or `[M, H, W, C]` into `[M, C, H, W]`; return other inputs as they are."""
-    return x[:, None] if x.ndim == 3 else np.moveaxis(x, -1, 1) if x.ndim == 4 else x
+    if x.ndim == 3:
+        return x[:, None]
+    if x.ndim == 4:
+        return np.moveaxis(x, -1, 1)
+    return x
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1))

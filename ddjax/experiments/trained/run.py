@@ -88,7 +88,8 @@ class TrainedRun:
         self._say, self._contents = say, contents
         try:
             self._config = upgrade_config(contents.config) if contents else saved_config(self.path)
-            self._flags, self._metadata = self._config["flags"], self._config["data"]
+            self._flags = self._config["flags"]
+            self._metadata = self._config["data"]
         except (InputError, KeyError):
             is_sweep = self.path is not None and (self.path / "sweep.json").exists()
             reason = "it holds a sweep, whose runs are in cells/NAME" if is_sweep else "no readable config.json"

@@ -93,8 +93,10 @@ class Selection(NamedTuple):
         """Say how many models are kept and, if some are dropped, why."""
         if not self.trained:
             return "none, because this algorithm has none"
-        few = f" of {self.trained:,}, because all need {self.megabytes:,.0f} MB (--model_megabytes)"
-        return f"{len(self.devices):,}" + few * (len(self.devices) < self.trained)
+        text = f"{len(self.devices):,}"
+        if len(self.devices) < self.trained:
+            text += f" of {self.trained:,}, because all need {self.megabytes:,.0f} MB (--model_megabytes)"
+        return text
 
 
 def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Selection:
