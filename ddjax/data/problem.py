@@ -217,24 +217,23 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     options = SplitOptions(**choices)
     network = as_network(network)
     keeps_all = options.evaluate_on == "training"
-    partition = options.partition * options.keep_clients
+    partition = options.partition if options.keep_clients else ""
     dataset = load_dataset(dataset, seed=options.seed, partition=partition, needs_test_set=not keeps_all)
     path = index_file(options.partition)
     holders = network.devices + count_new_devices(options.new_devices, network.devices)
-    dataset, indices_in_file, file_notes = apply_index_file(path, dataset, holders) if path else (dataset, [], ())
-    rng = np.random.default_rng(options.seed)
-    order = rng.permutation(len(dataset.x_train))
-    tests = len(dataset.x_train if keeps_all else dataset.x_test)
-    unlisted = len(order)
-    owner = np.asarray(dataset.owner)
-    clients = np.zeros(0, int)
+    indices_in_file: list[np.ndarray] = []
+    file_notes: tuple[str, ...] = ()
     if path:
-        order, unlisted = put_unlisted_first(order, indices_in_file)
+        dataset, indices_in_file, file_notes = apply_index_file(path, dataset, holders)
+
+    # The steps below draw from one generator, so their order determines the data that a seed gives.
+    rng = np.random.default_rng(options.seed)
+
+    # 1. Shuffle the training examples, and set the validation examples aside.
+    tests = len(dataset.x_train if keeps_all else dataset.x_test)
+    order, unlisted, clients = _shuffle_examples(dataset, options, holders, indices_in_file, rng)
+    if path:  # the file counts the rows that the data have before the validation examples are removed
         original_rows = np.sort(order[options.validation_examples :])
-    elif options.keep_clients and dataset.owners and keeps_owners_apart(options.partition, owner, holders):
-        clients = np.unique(owner)
-        unlisted = max(len(order) - len(clients), options.validation_examples + 1)
-        order = spare_last_examples(order, options.validation_examples, owner)
     dataset, order = split_validation(dataset, order, options.validation_examples, options.evaluate_on)
     spare = len(order) if keeps_all else unlisted - options.validation_examples
     options = _with_reference_size(options, dataset, len(order), spare)
@@ -243,47 +242,53 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     y_scaling, y_train, y_test = scaled_targets(dataset, dataset, options.standardize)
     default_partition = "iid" if dataset.next_token else infer_task(y_train).partition
     options = options._replace(partition=options.partition or default_partition)
-    draws = deepcopy(rng)
+
+    # 2. Draw the reference set and the test examples.
+    reference_rng = deepcopy(rng)  # step 4 may have to repeat the draw
     unlabeled = None
     if options.external:
         reference_rows = np.zeros(0, int)
         private = order
         unlabeled = references.draw_external_reference(dataset, options.reference_dataset, options.reference_size, rng)
     else:
-        if len(clients):  # a draw by class can reach any place in the order
-            reach = len(order) if options.reference_classes or options.reference_alpha else options.reference_size
-            order = spare_last_examples(order, reach, np.asarray(dataset.owner))
-        choice = options.reference_size, rng, options.reference_classes, options.reference_alpha
-        reference_rows, private = references.hold_out_reference(dataset, order, *choice)
-        private = order if keeps_all else private
+        order, reference_rows, private = _draw_reference_rows(dataset, options, order, clients, rng)
     if len(clients):
         check_owners_remain(dataset, clients, private)
     # Draw `sample` in either case, so that the devices hold the same examples whether or not the test set is used.
     evaluated = slice(options.eval_examples or None)
     sample = rng.permutation(tests)[evaluated]
     test = sample if options.evaluate_on != "validation" else np.arange(len(dataset.x_test))[evaluated]
-    listed, lost_notes = select_listed(path, indices_in_file, original_rows[private]) if path else ([], ())
-    parts, *new = partition_examples(dataset, y_train, private, network.devices, options, rng, listed)
-    parts = [*map(np.sort, parts)] if dataset.keeps_order else parts
-    owners, by_owner = None, PARTITIONS.parse(options.partition).entry.by_owner
+
+    # 3. Divide the private examples among the devices.
+    listed: list[np.ndarray] = []
+    lost_notes: tuple[str, ...] = ()
+    if path:
+        listed, lost_notes = select_listed(path, indices_in_file, original_rows[private])
+    parts, new_rows, new_holders = partition_examples(dataset, y_train, private, network.devices, options, rng, listed)
+    if dataset.keeps_order:
+        parts = [np.sort(part) for part in parts]
+    by_owner = PARTITIONS.parse(options.partition).entry.by_owner
+    owners = None
     if dataset.owners and by_owner:
-        owners = describe_owners(dataset, parts, (new[0], new[1]), options.whole_owners)
+        owners = describe_owners(dataset, parts, (new_rows, new_holders), options.whole_owners)
+
+    # 4. Fit the preprocessing. No median, scale or noise may follow from the examples of new devices.
     basis = dataset
-    if options.new_devices:  # no median, scale or noise follows from the examples of new devices
-        dataset = impute_median(dataset, np.setdiff1d(order, new[0]))
-        basis, _ = remove_examples(dataset, new[0])
+    if options.new_devices:
+        dataset = impute_median(dataset, np.setdiff1d(order, new_rows))
+        basis, _ = remove_examples(dataset, new_rows)
         y_scaling, y_train, y_test = scaled_targets(dataset, basis, options.standardize)
         if options.external:
             unlabeled = references.draw_external_reference(
-                basis, options.reference_dataset, options.reference_size, draws
+                basis, options.reference_dataset, options.reference_size, reference_rng
             )
-    inputs = dataset.x_train[reference_rows] if unlabeled is None else unlabeled
+    reference_inputs = dataset.x_train[reference_rows] if unlabeled is None else unlabeled
     parts, *local_tests = hold_out_local_tests(parts, options.private_test, rng, options.audit)
     private, indices, sizes = index_partition(parts)
-    # Without a reference set, the scale of pixels comes from as many private examples as that set would have.
-    typical = inputs if len(inputs) else dataset.x_train[np.sort(private)[:: max(1, len(private) // 2000)]]
+    typical = _select_typical_inputs(dataset, reference_inputs, private)
     x_scaling, as_inputs = _fit_inputs(basis, typical, options.standardize)
 
+    # 5. Preprocess the examples, and assemble the problem.
     def prepare_rows(x: Any, rows: np.ndarray) -> Any:
         return LazyRows(x, rows, as_inputs)[:]
 
@@ -292,7 +297,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
 
     x: Any = LazyRows(dataset.x_train, private, as_inputs)
     y: Any = y_train[private]
-    if options.shards == 1 or options.feature_shift:
+    if options.shards == 1 or options.feature_shift:  # otherwise, each shard later preprocesses only its own rows
         x = x[:]
     labeled = options.reference_labels and not options.external
     problem = Problem(
@@ -300,25 +305,27 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         y=y,
         private_indices=jax.device_put(indices),
         private_counts=jax.device_put(sizes),
-        reference=as_inputs(inputs, np.arange(options.reference_size)),
+        reference=as_inputs(reference_inputs, np.arange(options.reference_size)),
         network=network,
         x_test=prepare_rows(dataset.x_test, test),
         y_test=jax.device_put(y_test[test]),
         known=references.known_by_device(network.devices, options.reference_size, options.reference_known, rng),
         reference_labels=jax.device_put(y_train[reference_rows]) if labeled else None,
         private_test=held_out_examples(*local_tests) if options.private_test else None,
-        new_devices=held_out_examples(*new) if options.new_devices else None,
+        new_devices=held_out_examples(new_rows, new_holders) if options.new_devices else None,
     )
     has_local_tests = (path or by_owner) and options.evaluate_on == "test" and not options.private_test
     if has_local_tests and (local := find_local_tests(dataset, [*parts], by_owner)):
-        local_test: Any = prepare_rows(dataset.x_test, local[0]), y_test[local[0]], local[1]
+        local_rows, local_holders = local
+        local_test: Any = prepare_rows(dataset.x_test, local_rows), y_test[local_rows], local_holders
         problem = problem._replace(private_test=local_test)
     if options.feature_shift:
         apply_shift(options.feature_shift, dataset, problem, len(sample), rng)
     if dataset.next_token:
         problem = truncate_evaluation_texts(problem, options.seed)
-    placed = ("reference", "x_test", "private_test", "new_devices", *(("x", "y") if options.shards == 1 else ()))
-    problem = problem._replace(**{name: jax.device_put(getattr(problem, name)) for name in placed})
+    problem = _place_examples(problem, options.shards)
+
+    # 6. Describe the problem. The extra test set comes last, because the metadata say how to preprocess it.
     rows = Rows(order, private, reference_rows, test)
     metadata = describe_problem(dataset, problem, rows, (x_scaling, y_scaling), options)
     copied = None if options.reference_dataset is None else unlabeled
@@ -326,17 +333,88 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     if path and dataset.rows is None and any("drawn for testing" in note for note in dataset.notes):
         notes.append(f"the indices in {path} count the training examples that this draw leaves, not rows of the data")
     if options.extra_test is not None and options.evaluate_on != "validation":
-        if options.feature_shift:
-            raise InputError("an extra test set is taken as it is; leave out --feature_shift")
-        x_extra, y_extra, extra_notes = read_extra_test(options.extra_test, metadata, options.reading)
-        rows_extra = np.random.default_rng([options.seed, 4]).permutation(len(x_extra))[evaluated]
-        problem = problem._replace(extra_test=jax.device_put((x_extra[rows_extra], y_extra[rows_extra])))
-        metadata["examples"]["extra_test"] = len(rows_extra)
+        x_extra, y_extra, extra_notes = _draw_extra_test(options, metadata)
+        problem = problem._replace(extra_test=jax.device_put((x_extra, y_extra)))
+        metadata["examples"]["extra_test"] = len(x_extra)
         notes += extra_notes
     metadata["notes"] = notes
     if owners:
         metadata["owners"] = owners
     return Prepared(problem, metadata)
+
+
+def _shuffle_examples(
+    dataset: Dataset, options: SplitOptions, holders: int, indices_in_file: list[np.ndarray], rng: np.random.Generator
+) -> tuple[np.ndarray, int, np.ndarray]:
+    """Shuffle the training examples, and move those that a device needs to the end.
+
+    The validation examples and the reference set are taken from the start of the order.
+
+    Returns:
+      The order `[M]`, the number of examples that no device needs, and the owners that must keep an example because
+      each of them gets one of the `holders` devices.
+    """
+    order = rng.permutation(len(dataset.x_train))
+    no_clients = np.zeros(0, int)
+    if index_file(options.partition):
+        order, unlisted = put_unlisted_first(order, indices_in_file)
+        return order, unlisted, no_clients
+    owner = np.asarray(dataset.owner)
+    if options.keep_clients and dataset.owners and keeps_owners_apart(options.partition, owner, holders):
+        clients = np.unique(owner)
+        unlisted = max(len(order) - len(clients), options.validation_examples + 1)
+        return spare_last_examples(order, options.validation_examples, owner), unlisted, clients
+    return order, len(order), no_clients
+
+
+def _draw_reference_rows(
+    dataset: Dataset, options: SplitOptions, order: np.ndarray, clients: np.ndarray, rng: np.random.Generator
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Draw the reference set from the training data, and spare one example of each of the `clients`.
+
+    Returns:
+      The new order of the training examples, the rows of the reference set, and the rows that are left for the devices.
+    """
+    if len(clients):
+        draws_by_class = options.reference_classes or options.reference_alpha
+        reach = len(order) if draws_by_class else options.reference_size  # a draw by class can reach any place
+        order = spare_last_examples(order, reach, np.asarray(dataset.owner))
+    reference_rows, private = references.hold_out_reference(
+        dataset, order, options.reference_size, rng, options.reference_classes, options.reference_alpha
+    )
+    if options.evaluate_on == "training":  # the devices keep the reference examples, too
+        private = order
+    return order, reference_rows, private
+
+
+def _select_typical_inputs(dataset: Dataset, reference_inputs: np.ndarray, private: np.ndarray) -> np.ndarray:
+    """Return the inputs from which the scale of pixels is estimated.
+
+    These are the reference inputs, because they are public. Without a reference set, about as many private examples as
+    that set would have take their place.
+    """
+    if len(reference_inputs):
+        return reference_inputs
+    stride = max(1, len(private) // 2000)
+    return dataset.x_train[np.sort(private)[::stride]]
+
+
+def _place_examples(problem: Problem, shards: int) -> Problem:
+    """Convert the examples to JAX arrays, except for private examples that a `Simulation` will spread over shards."""
+    names = ["reference", "x_test", "private_test", "new_devices"]
+    if shards == 1:
+        names += ["x", "y"]
+    return problem._replace(**{name: jax.device_put(getattr(problem, name)) for name in names})
+
+
+def _draw_extra_test(options: SplitOptions, metadata: Metadata) -> tuple[np.ndarray, np.ndarray, Sequence[str]]:
+    """Read the extra test set, and draw `eval_examples` of its examples; return inputs, targets and notes."""
+    if options.feature_shift:
+        raise InputError("an extra test set is taken as it is; leave out --feature_shift")
+    x, y, notes = read_extra_test(options.extra_test, metadata, options.reading)
+    rng = np.random.default_rng([options.seed, 4])
+    rows = rng.permutation(len(x))[: options.eval_examples or None]
+    return x[rows], y[rows], notes
 
 
 def _fit_inputs(
@@ -379,7 +457,8 @@ def _with_reference_size(options: SplitOptions, dataset: Dataset, total: int, un
         if options.reference_size:
             raise InputError("with the reference source none, there is no reference set; leave out reference_size")
         return options
-    size = options.reference_size or min(2000, total // 4, total if source is None else len(source.x_train))
+    available = total if source is None else len(source.x_train)
+    size = options.reference_size or min(2000, total // 4, available)
     if not options.reference_size and not options.external:
         if unlisted < 1:
             raise NoReferenceError(
@@ -395,7 +474,9 @@ def _with_reference_size(options: SplitOptions, dataset: Dataset, total: int, un
 
 def _check_split_options(options: SplitOptions, dataset: Dataset, total: int, tests: int) -> None:
     size, eval_examples = options.reference_size, options.eval_examples
-    if options.reference_source != "none" and not 0 < (min(1, size) if options.external else size) < total:
+    # An external reference set takes no training examples, so it may be larger than the training data.
+    counted_size = min(1, size) if options.external else size
+    if options.reference_source != "none" and not 0 < counted_size < total:
         raise InputError(
             f"reference_size must be between 1 and {total - 1}, because there are {total} training examples; got {size}"
         )
@@ -406,10 +487,11 @@ def _check_split_options(options: SplitOptions, dataset: Dataset, total: int, te
     if options.examples_per_device < 0:
         raise InputError(f"examples_per_device must be 0 (all) or positive, got {options.examples_per_device}")
     by_label = options.partition and PARTITIONS.parse(options.partition).entry.by_label
-    if dataset.next_token and (by_label or options.reference_classes or options.reference_alpha):
+    draws_by_class = options.reference_classes or options.reference_alpha
+    if dataset.next_token and (by_label or draws_by_class):
         name = f"partition={options.partition}" if by_label else "reference_classes and --reference_alpha"
         raise InputError(f"--{name} need classes of texts, but here next tokens are predicted; leave them out")
-    if options.external and (options.reference_classes or options.reference_alpha):
+    if options.external and draws_by_class:
         raise InputError(
             "--reference_classes and --reference_alpha choose from the training data; leave them out with "
             f"--reference_dataset={options.reference_source}"
@@ -431,10 +513,14 @@ def pool(problem: Problem) -> Problem:
     """
     mask = jnp.arange(problem.private_indices.shape[1]) < problem.private_counts[:, None]
     rows = problem.private_indices[mask]
+    private_test = problem.private_test
+    if private_test:
+        x, y, holders = private_test
+        private_test = x, y, jnp.zeros_like(holders)
     return problem._replace(
         private_indices=rows[None],
         private_counts=jnp.array([rows.size], jnp.int32),
         network=as_network(jnp.ones((1, 1))),
         known=None,
-        private_test=problem.private_test and (*problem.private_test[:2], jnp.zeros_like(problem.private_test[2])),
+        private_test=private_test,
     )

@@ -58,25 +58,29 @@ class Group(NamedTuple):
         if is_eager() and shards == 1:  # without `vmap`, the function sees real arrays
             rows = (jax.tree.map(operator.itemgetter(n), (carried, *arguments)) for n in range(total))
             return jax.tree.map(lambda *leaves: jnp.stack(leaves), *(function(shared, *row) for row in rows))
+        has_dummies = total % shards != 0  # they pad the shards to equal sizes
         # A core that skips its dummy devices helps the others with their convolutions.
-        skips_dummies = self.chunk == 1 and total % shards and sharding.mesh_platform() == "cpu"
+        skips_dummies = has_dummies and self.chunk == 1 and sharding.mesh_platform() == "cpu"
 
         def apply_on_shard(shared: PyTree, *arguments: PyTree):
-            rows = -(-total // shards)
-            real = jnp.clip(total - rows * jax.lax.axis_index(sharding.AXIS), 0, rows) if skips_dummies else None
+            real = None
+            if skips_dummies:
+                rows = math.ceil(total / shards)
+                real = jnp.clip(total - rows * jax.lax.axis_index(sharding.AXIS), 0, rows)
             return self._map(jax.vmap(partial(function, shared)), *arguments, real_devices=real)
 
         return map_device_shards(apply_on_shard, shared, carried, *arguments)
 
     def _map(self, function: Callable, carried: PyTree, *arguments: PyTree, real_devices: jax.Array | None = None):
+        """Apply a vectorized `function` to one shard's devices, a chunk at a time.
+
+        If `real_devices` is given, each chunk has one device, and the loop ends after that many devices.
+        """
         devices = jax.tree.leaves((carried, arguments))[0].shape[0]
         max_chunk = self.chunk or self._fitting(devices, function, carried, *arguments)
         if devices <= max_chunk and real_devices is None:
             return function(carried, *arguments)
-        # A remainder needs its own compiled program, so prefer a divisor of the number of devices, unless it is much
-        # smaller.
-        divisors = (size for size in range(max_chunk, max(1, (max_chunk - 1) // 2), -1) if devices % size == 0)
-        size = next(divisors, math.ceil(devices / math.ceil(devices / max_chunk)))
+        size = _choose_even_chunk(devices, max_chunk)
         function = jax.jit(function, inline=True)  # so that the loop reuses the trace that finds the shapes
 
         def compute(start: Any, size: int, carried: PyTree):
@@ -96,7 +100,9 @@ class Group(NamedTuple):
         full_chunks = devices // size
         count = full_chunks if real_devices is None else real_devices
         state = jax.lax.fori_loop(0, count, lambda i, carry: apply(i * size, size, *carry), (carried, outputs))
-        return apply(full_chunks * size, devices % size, *state) if devices % size else state
+        if remainder := devices % size:
+            state = apply(full_chunks * size, remainder, *state)
+        return state
 
     @staticmethod
     def _fitting(devices: int, function: Callable, *arguments: PyTree) -> int:
@@ -106,6 +112,18 @@ class Group(NamedTuple):
         shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((1, *leaf.shape[1:]), leaf.dtype), arguments)
         program = jax.make_jaxpr(function)(*shapes).jaxpr
         return strategies.chunk_size_that_fits(platform, devices, peak_bytes(program, size=byte_counter_for(platform)))
+
+
+def _choose_even_chunk(devices: int, max_chunk: int) -> int:
+    """Return a chunk size of at most `max_chunk` that divides the devices as evenly as possible."""
+    # A remainder needs its own compiled program, so prefer a divisor of the number of devices, unless it is much
+    # smaller.
+    too_small = max(1, (max_chunk - 1) // 2)
+    for size in range(max_chunk, too_small, -1):
+        if devices % size == 0:
+            return size
+    chunks = math.ceil(devices / max_chunk)
+    return math.ceil(devices / chunks)
 
 
 def choose_chunk_size(model: str, learner: Learner, distills: bool = False) -> int | None:

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import inspect
+import itertools
 import math
 import operator
 from collections.abc import Callable, Sequence
@@ -118,6 +119,15 @@ class _DeviceInputs(NamedTuple):
     carried: PyTree
 
 
+class _StepCarry(NamedTuple):
+    """What one device passes from a local step to the next."""
+
+    device: Device
+    gradient_sum: PyTree  # of the uncorrected gradients; `None` without a function `correct`
+    soft_decisions: jax.Array | None  # from the forward pass of the last step, which saves a second pass
+    carried: PyTree
+
+
 @with_legacy_fields(_server="server_options")
 @dataclasses.dataclass(frozen=True)
 class Population:
@@ -173,7 +183,9 @@ class Population:
         """
         if not self.local_epochs:
             return self.local_steps
-        return self.local_epochs * -(-examples // (self.batch_size or examples))
+        batch_size = self.batch_size or examples
+        steps_per_epoch = -(-examples // batch_size)  # rounds up; `math.ceil` takes no traced array
+        return self.local_epochs * steps_per_epoch
 
     def examples_per_round(self, problem: Problem) -> jax.Array:
         """Count the examples that each device uses in a round, `[N]` int32; an example used twice counts twice."""
@@ -184,7 +196,7 @@ class Population:
 
     def members(self) -> list[tuple[Group, slice]]:
         """List each group of devices with the same architecture, together with the slice of its device indices."""
-        stops = [sum(g.size for g in self.groups[: i + 1]) for i in range(len(self.groups))]
+        stops = itertools.accumulate(group.size for group in self.groups)
         return [(group, slice(stop - group.size, stop)) for group, stop in zip(self.groups, stops, strict=True)]
 
     def init(self, key: jax.Array, common: bool = False) -> tuple[Device, ...]:
@@ -259,6 +271,7 @@ class Population:
             )
             parts.append((new_devices, phase))
         trained, phases = zip(*parts, strict=True)
+        # The gradients of different architectures cannot be concatenated, so they stay in one pytree per group.
         gradients = None if correct is None else tuple(phase.gradients for phase in phases)
         concatenated = jax.tree.map(
             lambda *parts: jnp.concatenate(parts), *(phase._replace(gradients=None) for phase in phases)
@@ -296,26 +309,28 @@ class Population:
         the next, and `Phase.carried` returns the final values. If `streams` `[M]` is given, the devices derive their
         random keys from these numbers instead of from `ids`.
         """
-        steps = self.steps_per_round(problem.private_indices.shape[1])
+        # The loop over steps has room for the device with the most examples.
+        most_steps = self.steps_per_round(problem.private_indices.shape[1])
         learner, network = group.learner, problem.network
         if correct or active is not None:
             check_no_training_rates(network)
-        active = network.training[ids] if active is None and network.training is not None else active
-        sporadic = network.training_rates is not None and targets is not None
-        outputs = self.outputs_count(problem) if learner.adjusts else 0
+        if active is None and network.training is not None:
+            active = network.training[ids]
+        is_sporadic = network.training_rates is not None and targets is not None
+        classes = self.outputs_count(problem) if learner.adjusts else 0
 
-        def draw(key, carry, n, indices, size):
+        def draw_minibatches(key, carry, n, indices, size):
             minibatch = make_minibatch_sampler(
                 jax.random.fold_in(key, n), indices, size, self.batch_size, self.local_epochs
             )
-            return carry, jax.vmap(minibatch)(jnp.arange(steps))
+            return carry, jax.vmap(minibatch)(jnp.arange(most_steps))
 
         def train_device(shared: tuple, device: Device, part: _DeviceInputs) -> tuple[Device, Phase]:
             key, round, x, y, reference = shared
-            round = round if part.round is None else part.round
-            frequencies = (class_frequencies(y[part.indices], part.size, outputs),) if learner.adjusts else ()
+            if part.round is not None:
+                round = part.round
+            frequencies = (class_frequencies(y[part.indices], part.size, classes),) if learner.adjusts else ()
             public = (reference, part.targets) if part.mask is None else (reference, part.targets, part.mask)
-
             extra = {"term": partial(_compute_term, term.loss, part.arrays)} if term else {}
             if learner.protected:
                 device_key = jax.random.fold_in(key, part.number)
@@ -323,8 +338,8 @@ class Population:
                     device_key, x, y, part.indices, part.size, self.batch_size, part.protection
                 )
 
-            def take_step(carry, number):
-                device, total, _, carried = carry
+            def take_step(carry: _StepCarry, number: jax.Array) -> tuple[_StepCarry, tuple]:
+                device = carry.device
                 batch: Any
                 if learner.protected:
                     step_key, batch = sample(number)
@@ -332,63 +347,84 @@ class Population:
                     step_key, rows, weight = jax.tree.map(lambda leaf: leaf[number], part.minibatches)
                     batch = x[rows], y[rows], weight, *frequencies
                 gradient, info = learner.gradient(step_key, device.params, batch, *public, **extra)
+
                 corrected = gradient
                 if correct:
                     corrected = correct(step_key, gradient, device.params, part.correction)
                     corrected = _check_result(correct, "a gradient", corrected, gradient)
+                # The "gradient" of a running statistic is its change, which a correction must not alter.
                 corrected = fill_missing(learner.trained(corrected), gradient)
+
+                def gradient_at(params: PyTree) -> PyTree:
+                    checkpoint_name(info.loss, FURTHER_GRADIENT)
+                    return learner.gradient(step_key, params, batch, *public, **extra)[0]
+
+                def update(model: Device, gradient: PyTree) -> Device:
+                    # The model may be a second one, whose new optimizer does not yet know the number of the step.
+                    optimizer = set_schedule_count(model.optimizer, round * most_steps + number)
+                    return learner.update(model._replace(optimizer=optimizer), gradient)
+
+                carried = carry.carried
                 if step:
                     checkpoint_name(info.loss, FIRST_GRADIENT)
-
-                    def gradient_at(params: PyTree) -> PyTree:
-                        checkpoint_name(info.loss, FURTHER_GRADIENT)
-                        return learner.gradient(step_key, params, batch, *public, **extra)[0]
-
-                    def update(
-                        model: Device, gradient: PyTree
-                    ) -> Device:  # also of a second model with a new optimizer
-                        optimizer = set_schedule_count(model.optimizer, round * steps + number)
-                        return learner.update(model._replace(optimizer=optimizer), gradient)
-
                     result = step(LocalStep(corrected, gradient_at, update), device, carried)
-                    new_device, carried = _check_result(step, "the pair (device, carried)", result, (device, carried))
+                    device, carried = _check_result(step, "the pair (device, carried)", result, (device, carried))
                 else:
-                    new_device = learner.update(device, corrected)
-                summed = jax.tree.map(jnp.add, total, gradient) if correct else None
+                    device = learner.update(device, corrected)
+
+                gradient_sum = jax.tree.map(jnp.add, carry.gradient_sum, gradient) if correct else None
                 collected = None
                 if term and term.collect and info.activations:
                     collected = term.collect(info.activations, jnp.ones(len(rows)) if weight is None else weight)
-                sums = info.loss, info.distillation_loss, collected
-                return (new_device, summed, info.soft_decisions, carried), sums
+                summands = info.loss, info.distillation_loss, collected
+                return _StepCarry(device, gradient_sum, info.soft_decisions, carried), summands
 
-            planned = count = divisor = self.steps_per_round(part.size)
+            planned_steps = self.steps_per_round(part.size)
+            steps = divisor = planned_steps
             if part.active is not None:
-                count = jnp.where(part.active, planned, 0)
-                divisor = jnp.maximum(planned, 1)
-            device = device._replace(optimizer=set_schedule_count(device.optimizer, round * steps))
+                steps = jnp.where(part.active, planned_steps, 0)
+                divisor = jnp.maximum(planned_steps, 1)
+            # The schedule follows the round, so that devices that have taken fewer steps do not fall behind in it.
+            device = device._replace(optimizer=set_schedule_count(device.optimizer, round * most_steps))
             zeros = jax.tree.map(jnp.zeros_like, device.params) if correct else None
             decisions = None if part.targets is None else jnp.zeros_like(part.targets)
-            if sporadic:  # a device that takes no step has soft decisions, too
-                decisions = take_step((device, zeros, decisions, part.carried), jnp.int32(0))[0][2]
-            start = device, zeros, decisions, part.carried
-            (device, total, last, carried), sums = take_steps(take_step, start, count, steps)
-            mean = jax.tree.map(lambda leaf: leaf / divisor, total)
-            return device, Phase(sums[0], sums[1], jnp.int32(count), last, mean, sums[2], carried)
+            start = _StepCarry(device, zeros, decisions, part.carried)
+            if is_sporadic:  # a device that takes no step has soft decisions, too
+                trial, _ = take_step(start, jnp.int32(0))
+                start = start._replace(soft_decisions=trial.soft_decisions)
+
+            end, (loss, distillation_loss, collected) = take_steps(take_step, start, steps, most_steps)
+            mean_gradient = jax.tree.map(lambda leaf: leaf / divisor, end.gradient_sum)
+            phase = Phase(
+                loss, distillation_loss, jnp.int32(steps), end.soft_decisions, mean_gradient, collected, end.carried
+            )
+            return end.device, phase
 
         indices = problem.private_indices[ids]
         counts = problem.private_counts[ids]
-        x = problem.x
-        y = problem.y
+        x, y = problem.x, problem.y
         if not isinstance(ids, slice) and getattr(x, "spread", False):
+            # A selected device may be computed on another shard than the one that holds its examples.
             indices, x, y = gather_device_examples(indices, x, y)
         common_round, rounds = (None, round) if jnp.ndim(round) else (round, None)
         protection = jax.tree.map(lambda leaf: leaf[ids], problem.protection)
         numbers = jnp.arange(self.size)[ids] if streams is None else streams
-        drawn = None
+        minibatches = None
         if not learner.protected:  # all devices draw at once, because a draw consists of many small operations
-            _, drawn = group._replace(chunk=None).map(draw, key, (), numbers, indices, counts)
+            _, minibatches = group._replace(chunk=None).map(draw_minibatches, key, (), numbers, indices, counts)
         parts = _DeviceInputs(
-            numbers, drawn, indices, counts, targets, corrections, mask, rounds, protection, active, arrays, carried
+            number=numbers,
+            minibatches=minibatches,
+            indices=indices,
+            size=counts,
+            targets=targets,
+            correction=corrections,
+            mask=mask,
+            round=rounds,
+            protection=protection,
+            active=active,
+            arrays=arrays,
+            carried=carried,
         )
         return group.map(train_device, (key, common_round, x, y, reference), stacked, parts)
 

@@ -1,7 +1,6 @@
 """Flax modules as pure functions of their parameters, their running statistics, and a key."""
 
 import math
-import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -87,7 +86,7 @@ class PureModel:
         self.has_statistics = self._behavior.has_statistics if self._behavior else bool(self._split.statistics)
         self.is_random = (self._behavior or self._split).is_random
         self._classifies = classifies
-        self._probabilities = dict[bool, bool]()
+        self._probabilities: dict[bool, bool] = {}  # training mode or not → whether the module returns probabilities
         self._interface = self._model.interface
         self._keeps_outputs = bool(self._interface and self._interface.keeps_outputs)
         self._paths = [*list_parameters(module)]
@@ -95,9 +94,8 @@ class PureModel:
         # Tracing takes time, and the models of ddjax return logits.
         self._inspected = classifies and any(map(_is_foreign, layers))
         if self._inspected and self._behavior:
-            self._probabilities = dict(
-                zip((False, True), map(returns_probabilities, self._behavior.programs), strict=True)
-            )
+            in_evaluation, in_training = map(returns_probabilities, self._behavior.programs)
+            self._probabilities = {False: in_evaluation, True: in_training}
         self.is_causal = hasattr(module, "at_each_token") or bool(self._behavior and self._behavior.causal)
         self.has_own_loss = self._model.loss is not None
         self.loss = self._model.loss or getattr(module, "_ddjax_loss", None)
@@ -106,12 +104,12 @@ class PureModel:
         self.frozen = "".join(layer.frozen for layer in layers if isinstance(layer, TorchModule))
         if self._model.frozen:
             self.frozen += self._model.frozen.digest
-        # The fast norms would count frozen layers, and a user's loss may couple the examples of a minibatch.
-        clips_by_layer = not (self._model.frozen or self._keeps_outputs)
         self.num_outputs = self._count_outputs()
         # Tracing a user's model is slow, and a run needs these programs several times.
         self._draw = jax.jit(self._draw_params, inline=True) if self._behavior else self._draw_params
         self._call_in_evaluation = jax.jit(lambda params, x: self._call(params, x, False)[0], inline=True)
+        # The fast norms would count frozen layers, and a user's loss may couple the examples of a minibatch.
+        clips_by_layer = not (self._model.frozen or self._keeps_outputs)
         self.definition = Clipped(self._outputs_for_clipping, module if clips_by_layer else None)
 
     def _call(
@@ -125,25 +123,19 @@ class PureModel:
         squares: jax.Array | None = None,
     ) -> tuple[jax.Array, PyTree]:
         """Return the module's predictions, and the running statistics that it has changed."""
-        behavior = self._behavior
 
         def method(module: Any, x: jax.Array, training: bool, key: jax.Array | None) -> jax.Array:
-            for _, layer in () if squares is None else nnx.iter_modules(module):
-                if isinstance(layer, Dense):
-                    layer.squares = squares
+            if squares is not None:  # DP-SGD finds the norms of the examples' gradients through the dense layers
+                for _, layer in nnx.iter_modules(module):
+                    if isinstance(layer, Dense):
+                        layer.squares = squares
             if at_each_token and hasattr(module, "at_each_token"):
                 return module.at_each_token(x)
             if isinstance(module, OnView):
                 x = module.select(x)
                 module = module.model
             outputs = call_module(module, self._prepare_inputs(x), training, key)
-            if self._keeps_outputs:
-                return outputs
-            if not isinstance(outputs, jax.Array):
-                outputs = by_name(outputs)[find_prediction(outputs, len(x), behavior and behavior.outputs)]
-            if self._model.predicts_padding:
-                outputs = outputs[..., 1:]
-            return select_last_token(outputs, x) if behavior and behavior.causal and not at_each_token else outputs
+            return self._select_prediction(outputs, x, at_each_token)
 
         def forward(params: PyTree, x: jax.Array) -> tuple[jax.Array, PyTree]:
             if self._model.frozen:
@@ -151,9 +143,25 @@ class PureModel:
             outputs, effects = self._split.call(params, x, training, key, stream, method)
             return outputs, effects.statistics
 
-        if behavior and behavior.slides and not is_eager() and sharding.mesh_platform() == "cpu":
+        # ddjax has faster convolutions and poolings for CPUs. Flax has no hook for pooling, so they are exchanged in
+        # the traced program.
+        convolves_or_pools = self._behavior and self._behavior.slides
+        if convolves_or_pools and not is_eager() and sharding.mesh_platform() == "cpu":
             return call_with_substitutes(forward, self._model.convolve, params, x)
         return forward(params, x)
+
+    def _select_prediction(self, outputs: PyTree, x: jax.Array, at_each_token: bool) -> PyTree:
+        """Return the part of a module's `outputs` that the loss takes."""
+        if self._keeps_outputs:
+            return outputs
+        behavior = self._behavior
+        if not isinstance(outputs, jax.Array):
+            outputs = by_name(outputs)[find_prediction(outputs, len(x), behavior and behavior.outputs)]
+        if self._model.predicts_padding:  # token 0 is padding, and never a target
+            outputs = outputs[..., 1:]
+        if behavior and behavior.causal and not at_each_token:
+            return select_last_token(outputs, x)
+        return outputs
 
     def init(self, key: jax.Array) -> PyTree:
         """Draw initial `params`."""
@@ -206,7 +214,8 @@ class PureModel:
         return jnp.log(jnp.maximum(rows, _SMALLEST_PROBABILITY)) if self._probabilities.get(training) else rows
 
     def _outputs_for_clipping(self, params: PyTree, x: jax.Array, squares: jax.Array | None) -> jax.Array:
-        params = fill_missing(self.trained(params), jax.lax.stop_gradient(params)) if self._split.statistics else params
+        if self._split.statistics:  # running statistics must not add to the norm of a gradient
+            params = fill_missing(self.trained(params), jax.lax.stop_gradient(params))
         with allow_kernels(self._model.allows_kernels):
             outputs, _ = self._call(stop_frozen_gradients(params), x, True, squares=squares)
         return self._for_loss(outputs, params, x, training=True)
@@ -223,13 +232,17 @@ class PureModel:
             self._probabilities[training] = returns_probabilities(traced.jaxpr)
         if self._keeps_outputs:
             return outputs
-        probabilities = self._probabilities.get(training, False)
-        outputs = outputs[:, None] if outputs.ndim == 1 else outputs
+        are_probabilities = self._probabilities.get(training, False)
+        if outputs.ndim == 1:
+            outputs = outputs[:, None]
         if is_narrow_float(outputs):
             outputs = outputs.astype(float)
-        if self._classifies and outputs.shape[-1] == 1:
-            outputs = jnp.concatenate([1 - outputs if probabilities else jnp.zeros_like(outputs), outputs], -1)
-        return jnp.log(jnp.maximum(outputs, _SMALLEST_PROBABILITY)) if probabilities else outputs
+        if self._classifies and outputs.shape[-1] == 1:  # the one output belongs to the second of two classes
+            first_class = 1 - outputs if are_probabilities else jnp.zeros_like(outputs)
+            outputs = jnp.concatenate([first_class, outputs], -1)
+        if are_probabilities:
+            return jnp.log(jnp.maximum(outputs, _SMALLEST_PROBABILITY))
+        return outputs
 
     def trained_outputs(
         self,
@@ -330,11 +343,13 @@ def optimizer_steps(
         state = device.optimizer if isinstance(optimizer, CountsRounds) else count_accumulated_updates(device.optimizer)
         params = drop_empty_entries(trained(device.params))
         updates, state = call_with_safe_roots(optimizer.update, drop_empty_entries(trained(gradient)), state, params)
-        if any(map(operator.ne, *(map(jnp.shape, jax.tree.leaves(tree)) for tree in (updates, params)))):
+        pairs = zip(jax.tree.leaves(updates), jax.tree.leaves(params), strict=False)
+        if any(jnp.shape(change) != jnp.shape(leaf) for change, leaf in pairs):
             raise InputError(
                 "the optimizer's updates do not have the shapes of the parameters; it gets the mean gradient of a "
                 "minibatch, so use --epsilon for DP-SGD"
             )
+        # The "gradient" of a running statistic is `old − new`, so adding its negative gives the new value.
         changes = _replace_leaves(leaves_by_path(updates), jax.tree.map(jnp.negative, gradient))
         return Device(optax.apply_updates(device.params, changes), state)
 

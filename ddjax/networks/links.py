@@ -102,9 +102,11 @@ class Links(MixingMatrix):
         """Compute `W x` within one shard: `x` `[N, …]` has the rows of all devices, but only this shard's columns."""
 
         def sum_neighbours(slots: jax.Array) -> jax.Array:
+            """Return the weighted sums `[n, …]` of what a group of devices with the links `slots` `[n, d]` receives."""
             senders = jnp.take(self.senders, slots, mode="clip")  # padding reads any sender, with weight 0
             weights = jnp.take(self.weights, slots, mode="fill", fill_value=0)
 
+            # Each step adds one link of every device, so no array with a row per link is ever stored.
             def add(total, columns):
                 for sender, weight in zip(*columns, strict=True):
                     total = total + expand_like(weight, x) * x[sender]
@@ -113,6 +115,7 @@ class Links(MixingMatrix):
             zeros = jnp.zeros((slots.shape[0], *x.shape[1:]), jnp.result_type(weights, x))
             if slots.shape[1] <= _UNROLLED:
                 return add(zeros, (senders.T, weights.T))[0]
+            # `_group_link_slots` has padded such long lists to a multiple of the block size.
             blocks = jax.tree.map(lambda a: a.T.reshape(-1, _UNROLLED, slots.shape[0]), (senders, weights))
             return jax.lax.scan(add, zeros, blocks)[0]
 
@@ -137,6 +140,7 @@ class Links(MixingMatrix):
         links = self.links()
         degree = jax.ops.segment_sum(links, self.senders, self.devices)
         number = jax.random.randint(key, (self.devices,), 0, jnp.maximum(degree, 1))
+        # Links with weight 0 must be skipped, so the drawn link is looked up in a running count of the others.
         first = jnp.cumsum(degree) - degree
         position = jnp.searchsorted(jnp.cumsum(links[self.by_sender]), first + number, side="right")
         target = jnp.append(self.receivers[self.by_sender], self.devices)[position]
@@ -245,11 +249,13 @@ def from_matrices(*matrices: Any, form: str = "") -> Links:
     rounds = [scipy.sparse.coo_array(matrix) for matrix in matrices]
     devices = rounds[0].shape[0]
 
-    def links(matrix: scipy.sparse.coo_array) -> tuple[np.ndarray, np.ndarray]:
+    def number_links(matrix: scipy.sparse.coo_array) -> tuple[np.ndarray, np.ndarray]:
+        """Return the links as numbers `receiver · N + sender`, which sort as `Links` requires, and their weights."""
         linked = matrix.row != matrix.col
         return matrix.row[linked].astype(np.int64) * devices + matrix.col[linked], matrix.data[linked]
 
-    entries = [links(matrix) for matrix in rounds]
+    entries = [number_links(matrix) for matrix in rounds]
+    # All rounds share one list of links, so that their arrays have one shape and need one compiled program.
     union = np.unique(np.concatenate([numbers for numbers, _ in entries]))
     weights = np.zeros((len(rounds), len(union)))
     diagonal = np.array([matrix.diagonal() for matrix in rounds])
@@ -289,8 +295,12 @@ def _group_link_slots(receivers: np.ndarray, devices: int) -> tuple[tuple[np.nda
     slots = []
     for group in np.unique(size):
         rows = np.flatnonzero(size == group)
-        width = degree[rows].max()
-        column = np.arange(width if width <= _UNROLLED else -(-width // _UNROLLED) * _UNROLLED)
-        slots.append(np.where(column < degree[rows, None], first[rows, None] + column, len(receivers)).astype(np.int32))
+        width = int(degree[rows].max())
+        if width > _UNROLLED:  # `Links.multiply` scans over whole blocks
+            width = math.ceil(width / _UNROLLED) * _UNROLLED
+        column = np.arange(width)
+        is_link = column < degree[rows, None]
+        padding = len(receivers)
+        slots.append(np.where(is_link, first[rows, None] + column, padding).astype(np.int32))
     place = np.argsort(np.argsort(size, kind="stable")).astype(np.int32) if len(slots) > 1 else None
     return tuple(slots), place

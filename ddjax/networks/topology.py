@@ -185,7 +185,10 @@ def build_topology(
             return choice.build(request)._replace(name=spec)
         return topology_from_graphs([build_graph(spec, devices, seed)], request)._replace(name=spec)
     except InputError as error:
-        raise error if str(error).startswith("topology") else InputError(f"topology {spec!r}: {error}") from None
+        names_topology = str(error).startswith("topology")
+        if names_topology:
+            raise error from None
+        raise InputError(f"topology {spec!r}: {error}") from None
 
 
 def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
@@ -201,9 +204,8 @@ def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
     links.indices = links.indices.astype(np.int64)
     links.indptr = links.indptr.astype(np.int64)
     matrix = metropolis_hastings(Adjacency(links, degrees, degrees, directed=False))
-    return _store_matrices([matrix], Request(devices, "metropolis_hastings", 0, stochastic, product))._replace(
-        name="ring"
-    )
+    request = Request(devices, "metropolis_hastings", 0, stochastic, product)
+    return _store_matrices([matrix], request)._replace(name="ring")
 
 
 def build_graph(spec: str, devices: int, seed: int = 0) -> "nx.Graph":
@@ -253,20 +255,29 @@ def topology_from_matrices(matrices: Sequence[scipy.sparse.csr_array], request: 
     """Make a topology from one mixing matrix, or from several matrices that are used in turn."""
     for matrix in matrices:
         check_stochastic(matrix, request.stochastic)
-    check_connected(sum(matrices))
+    check_connected(sum(matrices))  # graphs that alternate need to be connected only together
     return _store_matrices(matrices, request)
 
 
 def _store_matrices(matrices: Sequence[scipy.sparse.csr_array], request: Request) -> Topology:
+    """Store the matrices in the format that `request.product` asks for, or else in the faster one."""
     union = sum(matrices)
-    if request.product != "dense" and (request.product or is_sparse(union)):
-        network: Any = from_matrices(*matrices, form=request.product)
+    is_periodic = len(matrices) > 1
+    stores_links = is_sparse(union)
+    if request.product:
+        stores_links = request.product != "dense"
+    network: Any
+    if stores_links:
+        network = from_matrices(*matrices, form=request.product)
+    elif is_periodic:
+        network = Dense(np.stack([matrix.toarray() for matrix in matrices]))
     else:
-        stack = np.stack([matrix.toarray() for matrix in matrices])
-        network = (
-            Dense(stack) if len(matrices) > 1 else Dense(stack[0], () if request.product else hops_if_sparse(union))
-        )
-    return Topology("", request.weights, Cycle(network, len(matrices)) if len(matrices) > 1 else network, matrices)
+        # With the hops of a circulant graph, a product can shift rows, which a request for `dense` rules out.
+        hops = () if request.product else hops_if_sparse(union)
+        network = Dense(matrices[0].toarray(), hops)
+    if is_periodic:
+        network = Cycle(network, len(matrices))
+    return Topology("", request.weights, network, matrices)
 
 
 def is_sparse(matrix: scipy.sparse.csr_array) -> bool:

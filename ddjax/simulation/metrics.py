@@ -75,7 +75,9 @@ def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weigh
     scored = algorithm.extras.get("scored")
     with strategies.tracing_for("evaluation"):
         predict: Callable = partial(algorithm.predict, state)
-        if average and len(problem.private_counts) >= _MANY and not strategies.is_tracing_for("differentiation"):
+        # An average model exists only if all devices have one architecture, and only then can they be equal.
+        may_be_equal = average and len(problem.private_counts) >= _MANY
+        if may_be_equal and not strategies.is_tracing_for("differentiation"):
             predict = _predict_equal_models_once(algorithm, state, problem.x_test[:1])
         scorer = find_scorer(algorithm, problem)
         return evaluate_devices(predict, problem, average and average(state), scored, weights, scorer)
@@ -94,8 +96,16 @@ def _predict_equal_models_once(
         return predict_all
     leaves = jax.tree.leaves(state.devices[0].params)
     equal = jnp.stack([(leaf == leaf[:1]).all() for leaf in leaves]).all()
-    branches = lambda x: predict_first(x).mT.repeat(len(leaves[0]), 0), lambda x: predict_all(x).mT
-    return lambda x: jax.lax.cond(equal, *branches, x).mT
+    devices = len(leaves[0])
+
+    # Both branches return `[N, K, B]`, the layout in which `evaluate_devices` goes on to compute.
+    def repeat_first(x: jax.Array) -> jax.Array:
+        return predict_first(x).mT.repeat(devices, 0)
+
+    def predict_each(x: jax.Array) -> jax.Array:
+        return predict_all(x).mT
+
+    return lambda x: jax.lax.cond(equal, repeat_first, predict_each, x).mT
 
 
 def evaluate_devices(
@@ -116,8 +126,30 @@ def evaluate_devices(
       weights: `[T]` weights of the test examples for the `balanced_score`; `None` to skip that score.
       scorer: how predictions are scored; by default, with the metric of the problem's task.
     """
-    devices = problem.private_counts.shape[0]
     scorer = scorer or Scorer(infer_task(problem.y))
+    if scorer.num_outputs is None:
+        load = decisions_per_example(predict, problem.x_test)
+    else:
+        load = problem.private_counts.shape[0] * max(1, scorer.num_outputs // _CLASSES)
+    measures = _evaluate_on_test_and_reference(scorer, predict, problem, load, scored, weights)
+    if average:
+        scores = map_in_blocks(lambda x, y: scorer.assess(average, x, y)[1], 1, problem.x_test, problem.y_test)
+        measures = measures._replace(average_score=scores.sum() / problem.x_test.shape[0])
+    if problem.extra_test:
+        measures = _add_extra_scores(measures, scorer, predict, problem.extra_test, load, scored)
+    if problem.triggered_test:
+        scores = map_in_blocks(lambda x, y: scorer.task.measure(predict(x), y), load, *problem.triggered_test)
+        measures = measures._replace(attack_success=mask_unscored(scores.mean(-1), scored))
+    if problem.private_test is not None:
+        measures = _add_local_scores(measures, scorer, predict, problem.private_test, scored)
+    own_scores = {name: mask_unscored(score, scored) for name, score in measures.own_scores.items()}
+    return measures._replace(own_scores=own_scores)
+
+
+def _evaluate_on_test_and_reference(
+    scorer: Scorer, predict: Callable, problem: Problem, load: int, scored: jax.Array | None, weights: jax.Array | None
+) -> Measures:
+    """Compute the scores on the test set and the disagreement; `load` is as in `decisions_per_example`."""
     measure = scorer.task.measure
 
     def mean(x: jax.Array) -> jax.Array:
@@ -133,16 +165,12 @@ def evaluate_devices(
             score=scores.sum(-1),
             ensemble_score=jnp.where(is_test, measure(centre.T, y), 0).sum(),
             disagreement=jnp.where(is_shared, mean(jnp.sum((s - centre) ** 2, axis=1)), 0).sum(),
-            finite=jnp.sum(s**2, axis=(1, 2)),
+            finite=jnp.sum(s**2, axis=(1, 2)),  # a NaN or an infinity survives the sum over the blocks
             balanced_score=None if weights is None else (scores * weights[rows]).sum(-1),
             own_scores={name: jnp.where(is_test, values, 0).sum(-1) for name, values in further.items()},
         )
 
     tests = problem.x_test.shape[0]
-    if scorer.num_outputs is None:
-        load = decisions_per_example(predict, problem.x_test)
-    else:
-        load = devices * max(1, scorer.num_outputs // _CLASSES)
     sums = _sum_over_examples(examine, problem, _choose_block_size(predict, load, problem.x_test))
     measures = Measures(
         score=mask_unscored(sums.score / tests, scored),
@@ -150,35 +178,42 @@ def evaluate_devices(
         disagreement=sums.disagreement / (problem.reference.shape[0] or tests),
         finite=jnp.isfinite(sums.finite + sums.score),
         balanced_score=None if sums.balanced_score is None else mask_unscored(sums.balanced_score, scored),
+        own_scores={name: total / tests for name, total in sums.own_scores.items()},
     )
-    own_scores = {name: total / tests for name, total in sums.own_scores.items()}
     if not scorer.task.has_decisions:
         measures = measures._replace(disagreement=jnp.full((), jnp.nan))
-    if average:
-        scores = map_in_blocks(lambda x, y: scorer.assess(average, x, y)[1], 1, problem.x_test, problem.y_test)
-        measures = measures._replace(average_score=scores.sum() / tests)
-    if problem.extra_test:
-        scores, further = map_in_blocks(lambda x, y: scorer.assess(predict, x, y)[1:], load, *problem.extra_test)
-        own_scores |= {f"{name}_extra": values.mean(-1) for name, values in further.items()}
-        score = scores.sum(-1) / scores.shape[-1]
-        finite = measures.finite & jnp.isfinite(score)
-        measures = measures._replace(finite=finite, extra_score=mask_unscored(score, scored))
-    if problem.triggered_test:
-        scores = map_in_blocks(lambda x, y: measure(predict(x), y), load, *problem.triggered_test)
-        measures = measures._replace(attack_success=mask_unscored(scores.mean(-1), scored))
-    if problem.private_test is not None:
-        x, y, holders = problem.private_test
-        scores, further = _score_held_examples(scorer, predict, devices, x, y, holders)
-        total, count = _sum_by_holder(scores, holders, devices)
-        own_scores |= {
-            f"{name}_private": _sum_by_holder(further[name], holders, devices)[0] / count for name in further
-        }
-        measures = measures._replace(
-            finite=measures.finite & jnp.isfinite(total),
-            private_score=mask_unscored(total / count, scored),
-            private_measures=scores,
-        )
-    return measures._replace(own_scores={name: mask_unscored(score, scored) for name, score in own_scores.items()})
+    return measures
+
+
+def _add_extra_scores(
+    measures: Measures, scorer: Scorer, predict: Callable, extra_test: tuple, load: int, scored: jax.Array | None
+) -> Measures:
+    """Add the scores of all devices on the extra test set `(x, y)`."""
+    scores, further = map_in_blocks(lambda x, y: scorer.assess(predict, x, y)[1:], load, *extra_test)
+    own_scores = {f"{name}_extra": values.mean(-1) for name, values in further.items()}
+    score = scores.sum(-1) / scores.shape[-1]
+    return measures._replace(
+        finite=measures.finite & jnp.isfinite(score),
+        extra_score=mask_unscored(score, scored),
+        own_scores=measures.own_scores | own_scores,
+    )
+
+
+def _add_local_scores(
+    measures: Measures, scorer: Scorer, predict: Callable, private_test: tuple, scored: jax.Array | None
+) -> Measures:
+    """Add the score of each device on its own examples among the local test sets `(x, y, holders)`."""
+    x, y, holders = private_test
+    devices = len(measures.score)
+    scores, further = _score_held_examples(scorer, predict, devices, x, y, holders)
+    total, count = _sum_by_holder(scores, holders, devices)
+    own_scores = {f"{name}_private": _sum_by_holder(further[name], holders, devices)[0] / count for name in further}
+    return measures._replace(
+        finite=measures.finite & jnp.isfinite(total),
+        private_score=mask_unscored(total / count, scored),
+        private_measures=scores,
+        own_scores=measures.own_scores | own_scores,
+    )
 
 
 def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block: int) -> Measures:
@@ -201,14 +236,21 @@ def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block
         blocks = jax.lax.map(partial(examine_block, take), np.arange(start, stop, block))
         return jax.tree.map(lambda leaf: leaf.sum(0), blocks)
 
-    takes = lambda places: test[places % tests], lambda places: reference[(places - first) % references]
+    # The last block of a set is filled up with its first examples, which the masks leave out.
+    def take_test(places: jax.Array) -> jax.Array:
+        return test[places % tests]
+
+    def take_reference(places: jax.Array) -> jax.Array:
+        return reference[(places - first) % references]
+
+    def take_either(places: jax.Array) -> jax.Array:
+        return jnp.where(places[0] < first, take_test(places), take_reference(places))
+
     if not references:
-        return add_up(takes[0], 0, tests)
+        return add_up(take_test, 0, tests)
     if (test.shape[1:], test.dtype) != (reference.shape[1:], reference.dtype):  # such as texts of another length
-        return jax.tree.map(jnp.add, add_up(takes[0], 0, tests), add_up(takes[1], first, first + references))
-    return add_up(
-        lambda places: jnp.where(places[0] < first, takes[0](places), takes[1](places)), 0, first + references
-    )
+        return jax.tree.map(jnp.add, add_up(take_test, 0, tests), add_up(take_reference, first, first + references))
+    return add_up(take_either, 0, first + references)
 
 
 def class_weights(y: Any) -> Any:
@@ -293,6 +335,7 @@ def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
     """
     size = examples[0].shape[0]
     block = _choose_block_size(function, devices, *examples)
+    # All blocks need one shape, so the last one repeats the first examples, whose results `join` cuts off.
     rows = jnp.arange(math.ceil(size / block) * block).reshape(-1, block) % size
 
     def join(parts: jax.Array) -> jax.Array:
@@ -380,5 +423,6 @@ def _r2_score(errors: np.ndarray, y: np.ndarray, holders: np.ndarray, devices: i
         for power in (1, 2)
     ]
     variance = np.sum(moments[1] - np.square(moments[0]), axis=0)
+    # As in scikit-learn, constant targets give 1 if they are predicted exactly, and otherwise 0.
     unexplained = np.where(variance > 0, errors / np.where(variance > 0, variance, 1), errors > 0)
     return np.where((count > 1) & ~np.isnan(errors), 1 - unexplained, np.nan)

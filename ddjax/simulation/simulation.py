@@ -65,7 +65,9 @@ class Totals(NamedTuple):
         if (failed := np.asarray(self.failed)).any():
             device = int(failed.argmax())
             level, start = (float(np.asarray(losses)[device]) for losses in self.watch)
-            raise DivergedError(int(round), device, *((level, start) if np.isfinite(level) else ()))
+            if not np.isfinite(level):
+                raise DivergedError(int(round), device)
+            raise DivergedError(int(round), device, level, start)
 
 
 class Snapshot(NamedTuple):
@@ -90,11 +92,23 @@ def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) ->
     def step(
         key: jax.Array, state: Any, totals: Totals, problem: Problem, values: Any, timing: Timing | None
     ) -> tuple[Any, Totals]:
+        # The key follows from the round's number, so results do not depend on where a run is interrupted.
         key = jax.random.fold_in(key, state.round)
         state, info = round(key, state, problem, values)
-        return state, totals.after(info, timing and timing.with_jitter(key), message_bytes)
+        if timing:
+            timing = timing.with_jitter(key)
+        return state, totals.after(info, timing, message_bytes)
 
     return step
+
+
+def _infer_totals_shapes(info: Info, timing: Timing | None) -> Totals:
+    """Return the shapes of the `Totals` of a run, given the shapes of a round's `info`."""
+    failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
+    totals = Totals(info, DivergenceMonitor(info.loss, info.loss), failed)
+    if timing:
+        totals = totals._replace(times=tree_shapes(timing.step), trained=info.steps)
+    return totals
 
 
 class Core(NamedTuple):
@@ -174,17 +188,14 @@ class Simulation:
                 state = infer_shapes(algorithm.init, key, problem)
             self._groups = group_sizes(state, problem)
             self.problem = place_problem(problem, self.mesh, self._groups)
+            # The runs of a sweep share arrays, which `with_problem` recognizes here and does not place again.
             self._unplaced = problem if is_sharing() and self.mesh.size == 1 else ()
             self.traced = self._trace_with_fallback(state, inspects)
         self._weights = self._place(class_weights(self.problem.y_test))
         info = self.traced.out_info[1]
         check_message_kinds(info.messages, self.message_bytes)
-        failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
         self.timing = timing and self._place(timing)
-        totals = Totals(info, DivergenceMonitor(info.loss, info.loss), failed)
-        if timing:
-            totals = totals._replace(times=tree_shapes(timing.step), trained=info.steps)
-        self.shapes = Snapshot(state, info.messages, totals, 0.0)
+        self.shapes = Snapshot(state, info.messages, _infer_totals_shapes(info, timing), 0.0)
         self.layout = sharding.stacked_shardings(self.mesh, state)
         self._compile(self.traced)
 
@@ -225,7 +236,8 @@ class Simulation:
 
     def takes(self, hyperparameters: Any) -> bool:
         """Return whether the compiled code can run with these hyperparameters, without recompilation."""
-        if len({*map(jax.tree.structure, (hyperparameters, self.hyperparameters))}) > 1:
+        structure: Any = jax.tree.structure(hyperparameters)
+        if structure != jax.tree.structure(self.hyperparameters):
             return False
         agree = np.array_equal if self._compiles_values else lambda a, b: np.shape(a) == np.shape(b)
         return jax.tree.all(jax.tree.map(agree, hyperparameters, self.hyperparameters))
@@ -238,6 +250,7 @@ class Simulation:
             return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters)
 
     def _compile(self, traced: jax.stages.Traced) -> None:
+        """Set up the jitted programs around the `traced` round; each is compiled when it is first called."""
         make = self._make
         layout = self.layout
         replicated = sharding.replicated_sharding(self.mesh)
@@ -259,25 +272,33 @@ class Simulation:
         step = make_step(round, self.message_bytes)
 
         def advance(key, state, totals, problem, hyperparameters, until, timing):
-            key = jax.random.fold_in(key, 1)
-            return jax.lax.while_loop(
-                lambda carry: (carry[0].round < until) & ~carry[1].failed.any(),
-                lambda carry: step(key, *carry, problem, hyperparameters, timing),
-                (state, totals),
-            )
+            key = jax.random.fold_in(key, 1)  # `init` uses the key 0
+
+            def continues(carry):
+                state, totals = carry
+                return (state.round < until) & ~totals.failed.any()
+
+            def run_round(carry):
+                state, totals = carry
+                return step(key, state, totals, problem, hyperparameters, timing)
+
+            return jax.lax.while_loop(continues, run_round, (state, totals))
 
         platform = sharding.mesh_platform(self.mesh)
         operations = operation_count(traced.jaxpr.jaxpr)
-        once = strategies.one_shot_compiler_options(platform)
-        quick = strategies.evaluation_compiler_options(platform, operations)
         devices = traced.out_info[1].loss.size
-        loop = strategies.loop_compiler_options(platform, operations, devices)
-        self._core = Core(self._source, make, self._compiles_values, step, loop, {})
+        # Optimization costs compile time, which pays off only for a program that runs often.
+        init_options = strategies.one_shot_compiler_options(platform)
+        measure_options = strategies.evaluation_compiler_options(platform, operations)
+        watch_options = measure_options | strategies.one_shot_compiler_options(platform, level=0)
+        loop_options = strategies.loop_compiler_options(platform, operations, devices)
+
+        self._core = Core(self._source, make, self._compiles_values, step, loop_options, {})
         compiled = partial(Program, mesh=self.mesh)
-        self._init = compiled(init, out_shardings=layout, compiler_options=once)
-        tiny = quick | strategies.one_shot_compiler_options(platform, level=0)
-        self._watch = compiled(partial(apply, init_divergence_monitor), out_shardings=replicated, compiler_options=tiny)
-        self._measure = compiled(measure, out_shardings=replicated, compiler_options=quick)
+        self._init = compiled(init, out_shardings=layout, compiler_options=init_options)
+        watch = partial(apply, init_divergence_monitor)
+        self._watch = compiled(watch, out_shardings=replicated, compiler_options=watch_options)
+        self._measure = compiled(measure, out_shardings=replicated, compiler_options=measure_options)
         self._apply = compiled(apply, static_argnums=(0,), out_shardings=replicated)
         # The number of rounds is an input, so a run of another length needs no new compilation. The state is donated,
         # so it is updated in place.
@@ -285,14 +306,17 @@ class Simulation:
             advance,
             donate_argnums=(1, 2),
             out_shardings=(layout, replicated),
-            compiler_options=loop,
+            compiler_options=loop_options,
         )
         self._record = compiled(lambda state, problem, measure: measure(state, problem), static_argnums=(2,))
 
     def fits(self, problem: Problem) -> bool:
         """Decide whether a problem, once placed on the mesh, has the shapes for which this simulation was compiled."""
-        holdings = {"private_indices": problem.private_indices, "private_counts": problem.private_counts}
-        described = tree_shapes(problem)._replace(**holdings if self.mesh.size > 1 else {})
+        described = tree_shapes(problem)
+        if self.mesh.size > 1:  # the size of a shard depends on how many examples its devices hold
+            described = described._replace(
+                private_indices=problem.private_indices, private_counts=problem.private_counts
+            )
         return tree_shapes(place_problem(described, self.mesh, self._groups)) == tree_shapes(self.problem)
 
     def with_problem(self, problem: Problem, hyperparameters: Any = None, timing: Timing | None = None) -> "Simulation":
@@ -320,7 +344,8 @@ class Simulation:
         clone._current = self._make(hyperparameters)
         clone._weights = self._place(class_weights(placed.y_test))
         clone._current.check(problem)
-        clone._unplaced = self._unplaced and problem
+        if self._unplaced:
+            clone._unplaced = problem
         clone.problem = placed
         clone.hyperparameters = hyperparameters
         clone.timing = timing and self._place(timing)
@@ -333,7 +358,8 @@ class Simulation:
         messages as the current one.
         """
         clone = copy.copy(self)
-        clone._source, clone._algorithm, clone._current, clone._faulty = algorithm, algorithm, algorithm, False
+        clone._source = clone._algorithm = clone._current = algorithm
+        clone._faulty = False
         clone.shapes = self.shapes._replace(state=state)
         clone.layout = sharding.stacked_shardings(self.mesh, state)
         clone._compile(clone._trace(state))

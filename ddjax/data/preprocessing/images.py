@@ -56,7 +56,8 @@ def decode_images(files: Sequence[Any], path: str, mode: str = "") -> tuple[np.n
                 if not mode and x.ndim == 3 and stored not in ("1", "L", "LA"):
                     x = np.repeat(x[..., None], 3, -1)  # all images before this one are grey
                 flat = _on_white(image)
-                transparent += flat is not image
+                if flat is not image:
+                    transparent += 1
                 kind = "L" if x.ndim == 3 else "RGB"
                 x[row] = np.asarray(flat if flat.mode == kind else flat.convert(kind))
         except InputError:

@@ -46,7 +46,8 @@ def parse_launches(text: str, whole_program: bool = False) -> Launches:
         leaf = number + 1 == len(thunks) or thunks[number + 1][0] <= indent
         if repeated and leaf and kind not in _NO_KERNELS:
             different += 1
-            in_graphs += bool(graph_parents)
+            if graph_parents:
+                in_graphs += 1
             graphs.update(graph_parents)
         parents.append(number)
     return Launches(different, in_graphs, len(graphs), host_in_loop)
