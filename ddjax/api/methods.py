@@ -67,7 +67,8 @@ def method(
     entry = make_method_entry(function, state, fixed_graph, stochastic, title=title)
     defaults, parameters = {}, {}
     for argument, item in [*inspect.signature(function).parameters.items()][2:]:
-        name, default = entry.settings[argument], None if item.default is item.empty else item.default
+        name = entry.settings[argument]
+        default = None if item.default is item.empty else item.default
         field = builtin_fields(Settings)[name] if name in _SHARED else ADDED_SETTINGS.get(name)
         if field and default in (None, field.default):
             continue

@@ -65,7 +65,8 @@ def measure_distillation(
             "convergence can be measured only if all devices know the whole reference set; leave out --reference_known"
         )
     s = population.predict(state.devices, problem.reference[:])
-    mean, estimates = s.mean(0), state.estimate
+    mean = s.mean(0)
+    estimates = state.estimate
     if estimates is None:
         estimates = jnp.full_like(s, jnp.nan)
         if mixer is not None:
@@ -118,7 +119,8 @@ def measure_local_training(population: Population, state: Any, problem: Problem)
       ((4,), True)
     """
     values, separate = full_batch_gradients(population, state.devices, problem)
-    norms, unknown = _squared_norms(separate), jnp.full(population.size, jnp.nan)
+    norms = _squared_norms(separate)
+    unknown = jnp.full(population.size, jnp.nan)
     return Quantities(values.mean(), norms, norms, unknown)
 
 

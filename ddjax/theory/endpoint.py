@@ -105,7 +105,8 @@ def classify_stationary_point(loss: Callable[..., jax.Array], params: PyTree, *d
     along = _losses_along_direction(
         loss, params, jnp.asarray(vector, start.dtype), jnp.asarray([*lengths, *-lengths], start.dtype), *data
     )
-    flat, tolerance = _FLAT * top, _LITTLE * abs(float(value))
+    flat = _FLAT * top
+    tolerance = _LITTLE * abs(float(value))
     escape = max(float(value - jnp.nanmin(along)), 0.0)
     verdict = "undecided"
     if flat > 0 and norm**2 / (2 * flat) < tolerance:

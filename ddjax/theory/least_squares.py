@@ -55,7 +55,8 @@ def normal_equations(problem: Problem, outputs: int) -> NormalEquations:
         flat = np.asarray(inputs, np.float64).reshape(len(inputs), -1)
         return np.hstack([flat, np.ones((len(flat), 1))])
 
-    x, y = features(problem.x), np.asarray(infer_task(problem.y).targets(np.asarray(problem.y), outputs), np.float64)
+    x = features(problem.x)
+    y = np.asarray(infer_task(problem.y).targets(np.asarray(problem.y), outputs), np.float64)
     device_rows = [
         rows[:size]
         for rows, size in zip(to_host(problem.private_indices), to_host(problem.private_counts), strict=True)

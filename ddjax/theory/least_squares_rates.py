@@ -38,7 +38,8 @@ def contraction_factor(
       >>> bool(np.isclose(rate, 1 - 0.05 * smallest))
       True
     """
-    identity, eigenvalues = np.eye(len(matrix)), np.linalg.eigvals(matrix)
+    identity = np.eye(len(matrix))
+    eigenvalues = np.linalg.eigvals(matrix)
     slower = np.delete(eigenvalues, np.argmin(np.abs(eigenvalues - 1)))
     mixing = np.abs(slower - (zeta if consensus == "gradient" else 0)).max(initial=0.0)
     directions = identifiable_directions(equations, weight)
@@ -59,7 +60,8 @@ def contraction_factor(
 
     if consensus == "neighbors":
         return 1 - residual(0.0)
-    least, most = 1e-12, (1 - mixing) if consensus == "tracking" else zeta
+    least = 1e-12
+    most = (1 - mixing) if consensus == "tracking" else zeta
     most *= 1 - 1e-6
     if residual(most) > 0:
         return float(mixing)

@@ -57,7 +57,8 @@ def evaluate_attack(scores: np.ndarray, members: np.ndarray, delta: float) -> Au
       >>> round(audit.advantage, 2), round(audit.epsilon, 2)  # `ε` is 4.38
       (0.35, 1.54)
     """
-    count, eighth = len(scores), len(scores) // 8
+    count = len(scores)
+    eighth = len(scores) // 8
     ranked = members[np.argsort(scores, kind="stable")]
     right = (~ranked[: count // 2]).sum() + ranked[count // 2 :].sum()
     confident_right = (~ranked[:eighth]).sum() + ranked[count - eighth :].sum()
@@ -112,7 +113,9 @@ def epsilon_bound(right: int, guesses: int, examples: int, delta: float) -> floa
     """
     from scipy import special  # slow to import
 
-    fewer, low, high = np.arange(1, right + 1), 0.0, 100.0
+    fewer = np.arange(1, right + 1)
+    low = 0.0
+    high = 100.0
 
     def possible(epsilon: float) -> bool:
         rate = special.expit(epsilon)

@@ -113,12 +113,14 @@ def mixing_decay(matrices: Sequence[scipy.sparse.csr_array]) -> float:
     rounds = max(400, 40 * devices)
     x: Any = np.random.default_rng(0).normal(size=devices)
     x -= x.mean()
-    size, logs = 0.0, np.empty(rounds)
+    size = 0.0
+    logs = np.empty(rounds)
     for t in range(rounds):
         norm = np.linalg.norm(x)
         if norm < 1e-14:
             return 0.0
-        x, size = x / norm, size + np.log(norm)
+        x = x / norm
+        size = size + np.log(norm)
         logs[t] = size
         x = dense[t % len(dense)] @ x
         x -= x.mean()
@@ -163,7 +165,8 @@ def mode_spectral_radius(
         "neighbors": (np.array([eigenvalue]), np.array([1.0])),
     }[consensus]
     if consensus == "tracking" and abs(eigenvalue - 1) < 1e-9:  # the mean is tracked one round late
-        numerator, denominator = np.array([1.0]), np.array([1.0, 0.0])
+        numerator = np.array([1.0])
+        denominator = np.array([1.0, 0.0])
     inner: np.ndarray = np.polysub(np.polymul([curvature + pull], denominator), np.polymul([pull], numerator))
     return float(np.abs(np.roots(np.polyadd(np.polymul([1, -1], denominator), step_size * inner))).max())
 

@@ -165,7 +165,8 @@ def build_method(
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
         keys, (devices,), outline = round_keys(key), state.devices, inspect(problem)
-        network, x = problem.network.at_round(keys.graph, state.round), flatten_stacked(trained(devices.params))
+        network = problem.network.at_round(keys.graph, state.round)
+        x = flatten_stacked(trained(devices.params))
         unsent = {
             "peer": 0 * network.sent.links(),
             "up": jnp.zeros(size, jnp.int32),
@@ -228,7 +229,8 @@ def run_dry(
     parameters: dict[str, Any],
 ) -> Outline:
     """Trace a method without a model. A variable keeps its initial dtype, unless a round needs a wider one."""
-    runs, dtypes = list[DryRun](), dict[str, Any]()
+    runs = list[DryRun]()
+    dtypes = dict[str, Any]()
 
     def run() -> tuple[dict[str, jax.Array], ...]:
         runs.append(net := DryRun(shape, sampling, compressor))
@@ -271,7 +273,8 @@ def _cast(variables: dict[str, jax.Array], like: dict[str, jax.Array]) -> dict[s
 
 def _select_links(network: NetworkRound, by_sender: bool, mask: Any, senders: Any) -> tuple[Callable, jax.Array]:
     """Return the product with the mixing matrix among the devices of `mask`, and the links that `senders` use."""
-    matrix, (receiving, sending) = network.sent, network.sent.pairs()
+    matrix = network.sent
+    (receiving, sending) = network.sent.pairs()
     matrix = matrix if mask is None else matrix.thinned(mask[receiving] & mask[sending], by_sender)
     return matrix.product, matrix.links() * (1 if senders is None else senders[sending])
 

@@ -102,7 +102,9 @@ def marina(s: Any, net: Operations, step_size: float, coin_probability: float) -
             return s.g + net.upload(net.compress(new - old), mask=active)
 
         return {"x": x, "g": net.cond(coin, lambda: net.upload(net.full_grad(x)), correct)}
-    first, heads, tails = jnp.full(len(active), s.round == 0), jnp.full(len(active), coin), active & ~coin
+    first = jnp.full(len(active), s.round == 0)
+    heads = jnp.full(len(active), coin)
+    tails = active & ~coin
     lacking = first | (tails & ~s.has_last_gradient)  # their `last_gradient` is zero
     old = net.cond(lacking.any(), lambda: s.last_gradient + net.full_grad(s.x, mask=lacking), lambda: s.last_gradient)
     g = s.g + net.upload(old, mask=first)
@@ -126,7 +128,8 @@ def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> d
     x = s.x + choco_step_size * s.h_gap - step_size * s.v
     gradient = net.grad(x)
     v = s.v + choco_step_size * s.g_gap + gradient - s.last
-    dh, dg = net.compress(x - s.h), net.compress(v - s.g)
+    dh = net.compress(x - s.h)
+    dg = net.compress(v - s.g)
     mixed_dh, mixed_dg = net.mix(dh, dg)
     gaps = {"h_gap": s.h_gap + mixed_dh - dh, "g_gap": s.g_gap + mixed_dg - dg}
     return {"x": x, "v": v, "last": gradient, "h": s.h + dh, "g": s.g + dg, **gaps}

@@ -26,12 +26,16 @@ class DryRun(Operations):
     """
 
     def __init__(self, shape: tuple[int, int], sampling: Sampling, compressor: Compressor | None):
-        key, ones = jax.random.key(0), jnp.ones(shape[0], jnp.int32)
-        ledger, oracle = open_ledger(key, shape[0], {}, ()), Oracle(sampling, sampling.max_examples * ones, key)
+        key = jax.random.key(0)
+        ones = jnp.ones(shape[0], jnp.int32)
+        ledger = open_ledger(key, shape[0], {}, ())
+        oracle = Oracle(sampling, sampling.max_examples * ones, key)
         super().__init__(ledger, shape, oracle, lambda mask, senders: (jnp.copy, ones), compressor, 0.0)
         self.sizes: dict[Kind, int] = {}
         self.used: set[str] = set()
-        self.flow, self._sent, self._trace = Dataflow(shape), list[jax.Array](), get_opaque_trace_state()
+        self.flow = Dataflow(shape)
+        self._sent = list[jax.Array]()
+        self._trace = get_opaque_trace_state()
 
     @property
     def participants(self) -> jax.Array:
@@ -61,7 +65,8 @@ class DryRun(Operations):
         """Call both functions."""
         if jnp.ndim(condition):
             raise InputError("net.cond takes one condition for all devices; for one per device, use a mask")
-        site, results = self._add_site(), []
+        site = self._add_site()
+        results = []
         for side, function in (True, if_true), (False, if_false):
             with self._enter("branch", site, side):
                 results.append(function())

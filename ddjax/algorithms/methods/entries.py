@@ -115,7 +115,8 @@ def _trace_operations(
     Runs are planned before their models exist. If a method needs a certain size, its error names that size. The
     digests `code` are part of the cache's key, because a notebook may redefine a function that the method calls.
     """
-    sizes, runs = [_TRIAL_SIZE], []
+    sizes = [_TRIAL_SIZE]
+    runs = []
 
     def run(size: int, traced: dict[str, Any]) -> None:
         runs.append(run_dry(method, (devices, size), sampling, None, dict(static) | traced).used)

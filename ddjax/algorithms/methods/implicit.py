@@ -28,7 +28,8 @@ class Dataflow:
     """Marks in the trace of a method whose models have the `shape` `[N, P]`."""
 
     def __init__(self, shape: tuple[int, int]):
-        self._shape, self._marks = shape, list[tuple[str, Any]]()
+        self._shape = shape
+        self._marks = list[tuple[str, Any]]()
 
     def mark(self, role: Literal["uploaded", "needed", "sent"], arrays: Any) -> None:
         """Say that the server has received these arrays, that the devices need them, or that they are broadcast."""
@@ -53,14 +54,17 @@ class Dataflow:
         """Yield the scope, the description and the bytes of each missing broadcast in the traced `program`."""
         # An array `v` is the edge from `(v, 0)` to `(v, 1)`, whose capacity is the cost of its broadcast.
         graph: Graph = defaultdict(dict)
-        scopes, origins, sent = dict[Var, Scope](), dict[Var, Var](), list[Any]()
+        scopes = dict[Var, Scope]()
+        origins = dict[Var, Var]()
+        sent = list[Any]()
         scope: Scope = ()
         result: Any = None
         for equation in program.eqns:
             inputs = [x for x in equation.invars if isinstance(x, Var)]
             if equation.primitive.name == "name" and (tag := equation.params["name"]).startswith(_TAG):
                 (role, detail), x = self._marks[int(tag.removeprefix(_TAG))], next(iter(inputs), None)
-                scope, result = detail if role == "scope" else scope, x if role == "result" else result
+                scope = detail if role == "scope" else scope
+                result = x if role == "result" else result
                 sent += [x] * (role == "sent")
                 edges = {"uploaded": ("server", (x, 0)), "needed": ((x, 1), "devices"), "input": ((result, 1), (x, 0))}
                 if role in edges:
@@ -97,7 +101,8 @@ class Dataflow:
 def _find_source_side(graph: Graph, source: Any, sink: Any) -> set:
     """Return the nodes on the side of the source in a minimum cut (Edmonds and Karp); `graph` is changed."""
     while True:
-        parents, queue = {source: source}, [source]
+        parents = {source: source}
+        queue = [source]
         for node in queue:  # the list grows
             reached = [end for end, capacity in graph[node].items() if capacity > 0 and end not in parents]
             parents |= dict.fromkeys(reached, node)

@@ -62,7 +62,8 @@ class Plan(NamedTuple):
 
 def open_ledger(key: jax.Array, devices: int, messages: dict[Kind, jax.Array], params: PyTree) -> Ledger:
     """Return the ledger at the beginning of a round."""
-    zero, zeros = jnp.int32(0), jnp.zeros(devices, jnp.int32)
+    zero = jnp.int32(0)
+    zeros = jnp.zeros(devices, jnp.int32)
     return Ledger(key, zero, zeros, zeros, zero, messages, jnp.zeros(devices), params)
 
 
@@ -94,8 +95,11 @@ class Operations:
         plan: Plan | None = None,
     ):
         self._ledger, self._shape, self._oracle, self._select_links = ledger, shape, differentiate, multiply
-        self._compressor, self._l1_penalty, self._plan = compressor, l1_penalty, plan or Plan({}, {})
-        self._ids, self._participants = participants, jnp.zeros(shape[0], bool).at[participants].set(True)
+        self._compressor = compressor
+        self._l1_penalty = l1_penalty
+        self._plan = plan or Plan({}, {})
+        self._ids = participants
+        self._participants = jnp.zeros(shape[0], bool).at[participants].set(True)
         self._compressed: list[tuple[jax.Array, Compressor | None, str | None]] = []
         self._scope: Scope = ()
         self._sites = 0  # branches and loops so far in this scope
@@ -154,7 +158,8 @@ class Operations:
 
     def loss(self, x: jax.Array, *, examples: Any = None, mask: Any = None) -> jax.Array:
         """Return the losses `[N]` with their smooth penalties, on `examples` or on all; no cost counts such values."""
-        ledger, (answer,) = self._ledger, self._query((x,), examples, mask, full=True)
+        ledger = self._ledger
+        (answer,) = self._query((x,), examples, mask, full=True)
         self._ledger = ledger
         return answer.values[:, 0]
 
@@ -185,7 +190,8 @@ class Operations:
         `W`. This keeps a symmetric `W` doubly stochastic. With the mask `senders`, all devices still receive, but the
         rows of the others count as zero, as when a device skips the update of its public copy.
         """
-        mask, senders = self._read_mask(mask), self._read_mask(senders)
+        mask = self._read_mask(mask)
+        senders = self._read_mask(senders)
         multiply, links = self._select_links(mask, senders)
         self._count_communication(True if mask is None and senders is None else links.any())
         return self._send("peer", (x, *arrays), links, lambda x: multiply(_fill(senders, _to_float(x), 0)))
@@ -235,7 +241,8 @@ class Operations:
         chosen = (
             self._compressor if compressor is None else COMPRESSORS.parse(compressor).build() if compressor else None
         )
-        rows, key = jnp.atleast_2d(x), self.key()
+        rows = jnp.atleast_2d(x)
+        key = self.key()
         if chosen:
             chosen.message_bytes((rows[0].size,))  # which refuses an unsuitable size
         decoded = compress_messages(chosen, key, _to_float(rows)) if chosen else rows
@@ -264,7 +271,9 @@ class Operations:
 
     def cond(self, condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
         """Call one of two functions, which must return arrays of the same shapes; only that function is counted."""
-        site, before, holds = self._add_site(), self._ledger, jnp.asarray(condition, bool)
+        site = self._add_site()
+        before = self._ledger
+        holds = jnp.asarray(condition, bool)
         calls = {
             side: functools.partial(self._call, before, ("branch", site, side), function)
             for side, function in ((True, if_true), (False, if_false))
@@ -317,7 +326,9 @@ class Operations:
     @contextlib.contextmanager
     def _enter(self, *label: Any) -> Iterator[None]:
         """Enter a scope, and count the server's arrays that reach the devices in it without `broadcast`."""
-        outer, self._scope, self._sites = (self._scope, self._sites), (*self._scope, label), 0
+        outer = (self._scope, self._sites)
+        self._scope = (*self._scope, label)
+        self._sites = 0
         for kind in self._plan.implicit.get(self._scope, ()):
             self._count_messages(kind, None)
         yield
@@ -356,10 +367,12 @@ class Operations:
                 "net.broadcast sends the server's point to the devices"
             )
         ledger, (size, _), ids = self._ledger, self._shape, self._ids if mask is self._participants else slice(None)
-        mask, positions = self._read_mask(mask), None
+        mask = self._read_mask(mask)
+        positions = None
         if examples is None:
             used = self.num_examples if full or not self.batch_size else jnp.full(size, self.batch_size)
-            used, needed = _fill(mask, used, 0), None if mask is None else mask[:, None]
+            used = _fill(mask, used, 0)
+            needed = None if mask is None else mask[:, None]
         else:
             examples = jnp.asarray(examples)
             if examples.ndim not in (1, 2) or len(examples) != size or not jnp.issubdtype(examples.dtype, jnp.integer):
@@ -369,7 +382,8 @@ class Operations:
                 )
             positions = examples.reshape((size, -1, 1) if per_example else (size, 1, -1))
             valid = _fill(mask, is_example(positions, self.num_examples[:, None, None]), False)
-            used, needed = valid.sum((1, 2)), valid.any(2)
+            used = valid.sum((1, 2))
+            needed = valid.any(2)
         query = Query(ledger.draws, full, positions, needed, ids)
         answers = [self._answer(jnp.asarray(x, working_dtype()), query) for x in points]
         loss = answers[0].losses.sum(1) / (jnp.maximum(used, 1) if per_example else 1)
@@ -388,7 +402,8 @@ class Operations:
     def _send(self, direction: str, arrays: tuple[Any, ...], links: Any, deliver: Callable) -> Any:
         results = []
         for x in arrays:
-            shape, from_server = jnp.shape(x), direction == "down"
+            shape = jnp.shape(x)
+            from_server = direction == "down"
             if from_server and shape == self._shape:
                 raise InputError("net.broadcast takes an array of the server, [P], but got one row per device")
             if not from_server and shape[:1] != self._shape[:1]:

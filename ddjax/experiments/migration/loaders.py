@@ -36,7 +36,8 @@ def _sort_loaders(data: Any) -> Any:
         return data
     from torch.utils.data import BatchSampler, DataLoader
 
-    plain, rows = copy.copy(data), sorted(itertools.chain(*select_batches(data, keeps_last=True)))
+    plain = copy.copy(data)
+    rows = sorted(itertools.chain(*select_batches(data, keeps_last=True)))
     plain.__class__ = DataLoader
     batches = None if data.batch_sampler is None else BatchSampler(rows, data.batch_size or len(rows), drop_last=False)
     vars(plain).update(sampler=rows, batch_sampler=batches, drop_last=False)  # a DataLoader refuses assignments

@@ -72,7 +72,8 @@ def upgrade_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 def upgrade_config(config: Mapping[str, Any]) -> dict[str, Any]:
     """Translate the content of a run's `config.json`; settings that did not exist then get their defaults."""
-    revision, data = config.get("revision", 0), dict(config.get("data", {}))
+    revision = config.get("revision", 0)
+    data = dict(config.get("data", {}))
     flags = Settings().values() | upgrade_flags(config["flags"])
     flags |= reset_replaced_settings(flags) if revision < 3 else {}
     data |= {name: data.get(name, "revision" not in config) for name in (_OLD_MODELS, _OLD_INPUTS)}
@@ -86,7 +87,8 @@ def upgrade_config(config: Mapping[str, Any]) -> dict[str, Any]:
         data["pretrained"] = {name: record | {"stated_colors": True} for name, record in records.items()}
     # The digest covers the inputs as they are prepared, so only the digests of the files can be compared if this
     # version pads the reference set differently, or keeps large inputs sparse.
-    inputs, examples = data.get("inputs", {}), data.get("examples", {})
+    inputs = data.get("inputs", {})
+    examples = data.get("examples", {})
     count = sum(number for number in examples.values() if type(number) is int)
     is_large = flags["models"] in LINEAR_MODELS and 8 * count * math.prod(inputs.get("shape", ())) >= 2**30
     if (revision < 2 and is_large) or (not revision and flags["reference_dataset"] and inputs.get("padding")):
@@ -110,7 +112,8 @@ def reset_replaced_settings(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 def _translate_values(values: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings with which this version builds the models and scales the inputs of a stored run."""
-    data, changes = config.get("data", {}), dict[str, Any]()
+    data = config.get("data", {})
+    changes = dict[str, Any]()
     if data.get(_OLD_MODELS, True) and (lora := re.fullmatch(r"(?:legacy_)?(lora:.*)", values["adapters"])):
         entry = dataclasses.replace(ADAPTERS.own["lora"], name="legacy_lora", build=_make_peft_adapters)
         changes["adapters"] = BoundSpec(f"legacy_{lora[1]}", [NamedObject(ADAPTERS, entry)])
@@ -132,8 +135,10 @@ def translate_settings(settings: Settings, config: Mapping[str, Any]) -> Setting
 
     `config` is the result of `upgrade_config`. The components of `settings` must be bound.
     """
-    data, revision = config.get("data", {}), config["revision"]
-    changes, entry = _translate_values(vars(settings), config), ALGORITHMS.parse(settings.algorithm).entry
+    data = config.get("data", {})
+    revision = config["revision"]
+    changes = _translate_values(vars(settings), config)
+    entry = ALGORITHMS.parse(settings.algorithm).entry
     split = {"keep_clients": not data.get(_OLD_INPUTS, True), "whole_owners": began_with_whole_owners(config)}
     split["outputs_by_id"] = "next_token" not in data.get("inputs", {}) or "outputs_by_id" in data["inputs"]
     changes["split_options"] = tuple(item for item in split.items() if not item[1])

@@ -85,7 +85,8 @@ def match_stored_runs(
       The `runs`, with the stored name wherever a stored run is the same, and the finished runs that keep their values.
     """
     runs, earlier = [*runs], dict[str, dict[str, Any]]()
-    names, ignores_code = {run.name for run in runs}, not has_same_python(_read_json(path / "sweep.json"))
+    names = {run.name for run in runs}
+    ignores_code = not has_same_python(_read_json(path / "sweep.json"))
     for name in (name for name in saved if name not in names):
         stored, is_finished = saved[name], (path / "cells" / name).is_dir()
         if any(_lacks_participation(stored, run, ignores_code) for run in runs):

@@ -50,8 +50,12 @@ class Study:
     """
 
     def __init__(self, curves: Sequence[Curve], settings: StudySettings):
-        self._curves, self._settings, self._table = curves, settings, RunTable(curves)
-        rows, tables, floors = iter(self._table.settings), [], []
+        self._curves = curves
+        self._settings = settings
+        self._table = RunTable(curves)
+        rows = iter(self._table.settings)
+        tables = []
+        floors = []
         for curve in curves:
             for number in range(len(curve.cells)):
                 columns = {
@@ -81,7 +85,8 @@ class Study:
         An entry is a text with the mean over seeds ± half of its 95 % t-interval. If a seed has missed the target, the
         entry says so. † marks a best value at the edge of its search.
         """
-        cost, entries = self._check_cost(cost), dict[str, dict[str, str]]()
+        cost = self._check_cost(cost)
+        entries = dict[str, dict[str, str]]()
         if self._settings.target_error:
             for head, label, runs in self._table.split_rows(self.runs, self._find_first_varied(CONDITIONS)):
                 text = _format_cost(runs[f"{cost}_to_target"], cost)
@@ -134,7 +139,8 @@ class Study:
         `first` to `last`, at which all seeds have a `y`. A curve has no exponent if another setting varies with `x`, or
         if its datasets differ in more than `ζ²`. `with_gap` says that the spectral gap changes with the devices.
         """
-        values, rows = self._list_results(cost)[1], []
+        values = self._list_results(cost)[1]
+        rows = []
         for against in CONDITIONS:
             for series in self._table.list_series(against):
                 if fit := fit_power_law(series, values):
@@ -156,7 +162,8 @@ class Study:
         (title, values), names, lines = self._list_results(cost), list[str](), list[Line]()
         for series in self._table.list_series(against):
             if (usable := (values[series.rows] > 0).all(0)).sum() > 1:
-                y, fit = values[series.rows][:, usable], fit_power_law(series, values)
+                y = values[series.rows][:, usable]
+                fit = fit_power_law(series, values)
                 lines.append(Line(len(names), series.x[usable], *confidence_interval(y), y.min(0), y.max(0)))
                 names.append(series.label + (f", exponent {fit['value']:z.2f}".replace("-", "−") if fit else ""))
         if not lines:
@@ -184,7 +191,8 @@ class Study:
           panels: a varied setting whose values get a panel each, or `""` for one panel. By default, different problems
             get different panels, and different graphs share one.
         """
-        error, cost = error or self._error, self._check_cost(cost)
+        error = error or self._error
+        cost = self._check_cost(cost)
         setting = self._find_first_varied([*CONDITIONS][:-1]) if panels is None else panels
         choices = {
             "error": (error, _ERRORS),
@@ -195,7 +203,9 @@ class Study:
             if value and value not in accepted:
                 raise unknown_name_error(name, value, accepted)
         is_linear = xscale == "linear" if xscale else suits_linear_axis(self._curves, _name_quantity(error))
-        x, names, drawn = cost.replace("rounds", "round"), list[str](), dict[str, tuple[Panel, Sequence[str]]]()
+        x = cost.replace("rounds", "round")
+        names = list[str]()
+        drawn = dict[str, tuple[Panel, Sequence[str]]]()
         for head, label, rows in self._table.split_rows(self.curves, setting):
             usable = (
                 (rows[error] > self._floors[error][rows.index]) & np.isfinite(rows[error]) & (is_linear | (rows[x] > 0))
@@ -261,7 +271,9 @@ def _choose_looks(names: Sequence[str]) -> dict[str, int]:
 
 def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], settings: StudySettings) -> None:
     """Write the tables, the figures and the page of a study."""
-    study, cost, figures = Study(curves, settings), settings.cost, {}
+    study = Study(curves, settings)
+    cost = settings.cost
+    figures = {}
     write_atomically(folder / "runs.csv", csv_text(study.runs))
     write_atomically(folder / "exponents.csv", csv_text(exponents := study.exponents()))
     write_atomically(folder / "table.tex", study.latex())

@@ -21,7 +21,8 @@ class CostMeter:
     """Running sums of the costs of one run, over all its devices."""
 
     def __init__(self, experiment: Experiment):
-        self._experiment, self._reference = experiment, reference_bytes(experiment)
+        self._experiment = experiment
+        self._reference = reference_bytes(experiment)
         marks = _count_marks(experiment.simulation.traced.jaxpr.jaxpr)
         self._gradients_per_step = 1 + marks[FURTHER_GRADIENT] / max(marks[FIRST_GRADIENT], 1)
         self._gradients_per_step *= 2 if experiment.resolved.settings.sam_radius else 1
@@ -35,7 +36,8 @@ class CostMeter:
         `exchanges` is the number of rounds in which any message was sent.
         """
         simulation, population = self._experiment.simulation, self._experiment.population
-        counts, sizes = accounting.as_counts(totals.info.messages), np.asarray(simulation.problem.private_counts, int)
+        counts = accounting.as_counts(totals.info.messages)
+        sizes = np.asarray(simulation.problem.private_counts, int)
         self._messages = counts if self._messages is None else jax.tree.map(np.add, self._messages, counts)
         self._steps += totals.info.steps
         traffic = accounting.count_bytes(self._messages, simulation.message_bytes, simulation.problem.network)
@@ -46,7 +48,8 @@ class CostMeter:
             batch = sizes / np.ceil(sizes / batch)
         examples = (self._steps * batch).sum()
         if "method" in self._experiment.resolved.entry.traits:
-            examples, exchanges = count_examples(state), int(state.counts["communications"])
+            examples = count_examples(state)
+            exchanges = int(state.counts["communications"])
         pooled = self._experiment.settings.devices // population.size
         return {
             "gradient_evaluations": int(self._gradients_per_step * pooled * self._steps.sum()),

@@ -59,7 +59,8 @@ def prepare_curve(
             raise InputError(
                 "--rounds cannot be derived if --consensus_step_size_schedule is not constant; give a number"
             )
-        equations, rho = least_squares.normal_equations(experiment.problem, 1), effective_distillation_weight(cell)
+        equations = least_squares.normal_equations(experiment.problem, 1)
+        rho = effective_distillation_weight(cell)
         curvatures, pull = least_squares_rates.curvature_bounds(equations, rho)
         consensus, matrix, zeta = consensus_rule(cell, experiment)
         steps.append(step or rates.full_batch_step_size(curvatures, pull, np.linalg.eigvals(matrix), consensus, zeta))

@@ -56,7 +56,8 @@ class _LossModule(nnx.Module):
     """Module whose input is the number of a row of the data, a device or an example, and whose output is its loss."""
 
     def __init__(self, starts: np.ndarray, compute: Callable[[jax.Array, jax.Array], jax.Array]):
-        self.parameters, self.compute = nnx.Param(jnp.asarray(starts.mean(0))), compute
+        self.parameters = nnx.Param(jnp.asarray(starts.mean(0)))
+        self.compute = compute
         self._ddjax_loss = lambda outputs, y: outputs[:, 0]
         self._ddjax_starts = (lambda: {"parameters": jnp.asarray(starts)}) if len(starts) > 1 else None
 
@@ -102,10 +103,8 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
     entry = ModelEntry(name, lambda *arguments: _LossModule(rows, compute), activates=False, scales=False)
     digest = digest_code((loss.function, str(program), rows.ravel(), [*map(np.asarray, program.consts)]))
     # The digests of stored studies do not cover the last field.
-    contents, x = (
-        fingerprint_contents(loss if loss.finite_sum else loss[:-1]),
-        np.arange(len(devices), dtype=float)[:, None],
-    )
+    contents = fingerprint_contents(loss if loss.finite_sum else loss[:-1])
+    x = np.arange(len(devices), dtype=float)[:, None]
     return {
         "models": BoundSpec(name, [NamedObject(MODELS, entry, digest, contents=contents)]),
         "dataset": Dataset(

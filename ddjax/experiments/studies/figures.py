@@ -67,10 +67,12 @@ def _draw_over_rounds(
         mask = np.isfinite(values).all(0) & (curve.rounds > 0)
         if not mask.any():
             continue
-        x, values = curve.rounds[mask], values[:, mask]
+        x = curve.rounds[mask]
+        values = values[:, mask]
         middle = np.exp(np.log(values).mean(0))
         fits = result["slopes"][name]
-        scale, (first, last) = fits.get("scale", "log-log"), fits.get("window", result["window"])
+        scale = fits.get("scale", "log-log")
+        (first, last) = fits.get("window", result["window"])
         slope = format_slope(result, name).split(" (")[0] or "?"
         label = f"{escape_mathtext(legend_title(curve.label))}: slope {slope}"
         axis.plot(x, middle, label=label, **look)
@@ -129,11 +131,13 @@ def _draw_dependence(x: str, groups: Sequence[dict[str, Any]]) -> Figure:
             if not (fit := group["slopes"][name]):
                 continue
             color = COLORS[number % len(COLORS)]
-            x_values, values = np.array(group["at"]), _mask_nonpositive(group["final"][name])
+            x_values = np.array(group["at"])
+            values = _mask_nonpositive(group["final"][name])
             axis.plot(x_values, values.T, "o", color=color, markersize=4, alpha=0.6)
             mask = np.isfinite(values).all(0)
             line = fit["value"] * np.log(x_values[mask])
-            line, order = np.exp(line + np.log(values[:, mask]).mean() - line.mean()), np.argsort(x_values[mask])
+            line = np.exp(line + np.log(values[:, mask]).mean() - line.mean())
+            order = np.argsort(x_values[mask])
             label = f"{escape_mathtext(legend_title(group['label']))} {format_fit(fit)}".strip()
             axis.plot(x_values[mask][order], line[order], color=color, linestyle=":", label=label)
         axis.set(xscale="log", yscale="log", xlabel=x)

@@ -56,7 +56,8 @@ def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
     """
     fits: dict[str, Any] = {}
     for name in [name for name in curve.values if name not in ("objective", *COSTS)]:
-        values, bounds = mask_rounding_noise(curve, name), window
+        values = mask_rounding_noise(curve, name)
+        bounds = window
         if len(resolved := curve.rounds[np.isfinite(values).all(0)]) and window == fit_window(curve.rounds, ""):
             bounds = fit_window(resolved, "")
         fits[name] = {scale: fit_slope(curve.rounds, values, bounds, scale) for scale in ("log-log", "semi-log")}
@@ -65,7 +66,8 @@ def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
         is_predicted = law and not law["bound"]  # a bound does not exclude linear convergence
         scale, is_clear = (law["scale"], True) if is_predicted else _choose_scale(curve.rounds, values, bounds)
         fits[name] |= {"window": bounds, "scale": scale, "clear": is_clear}
-    mean, norms = fits["gradient_norm_sq_mean"], curve.devices["gradient_norm_sq"]
+    mean = fits["gradient_norm_sq_mean"]
+    norms = curve.devices["gradient_norm_sq"]
     norms = np.where(norms > find_resolution(curve, "gradient_norm_sq_mean"), norms, np.nan)
     device_slopes = [
         [fit_slope(curve.rounds, device[None], mean["window"], mean["scale"]) for device in values.T]
@@ -83,7 +85,8 @@ def suits_linear_axis(curves: Sequence[Curve], name: str) -> bool:
             window = fit_window(curve.rounds[resolved], "")
             falls = (values[:, resolved][:, -1] < 1e-2 * values[:, resolved].max(1)).all()
             is_linear = falls and _choose_scale(curve.rounds, values, window)[0] == "semi-log"
-            longest, linear = max(longest, window[1]), max(linear, window[1] * is_linear)
+            longest = max(longest, window[1])
+            linear = max(linear, window[1] * is_linear)
     return bool(5 * linear > longest)
 
 
@@ -92,7 +95,8 @@ def _choose_scale(rounds: np.ndarray, values: np.ndarray, window: tuple[int, int
     usable = np.isfinite(values).all(0) & (rounds >= window[0]) & (rounds <= window[1])
     if usable.sum() < 3:
         return "", False
-    x, y = rounds[usable], np.log(values[:, usable]).mean(0)
+    x = rounds[usable]
+    y = np.log(values[:, usable]).mean(0)
     linear, power = (np.polyfit(along, y, 1, full=True)[1].sum() for along in (x, np.log(x)))
     return "semi-log" if linear < power else "log-log", bool(9 * min(linear, power) < max(linear, power))
 
@@ -119,7 +123,8 @@ def fit_dependence(curves: Sequence[Curve]) -> list[dict[str, Any]]:
     """Apply `fit_power_law` to the final values, against at least three spectral gaps or numbers of devices."""
     if not curves:
         return []
-    table, final = RunTable(curves), {name: list_final_values(curves, name) for name in FINAL_VALUES}
+    table = RunTable(curves)
+    final = {name: list_final_values(curves, name) for name in FINAL_VALUES}
     fits: list[dict[str, Any]] = [
         {
             "x": CONDITIONS[condition][0],

@@ -26,7 +26,8 @@ def apply_rules(
     Raises:
       InputError: a formula needs an unknown constant, or gives a value that the setting does not take.
     """
-    rules, fields = {name: x for name, x in run.settings.values().items() if isinstance(x, Rule)}, run.fields
+    rules = {name: x for name, x in run.settings.values().items() if isinstance(x, Rule)}
+    fields = run.fields
     for name in (name for name in rules if fields[name].role is not Role.HYPERPARAMETER):
         raise InputError(f"--{name} takes no formula and no range in {run.settings.algorithm}")
     values = {name: rule.bounds[0] for name, rule in rules.items() if rule.bounds}
@@ -37,7 +38,8 @@ def apply_rules(
         settings = replace_settings(run.settings, values | defaults)
         with execution.precision_scope(settings):
             experiment = build(with_objective(settings, study), mesh, like)
-            solved, like = solve_objective(experiment, study), experiment.simulation
+            solved = solve_objective(experiment, study)
+            like = experiment.simulation
         gap = experiment.topology.spectral_gap if "topology" in experiment.resolved.used else None
         constants = {
             "devices": settings.devices,

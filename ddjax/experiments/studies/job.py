@@ -92,7 +92,10 @@ class StudyJob(NamedTuple):
         self, batch: RunBatch, mesh: jax.sharding.Mesh, like: Simulation | None, report: Callable[[Report], None]
     ) -> tuple[list[Outcome], Simulation | None]:
         """Tune and measure runs; return their files, and a simulation for the next batch."""
-        began, runs, experiments, outcomes = time.perf_counter(), [], [], dict[str, Outcome]()
+        began = time.perf_counter()
+        runs = []
+        experiments = []
+        outcomes = dict[str, Outcome]()
         for run in batch.runs:
             try:
                 run, like = self._prepare(run, mesh, like)

@@ -127,7 +127,8 @@ def assemble_curve(
     if None in facts["spectral_gap"]:
         facts["spectral_gap"] = []
     cells = [_insert_results(cell, run.facts["result"]) for cell, run in zip(cells, runs, strict=True)]
-    points, facts["theory"] = _list_points(cells[0].settings, study), {}
+    points = _list_points(cells[0].settings, study)
+    facts["theory"] = {}
     with contextlib.suppress(InputError):  # a schedule may have no two positive values to fit
         facts["theory"] = predict_slopes(cells[0], facts, points[1:], fit_window(points, study.window))
     values = {name: np.array([run.values[name] for run in runs]) for name in runs[0].values}
@@ -156,9 +157,12 @@ def measure_runs(
     progress: Callable[[int], None] = lambda round: None,
 ) -> list[Measured]:
     """Measure runs that share a program and an objective, or tune and measure a single run; `width` train at a time."""
-    cell, experiment = cells[0], experiments[0]
-    settings, solved = cell.settings, solve_objective(experiment, study)
-    points, constants = _list_points(settings, study), solved.constants if solved else {}
+    cell = cells[0]
+    experiment = experiments[0]
+    settings = cell.settings
+    solved = solve_objective(experiment, study)
+    points = _list_points(settings, study)
+    constants = solved.constants if solved else {}
     measure = _compile_measure(cell, experiment, solved, study.measure_at)
     initial = measure(experiment.simulation.init(jax.random.key(settings.seed)), {})[0].get(study.error, math.nan)
     start = partial(Trials, study, solved, initial, progress)
@@ -169,7 +173,8 @@ def measure_runs(
     copies = width if work < _SHORT else 1
 
     def record(changes: list[dict[str, float]], width: int) -> list[_Trace]:
-        trials, rows = start(experiments, changes + changes[-1:] * (width - len(changes))), []
+        trials = start(experiments, changes + changes[-1:] * (width - len(changes)))
+        rows = []
         for current in trials.trace_costs(points.tolist(), len(changes)):
             rows.append([
                 jax.tree.map(partial(np.multiply, math.nan if diverged else 1.0), (costs, *measure(state, change)))
@@ -268,7 +273,8 @@ def _compare_with_devices(trace: _Trace, study: StudySettings, measure: Callable
     """Return a note if the mean model has met the target, but the devices' own models end above it."""
     if math.isinf(trace.since) or study.measure_at != "mean" or not trace.errors["consensus_error"][-1]:
         return ""
-    size, stacked = trace.quantities.consensus_error.shape[1], {*map(id, jax.tree.leaves(trace.state.devices))}
+    size = trace.quantities.consensus_error.shape[1]
+    stacked = {*map(id, jax.tree.leaves(trace.state.devices))}
 
     def copy_row(device: int, leaf: jax.Array) -> jax.Array:  # so that the compiled measure serves
         return jax.device_put(np.asarray(leaf)[[device] * size], leaf.sharding) if id(leaf) in stacked else leaf
@@ -361,10 +367,8 @@ def _compile_measure(
     def measure(width: int, state: Any, problem: Problem, values: Any, objective: Objective | None) -> tuple:
         population = open_core(simulation).make(values).extras["population"]
         models = view_as_devices(state, population.size) if kind is measure_averaging else state
-        quantities, errors = (
-            kind(population, models, problem._replace(private_indices=problem.private_indices[:, :width])),
-            {},
-        )
+        quantities = kind(population, models, problem._replace(private_indices=problem.private_indices[:, :width]))
+        errors = {}
         if solved and objective:
             errors = measure_errors(solved.learner, measure_at, objective, state)
         if objective and kind in (measure_averaging, measure_local_training):  # which know no shares
@@ -372,10 +376,8 @@ def _compile_measure(
             quantities = quantities._replace(objective=errors["objective"], gradient_norm_sq=norms)
         return errors, quantities, linear_coefficients(models.devices) if is_exact else None
 
-    operations, width = (
-        operation_count(simulation.traced.jaxpr.jaxpr),
-        np.asarray(simulation.problem.private_counts).max(),
-    )
+    operations = operation_count(simulation.traced.jaxpr.jaxpr)
+    width = np.asarray(simulation.problem.private_counts).max()
     options = strategies.quick_compiler_options(sharding.mesh_platform(simulation.mesh), operations)
     program = open_core(simulation).derived.setdefault(
         (_compile_measure, measure_at, is_exact), Program(measure, simulation.mesh, (0,), compiler_options=options)
@@ -408,7 +410,8 @@ def compare_with_solution(
     """
     if convergence_measure(cell) is measure_averaging or cell.settings.algorithm == "centralized":
         return _distance_to_centralized(experiment.problem, coefficients), {}
-    settings, rho = experiment.settings, effective_distillation_weight(cell)
+    settings = experiment.settings
+    rho = effective_distillation_weight(cell)
     equations = least_squares.normal_equations(experiment.problem, coefficients.shape[-1])
     directions = least_squares.identifiable_directions(equations, rho)
     solution = least_squares.co_regularized(equations, rho)

@@ -119,7 +119,8 @@ def is_convex(model: str) -> bool:
 
 
 def _explain_missing_optimum(experiment: Experiment) -> str:
-    settings, name = experiment.resolved.settings, _find_model(experiment)
+    settings = experiment.resolved.settings
+    name = _find_model(experiment)
     if name == LOSS:
         return "the loss was not declared with convex=True"
     if not is_convex(name):
@@ -137,7 +138,9 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     Raises:
       InputError: the study asks for an error that this run lacks, or cannot resolve.
     """
-    settings, simulation, name = experiment.resolved.settings, experiment.simulation, _find_model(experiment)
+    settings = experiment.resolved.settings
+    simulation = experiment.simulation
+    name = _find_model(experiment)
     if name in (LOSS, CONVEX_LOSS) and learns_from_reference(experiment.resolved.entry):
         raise InputError(f"{settings.algorithm} needs predictions, but a DeviceLoss makes none")
     if reason := _explain_missing_objective(experiment):
@@ -160,7 +163,8 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     place = jax.default_device("cpu") if jax.default_backend() == "tpu" else contextlib.nullcontext()  # for float64
     with place, _use_one_blas_thread():
         optimum, constants, scales = compute_once(key, lambda: _solve(experiment, learner, *arrays))
-    relative, minimum = relative_resolution(settings.precision), constants.get("minimum", math.nan)
+    relative = relative_resolution(settings.precision)
+    minimum = constants.get("minimum", math.nan)
     resolution = {error: scale * relative ** (1 if "distance" in error else 2) for error, scale in scales.items()}
     if not reason:
         resolution["suboptimality"] += 8 * float(np.finfo(working_dtype()).eps) * abs(minimum)
@@ -200,10 +204,12 @@ def _solve(
     experiment: Experiment, learner: Learner, params: PyTree, objective: Objective
 ) -> tuple[Any, dict[str, float], dict[str, float]]:
     """Return the optimum, the constants, and for each error the size of the numbers from which it is computed."""
-    options, shares = strategies.quick_compiler_options(sharding.mesh_platform(), 0), objective.shares
+    options = strategies.quick_compiler_options(sharding.mesh_platform(), 0)
+    shares = objective.shares
     key = query_devices, _identify_model(experiment)
     program = compute_once(key, lambda: jax.jit(partial(query_devices, learner), compiler_options=options))
-    arrays, start = jax.device_put((params, objective)), np.concatenate([*map(np.ravel, jax.tree.leaves(params))])
+    arrays = jax.device_put((params, objective))
+    start = np.concatenate([*map(np.ravel, jax.tree.leaves(params))])
 
     def oracle(point: np.ndarray, direction: np.ndarray) -> Any:
         return tuple(map(np.asarray, program(*arrays, point, np.broadcast_to(direction, (len(shares), len(start))))))
@@ -250,7 +256,8 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
     """Return lines with the formula and the constants of a run's objective."""
     if not solved:
         return []
-    settings, counts = experiment.resolved.settings, np.asarray(experiment.problem.private_counts)
+    settings = experiment.resolved.settings
+    counts = np.asarray(experiment.problem.private_counts)
     mean = "weighted by their examples" if study.weigh_by_examples else "with equal weights"
     terms = {"weight_decay": "/2 ‖θ‖²", "nonconvex_penalty": " Σ θ_i²/(1 + θ_i²)", "l1_penalty": " ‖θ‖₁"}
     penalty = "".join(
@@ -277,7 +284,8 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
 
 
 def _format_loss(experiment: Experiment) -> str:
-    name, settings = _find_model(experiment), experiment.settings
+    name = _find_model(experiment)
+    settings = experiment.settings
     if name in (LOSS, CONVEX_LOSS):
         return "function(θ, data[n])"
     if (settings.dataset.partition(":")[0], name) == ("quadratic", "least_squares"):

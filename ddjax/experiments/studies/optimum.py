@@ -17,7 +17,8 @@ from ddjax.types import Learner, Problem, PyTree
 # `(θ [P], v [P] or [N, P]) → (f_n(θ) [N], ∇f_n(θ) [N, P], ∇²f_n(θ) v_n [N, P])` in float64.
 Oracle = Callable[[np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray, np.ndarray]]
 _TOLERANCE = 1e-9  # gradient norm at the optimum, relative to the devices' gradients at the start
-_LARGEST_HESSIANS, _MOST_PARAMETERS = 2**27, 1000  # entries of all devices' Hessians, and rows of each
+_LARGEST_HESSIANS = 2**27
+_MOST_PARAMETERS = 1000  # entries of all devices' Hessians, and rows of each
 
 
 class Objective(NamedTuple):
@@ -43,7 +44,8 @@ class Objective(NamedTuple):
 def gather_objective(problem: Problem, penalties: tuple[Any, Any], l1: float, by_examples: bool) -> Objective:
     """Collect the examples of each device; devices have equal shares, or shares in proportion to their examples."""
     counts = to_host(problem.private_counts)
-    rows, shares = to_host(problem.private_indices)[:, : counts.max()], counts if by_examples else np.ones(len(counts))
+    rows = to_host(problem.private_indices)[:, : counts.max()]
+    shares = counts if by_examples else np.ones(len(counts))
     mask = (np.arange(counts.max()) < counts[:, None]).astype(float)
     return Objective(
         (np.asarray(problem.x)[rows], np.asarray(problem.y)[rows], mask), shares / shares.sum(), penalties, l1
@@ -75,7 +77,8 @@ def _map_gradient(point: Any, gradient: Any, l1: Any) -> Any:
 
 def query_devices(learner: Learner, like: PyTree, objective: Objective, point: Any, directions: Any) -> tuple:
     """Compute the results of an `Oracle` for `directions` `[N, P]`; `like` has the structure of the parameters."""
-    unflatten, device_loss = ravel_pytree(like)[1], with_penalty(learner, *objective.penalties).objective
+    unflatten = ravel_pytree(like)[1]
+    device_loss = with_penalty(learner, *objective.penalties).objective
 
     def query(examples: tuple, direction: jax.Array) -> tuple:
         differentiate = jax.value_and_grad(lambda flat: device_loss(unflatten(flat), examples))
@@ -124,7 +127,9 @@ def find_optimum(oracle: Oracle, shares: np.ndarray, start: np.ndarray, l1: floa
     # Both solvers compare values, which stop changing long before the gradient is exact.
     best, norm = point, np.inf
     while (length := np.linalg.norm(residual := _map_gradient(point, evaluate(point)[1], l1))) < 0.9 * norm:
-        best, norm, point = point, float(length), take_newton_step(point, residual)
+        best = point
+        norm = float(length)
+        point = take_newton_step(point, residual)
     if not norm <= tolerance:
         raise InputError(
             f"SciPy found no optimum, because the gradient norm stays at {norm:.2g}; the loss must be smooth and "
@@ -138,7 +143,8 @@ def find_curvatures(oracle: Oracle, shares: np.ndarray, point: np.ndarray) -> np
 
     For a large model, the smallest eigenvalues are NaN, and the largest come from the Lanczos method.
     """
-    devices, size = len(shares), len(point)
+    devices = len(shares)
+    size = len(point)
     if size <= _MOST_PARAMETERS and devices * size**2 <= _LARGEST_HESSIANS:
         hessians = np.stack([oracle(point, direction)[2] for direction in np.eye(size)], axis=1)
         spectra = map(np.linalg.eigvalsh, (hessians, np.tensordot(shares, hessians, 1)))

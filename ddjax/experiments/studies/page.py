@@ -130,7 +130,8 @@ def _format_number(value: float | None, number_format: str = ".2e") -> str:
 
 
 def _format_final(curve: dict[str, Any], name: str) -> str:
-    value, floor = _mean(curve["final"][name]), curve.get("floors", {}).get(name, 0)
+    value = _mean(curve["final"][name])
+    floor = curve.get("floors", {}).get(name, 0)
     return f"below {floor:.0e}" if value < floor else _format_number(value)
 
 
@@ -138,7 +139,8 @@ def _describe_outcome(curve: dict[str, Any]) -> str:
     """Say in a few words how the runs of one configuration ended, such as `diverged` or `distance still falling`."""
     if not np.isfinite(curve["final"]["objective"]).all():
         return "diverged"
-    distance, quantity = _mean(curve["final"]["distance_to_solution"]), "distance" if curve["solved"] else "gradients"
+    distance = _mean(curve["final"]["distance_to_solution"])
+    quantity = "distance" if curve["solved"] else "gradients"
     if curve["reached"]:
         return f"reaches the solution (to {curve['flags']['precision']})"
     if _mean(curve["final"]["distance_to_optimum"]) < 1e-8 * curve["results"][0].get("initial_distance", 0):
@@ -215,7 +217,8 @@ def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
     rows = []
     for curve in curves:
         steep = sorted((value for seed in curve["slopes"]["of_devices"] for value in seed if value), reverse=True)
-        gaps, decay = curve["spectral_gap"], curve["mixing_decay"]
+        gaps = curve["spectral_gap"]
+        decay = curve["mixing_decay"]
         mixing = f"{decay:.4f} / {1 - gaps[0]:.4f}" if gaps and decay is not None else ""
         rows.append([
             curve["label"],

@@ -63,7 +63,8 @@ class Rule(Deferred):
         if unknown := [name for name in self.symbols if constants.get(SYMBOLS[name]) is None]:
             need = _NEEDS.get(unknown[0], "a linear model or a convex DeviceLoss")
             raise InputError(f"the formula {self} has {unknown[0]}, which is known only for {need}")
-        values, result = {name: float(constants[SYMBOLS[name]]) for name in self.symbols}, math.nan
+        values = {name: float(constants[SYMBOLS[name]]) for name in self.symbols}
+        result = math.nan
         with explain_mistakes(), contextlib.suppress(ArithmeticError, ValueError, TypeError):
             code = None if self.function else compile(_parse_formula(self), "<formula>", "eval")
             result = float(eval(code, {"__builtins__": _FUNCTIONS}, values) if code else self.function(**values))  # type: ignore[misc]
@@ -138,7 +139,8 @@ def _read_rule(name: str, value: Any) -> Any:
 
 def _describe_function(formula: Any, symbols: Sequence[str]) -> str:
     """Return the name of a function or the body of a lambda, with the numbers that it has captured or bound."""
-    function, arguments = getattr(formula, "func", formula), getattr(formula, "args", ())
+    function = getattr(formula, "func", formula)
+    arguments = getattr(formula, "args", ())
     code, text = function.__code__, function.__name__
     spans = [span for span in code.co_positions() if span[3]]
     if text == "<lambda>" and len({line for span in spans for line in span[:2]}) == 1:

@@ -85,10 +85,12 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     of_datasets = _choose_defaults(DEFAULTS | {"algorithm": Settings.algorithm} | lists, request.grids, study)
     first, *further = of_datasets.values()
     defaults = DEFAULTS | {name: x for name, x in first.items() if all(values.get(name) == x for values in further)}
-    common, optional = shared_settings(request.values), request.inherited | defaults.keys() - lists.keys()
+    common = shared_settings(request.values)
+    optional = request.inherited | defaults.keys() - lists.keys()
     if study.target_error and lists.get("rounds") in ("0", ["0"]):
         del lists["rounds"]
-    shared, sweep = read_rules(defaults | lists), request.take(plan.SweepSettings)
+    shared = read_rules(defaults | lists)
+    sweep = request.take(plan.SweepSettings)
     grids = [grid._replace(lists=read_rules(grid.lists)) for grid in request.grids]
     check_distinct([shared, *(grid.lists for grid in grids)])
     with pin_presets(request.presets):
@@ -142,7 +144,8 @@ def _describe_unused(runs: list[SweepRun], lists: dict[str, Any], optional: Coll
 
 def _apply_defaults(run: SweepRun, of_datasets: dict[str, dict[str, str]], lists: dict[str, Any]) -> Settings:
     """Give a run the defaults of its own dataset, if these differ between the datasets of a study."""
-    defaults, names = of_datasets.get(run.settings.dataset, {}), {*lists, *run.grid.lists}
+    defaults = of_datasets.get(run.settings.dataset, {})
+    names = {*lists, *run.grid.lists}
     values = {name: plan.LISTED[name].parse(text) for name, text in defaults.items() if name not in names}
     return drop_unused_settings(dataclasses.replace(run.settings, **values), names)
 
@@ -182,7 +185,8 @@ def _read_stored_runs(folder: Path) -> list[dict[str, Any]]:
 
 def _call_with_jax(request: GivenSettings, reporter: Reporter, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a function that needs JAX where the runs are executed; a client must not take its workers' accelerators."""
-    scheduler, threads = request.take(plan.SweepSettings).scheduler, request.values["host_devices"]
+    scheduler = request.take(plan.SweepSettings).scheduler
+    threads = request.values["host_devices"]
     if not scheduler:
         execution.configure_jax(Settings(host_devices=threads), own_process=False, shares_run=False)
         return function(*arguments)
@@ -219,7 +223,9 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     Raises:
       InputError: a setting or the folder is unsuitable, or all runs have failed.
     """
-    study, sweep, reporter = request.take(StudySettings), request.take(plan.SweepSettings), context.reporter
+    study = request.take(StudySettings)
+    sweep = request.take(plan.SweepSettings)
+    reporter = context.reporter
     runs = plan_study(request, reporter.warn)
     context = context.place_shard(folder)
     for note in describe_grids(request.grids, request.present - request.inherited):

@@ -95,7 +95,9 @@ def _score_trials(trials: Trials, rounds: int, record: tuple[float, ...], stops_
 
     A cost is interpolated between the rounds at which the training pauses.
     """
-    pauses, spent, scores = [0], [trials.read_costs()], list[Score]()
+    pauses = [0]
+    spent = [trials.read_costs()]
+    scores = list[Score]()
     while trials.round < rounds:
         before = [error for _, error in trials.read_scores()]
         trials.advance(min(rounds, trials.round + 10 + trials.round // 20))

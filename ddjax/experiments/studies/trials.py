@@ -83,14 +83,16 @@ def _bound_target(experiment: Experiment, study: StudySettings, constants: dict[
     """
     if (study.error, study.measure_at) != ("suboptimality", "mean") or experiment.settings.models == CONVEX_LOSS:
         return 0.0, math.inf
-    least, most = constants["global_strong_convexity"], constants["global_smoothness"]
+    least = constants["global_strong_convexity"]
+    most = constants["global_smoothness"]
     is_smooth = most and not experiment.settings.l1_penalty
     return study.target_error / most if is_smooth else 0.0, 4 * study.target_error / least if least > 0 else math.inf
 
 
 def count_rounds_between_checks(experiment: Experiment) -> int:
     """Return the rounds of an epoch, or fewer in a short run; a check of the error passes over all examples."""
-    population, counts = experiment.population, np.asarray(experiment.problem.private_counts)
+    population = experiment.population
+    counts = np.asarray(experiment.problem.private_counts)
     if population.local_epochs or not population.batch_size:
         return 1
     epoch = counts.mean() / (population.batch_size * population.local_steps)
@@ -131,10 +133,12 @@ class Trials:
         ]
         states = [run.init(key) for run, key in zip(runs, keys, strict=True)]
         totals: Any = jax.device_get(first.zeros())
-        error, target = initial_error if study.target_error else 0.0, study.target_error
+        error = initial_error if study.target_error else 0.0
+        target = study.target_error
         if solved and target:
             check = partial(_check_error, partial(measure_errors, solved.learner, study.measure_at), study.error)
-            radii, totals = _bound_target(experiment, study, solved.constants), totals._replace(watch=None)
+            radii = _bound_target(experiment, study, solved.constants)
+            totals = totals._replace(watch=None)
             constants = solved.objective, target, count_rounds_between_checks(experiment), rounds, radii
             observer = open_core(first).derived.setdefault((_check_error, study), check), constants
         elif experiment.settings.models not in (LOSS, CONVEX_LOSS):  # which may be negative
@@ -165,9 +169,11 @@ class Trials:
     def advance(self, until: int) -> None:
         """Train until `until` rounds are finished, or all trials have diverged."""
         while self.round < until and not self.diverged.all():
-            start, stop = time.perf_counter(), min(self.round + self._pace, until)
+            start = time.perf_counter()
+            stop = min(self.round + self._pace, until)
             self._states, self._totals, _ = self._batch.advance(self._states, self._totals, self.round, stop)
-            self._pace, self.round = adapt_pace(stop - self.round, time.perf_counter() - start), stop
+            self._pace = adapt_pace(stop - self.round, time.perf_counter() - start)
+            self.round = stop
             self._progress(stop)
         self.round = until
 

@@ -30,8 +30,10 @@ def format_fit(fit: dict[str, Any], number_format: str = ".2f") -> str:
 
 def format_slope(facts: dict[str, Any], name: str) -> str:
     """Format the fitted convergence rate of the quantity `name`, followed by the theoretical rate if there is one."""
-    law, fits = facts["theory"].get(name), facts["slopes"][name]
-    scale, late = fits.get("scale", law["scale"] if law else "log-log"), fits["log-log, late"]
+    law = facts["theory"].get(name)
+    fits = facts["slopes"][name]
+    scale = fits.get("scale", law["scale"] if law else "log-log")
+    late = fits["log-log, late"]
     if not (fit := fits.get(scale)):
         return ""
     if not law and late and abs(late["value"]) < 0.02:

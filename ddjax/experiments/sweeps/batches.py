@@ -18,7 +18,8 @@ from ddjax.experiments.sweeps.plan import SweepRun
 
 _WIDEST = 64
 # On a CPU, a batch pays for models with up to this many parameters, while the arrays of its round fit into the cache.
-_FEW_PARAMETERS, _CACHED_BYTES = 2000, 2**23
+_FEW_PARAMETERS = 2000
+_CACHED_BYTES = 2**23
 _FEWEST_ROUNDS = 1000  # of all runs of a program, below which a batch saves less time than it takes to compile
 # A batch has more rounds than this only if the sweep keeps enough batches for several workers.
 _MOST_ROUNDS, _FEWEST_BATCHES = 100_000, 8

@@ -100,7 +100,8 @@ def connect_cluster(
             _probe_scheduler(address)
         client: Any = distributed.Client(at, timeout=_ANSWER, set_as_default=False)
         opened.callback(_close_connection, client)
-        place, topic = f"the scheduler at {client.scheduler.address}", _Topic(f"ddjax-{client.id}")
+        place = f"the scheduler at {client.scheduler.address}"
+        topic = _Topic(f"ddjax-{client.id}")
 
         def list_processes() -> Collection[str]:
             with contextlib.suppress(OSError):
@@ -116,7 +117,8 @@ def connect_cluster(
             return client.get_executor(workers=[name], allow_other_workers=False, pure=False)
 
         sample = list({tuple(getattr(run.settings, name) for name in _FILES): run for run in todo}.values())
-        patience, stop = _RESTART if local else PATIENCE, partial(client.run, topic.stop, on_error="ignore")
+        patience = _RESTART if local else PATIENCE
+        stop = partial(client.run, topic.stop, on_error="ignore")
         pool = Pool(place, list_processes, connect, topic, sample, check, patience, warn, stop)
         client.subscribe_topic(topic.name, lambda event: pool.hear(*pickle.loads(event[1])))
         yield pool

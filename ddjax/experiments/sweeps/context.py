@@ -55,7 +55,8 @@ def open_sweep(
     Yields:
       The request, in which that setting is a local path, and the context with the further `attributes`.
     """
-    settings, threads = request.take(SweepSettings), request.values["host_devices"]
+    settings = request.take(SweepSettings)
+    threads = request.values["host_devices"]
     settings.check()
     plan.check_scheduler(settings, threads)
     shard = find_shard(settings.shard, threads, reporter.warn)

@@ -266,7 +266,9 @@ def select(
     from ddjax.experiments.sweeps.frontier import draw_frontier
 
     path, trials_path = _selection_folders(settings, cells)
-    trials, reporter, locate = selection.plan_trials(cells, settings), context.reporter, context.mirror.locate
+    trials = selection.plan_trials(cells, settings)
+    reporter = context.reporter
+    locate = context.mirror.locate
     context = context.place_shard(path, trials_path)
     if not (is_selected := Inventory(path, context.mirror).has_plan()):
         Store(path, [])  # raises an error if the folder cannot hold a sweep
@@ -359,7 +361,8 @@ def execute(
     """
     context = context.place_shard(path)
     reporter, shard, mirror = context.reporter, context.shard, context.mirror
-    precision, began = plan.process_precision(cells), reporter.began or time.monotonic()
+    precision = plan.process_precision(cells)
+    began = reporter.began or time.monotonic()
     with waiting_for("checking the settings and the stored runs"):
         check_runs(cells)
         store = Store(path, cells, mirror)

@@ -103,7 +103,8 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
     state = sum(map(unpadded_bytes, jax.tree.leaves(simulation.shapes.state)))
     capacity = (simulation.mesh.devices.flat[0].memory_stats() or {}).get("bytes_limit", 0)
     per_round = _EQUATION * operation_count(program) + (0 if capacity else state / _BANDWIDTH)
-    flops, population = estimate_flops(experiment), experiment.population
+    flops = estimate_flops(experiment)
+    population = experiment.population
     arithmetic, latency = estimate_time_components(flops, rounds, _ACCELERATOR_FLOPS if capacity else _CPU_FLOPS)
     updating = 0 if capacity else rounds * sum(map(unpadded_bytes, jax.tree.leaves(population.shapes))) / _BANDWIDTH
     return Estimate(

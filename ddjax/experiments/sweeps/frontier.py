@@ -25,7 +25,8 @@ def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
     Returns:
       File name → content of the file.
     """
-    label, scale = metric_label(metric, ["test"]), AXES[metric][1]
+    label = metric_label(metric, ["test"])
+    scale = AXES[metric][1]
     columns = list(results.columns[: list(results.columns).index("bytes_budget")])
     results = results.assign(megabytes=total_traffic_bytes(results) / 1e6)
     line_settings = [name for name in columns if name in _SYSTEM] or columns[:1]
@@ -81,7 +82,8 @@ def _algorithm_line(number: int, rows: pd.DataFrame, column: str, figure_rows: p
     sent = rows["megabytes"].to_numpy(float)
     if sent[-1] == 0 and (figure_rows["megabytes"] > 0).any():
         amounts = figure_rows.loc[figure_rows["megabytes"] > 0, "megabytes"]
-        sent, rows = np.array([amounts.min(), amounts.max()]), pd.concat([rows, rows])
+        sent = np.array([amounts.min(), amounts.max()])
+        rows = pd.concat([rows, rows])
     return Line(number, sent, rows[column].to_numpy(float), rows[f"± {column}"].to_numpy(float))
 
 

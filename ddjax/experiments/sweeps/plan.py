@@ -302,7 +302,8 @@ def _expand_grids(
     inherited: Collection[str],
 ) -> Iterator[tuple[Grid, Settings, dict[str, Any]]]:
     """Yield each combination's grid, its settings, and the privacy or the attack that its algorithm cannot apply."""
-    tasks, fields = Memo(limit=0), dict(LISTED.items())  # the memo keeps the task of each dataset, but no data
+    tasks = Memo(limit=0)
+    fields = dict(LISTED.items())  # the memo keeps the task of each dataset, but no data
     for name, axis in shared.items():  # so that no grid is blamed for a shared value
         for text in axis:
             fields[name].parse(text)
@@ -507,7 +508,8 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
         )
     if any(run.settings.evaluate_on != "test" for run in cells):
         raise InputError("--select sets --evaluate_on by itself; leave --evaluate_on out")
-    budgets, chosen = parse_byte_budgets(sweep), column.rpartition("_")[0]
+    budgets = parse_byte_budgets(sweep)
+    chosen = column.rpartition("_")[0]
     if chosen in MEASUREMENTS and chosen not in own_metrics[0]:
         if any(chosen not in run.settings.metrics.split("+") for run in cells):
             raise InputError(f"--select={sweep.select} needs --metrics={chosen}")

@@ -111,7 +111,8 @@ def fit_rounds_to_limits(
     speed = estimates.measure_peak_flops(jax.local_devices()[0])
     for run in plan.runs_from_settings(cost_key(run.settings) for run in cells):
         settings = run.settings
-        first, last = max(1, settings.parameters_every), limits.steps // settings.local_steps
+        first = max(1, settings.parameters_every)
+        last = limits.steps // settings.local_steps
         if first > last:
             say(f"  {run.label}: left out, because round {first} lies beyond {limits.steps:,} steps")
             continue
@@ -151,7 +152,8 @@ def describe_search(cells: Sequence[SweepRun], settings: SweepSettings, seconds:
       settings: settings of the search.
       seconds: estimated training time and compilation time of a run, from `fit_rounds_to_limits`.
     """
-    trials, num_algorithms = selection.plan_trials(cells, settings), selection.count_algorithms(cells, settings)
+    trials = selection.plan_trials(cells, settings)
+    num_algorithms = selection.count_algorithms(cells, settings)
     tests = num_algorithms * len(selection.seeds_of(cells))
     text = f"{format_count(len(trials), 'run')} on validation data, then {tests} with the best settings on the test set"
     if settings.scheduler:
@@ -218,11 +220,9 @@ def _build_answer(
     """
     finals = selection.plan_test_runs([choice], seeds)
     row = results[results["cell"].isin([final.name for final in finals])].iloc[-1].to_dict()
-    score, half_width, sent = (
-        tested[f"{metric}_mean"],
-        tested[f"± {metric}_mean"],
-        peak_device_megabytes(row, finals[0].settings.devices),
-    )
+    score = tested[f"{metric}_mean"]
+    half_width = tested[f"± {metric}_mean"]
+    sent = peak_device_megabytes(row, finals[0].settings.devices)
     text = f"{_describe_settings(choice.system | choice.picked)}: {metric} {format_score(metric, score)}"
     text += "" if math.isnan(half_width) else f" ± {format_score(metric, half_width)}"
     text += f" after {format_number(sent)} MB per device" + (

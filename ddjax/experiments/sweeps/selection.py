@@ -276,7 +276,8 @@ def _algorithm_key(sweep: SweepSettings) -> Key:
 
     Runs with the same key compete with each other in hyperparameter selection.
     """
-    names, requested = _compared_settings(sweep), sweep.select_per.split(",")
+    names = _compared_settings(sweep)
+    requested = sweep.select_per.split(",")
 
     def key(run: SweepRun) -> tuple:
         tuned = {field.name for field in select_parameters(run.settings).values()} - {*requested}
@@ -351,7 +352,8 @@ def _byte_budgets(tables: Sequence[pd.DataFrame], requested: list[float]) -> lis
         return []
     if requested:
         return requested
-    low, high = math.floor(math.log10(sent.min())), math.ceil(math.log10(sent.max()))
+    low = math.floor(math.log10(sent.min()))
+    high = math.ceil(math.log10(sent.max()))
     steps = [digit * 10.0**power for power in range(low, high + 1) for digit in (1, 2, 5)]
     return [step for step in steps if sent.min() <= step < sent.max()]
 

@@ -63,7 +63,8 @@ class Store:
     """
 
     def __init__(self, path: Path, cells: Sequence[SweepRun], mirror: Mirror | None = None):
-        self.path, self._mirror = path, mirror or Mirror()
+        self.path = path
+        self._mirror = mirror or Mirror()
         self.inventory = Inventory(path, self._mirror)
         self.postponed: dict[str, str] = {}
         self._released: list[RunBatch] = []  # whose checkpoints can go

@@ -84,7 +84,8 @@ def read_tables(
                 continue
             place = source if source.parent.name == "failed" else folder
             raise InputError(f"{str(source)!r} is damaged; remove {str(place)!r} to repeat that run") from None
-    flags, metrics = _build_typed_table(runs), pd.DataFrame(rows).drop(columns=_CLOCK, errors="ignore")
+    flags = _build_typed_table(runs)
+    metrics = pd.DataFrame(rows).drop(columns=_CLOCK, errors="ignore")
     results = pd.concat([flags.take(flags.index.repeat(lengths)).reset_index(drop=True), metrics], axis=1)
     varied = [name for name in flags.columns[2:] if len({run.get(name) for run in plan.values()} - {None}) > 1]
     times = pd.concat([pd.DataFrame(timings, columns=_TIMES), flags[varied]], axis=1)

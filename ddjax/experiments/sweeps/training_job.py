@@ -113,7 +113,8 @@ class TrainingJob(NamedTuple):
         self, batch: RunBatch, mesh: jax.sharding.Mesh, like: Simulation | None, report: Callable[[Report], None]
     ) -> tuple[list[Outcome], Simulation | None]:
         """Train the runs of a batch from their checkpoint; those that share a program are trained together."""
-        channel, folder = _Channel(report), self.folder
+        channel = _Channel(report)
+        folder = self.folder
         if folder and not (as_url(folder.sweep) or Path(folder.sweep, "sweep.json").exists()):
             channel.warn(f"a worker cannot see {folder.sweep!r}, so its runs have no checkpoints")
             folder = None
@@ -159,7 +160,8 @@ class _Training:
         return [self._outcomes[cell.name] for cell in self._batch.runs], like
 
     def _build(self, position: int, cell: SweepRun, mesh: jax.sharding.Mesh, like: Simulation | None) -> Run:
-        start, saved = time.perf_counter(), self._checkpoints.find(cell.name) if self._checkpoints else {}
+        start = time.perf_counter()
+        saved = self._checkpoints.find(cell.name) if self._checkpoints else {}
         # `autotune` may have picked other strategies this time.
         changes = {name: x for name, x in saved.get("strategies", {}).items() if x != getattr(cell.settings, name)}
         experiment = build(dataclasses.replace(cell.settings, **changes) if changes else cell.settings, mesh, like)
@@ -188,7 +190,8 @@ class _Training:
             self._end(name, self._summarize(self._runs[name], error) if has_diverged else failed_outcome(error))
 
     def _end(self, name: str, outcome: Outcome) -> None:
-        has_ended, self._outcomes[name] = name in self._outcomes, outcome
+        has_ended = name in self._outcomes
+        self._outcomes[name] = outcome
         if name in self._runs and not has_ended:
             run = self._runs[name]
             run.trained, run.state.snapshot = True, None  # type: ignore[assignment]
@@ -244,7 +247,8 @@ class _Training:
             self._finish_if_trained(run)
 
     def _train_together(self, group: list[Run], width: int, pauses: Callable[[], bool]) -> None:
-        experiments, settings = [run.state.experiment for run in group], group[0].state.experiment.settings
+        experiments = [run.state.experiment for run in group]
+        settings = group[0].state.experiment.settings
 
         def follow(progress: Progress) -> None:
             self._channel.send_progress(progress.round, progress.seconds_compile)
@@ -283,7 +287,8 @@ class _Training:
 
     def _summarize(self, run: Run, divergence: Exception | None = None) -> Outcome:
         """Make the files of a run that has finished or diverged."""
-        state, timings = run.state, self._timings[run.state.name]
+        state = run.state
+        timings = self._timings[run.state.name]
         experiment, last, compiling = state.experiment, state.evaluation, state.progress.seconds_compile
         texts: dict[str, str | bytes] = {
             "config.json": json.dumps(records.build_config(experiment), indent=2) + "\n",
