@@ -2,14 +2,15 @@
 
 import dataclasses
 import inspect
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import builtin_fields
+from ddjax.experiments.options.fields import Field, Role, builtin_fields
 from ddjax.experiments.options.parameters import ADDED_SETTINGS
 from ddjax.experiments.options.settings import Settings
 from ddjax.registry import Parameter, record_registrations
@@ -26,6 +27,7 @@ def method(
     fixed_graph: bool = False,
     stochastic: str = "doubly",
     title: str = "",
+    dimension: int | None = None,
 ) -> Any:
     """Turn a function `(s, net, step_size, …) → dict`, which computes one round on flat arrays, into an algorithm.
 
@@ -48,6 +50,9 @@ def method(
       fixed_graph: whether to refuse graphs that change between rounds.
       stochastic: which sums of the mixing matrix must be 1: `doubly`, `row` or `column`.
       title: name in tables and figures; by default, the name of the function.
+      dimension: number `P` of the model's parameters, for a method that needs a certain number, as in
+        `s.x.reshape(-1, 3, 4)`. Before a model exists, ddjax traces the method with this `P`, by default with 840, to
+        learn which settings it takes.
 
     Returns:
       An `AlgorithmEntry` for the setting `algorithm`. It is also registered under the name of the function.
@@ -63,25 +68,48 @@ def method(
       {'step_size': 'learning_rate'}
     """
     if function is None:
-        return partial(method, state=state, fixed_graph=fixed_graph, stochastic=stochastic, title=title)
-    entry = make_method_entry(function, state, fixed_graph, stochastic, title=title)
-    defaults, parameters = {}, {}
-    for argument, item in [*inspect.signature(function).parameters.items()][2:]:
-        name = entry.settings[argument]
-        default = None if item.default is item.empty else item.default
-        field = builtin_fields(Settings)[name] if name in _SHARED else ADDED_SETTINGS.get(name)
-        if field and default in (None, field.default):
-            continue
-        if name not in _SHARED:
-            parameters[name] = Parameter(f"Parameter of {entry.name}.", default=default)
-        elif name == "learning_rate" or getattr(Settings, name):
-            raise InputError(
-                f"{entry.name}: this parameter gets the setting {name!r}, which has a default of its own; leave out "
-                f"your default, and give {name}={default} when you run the method"
-            )
-        else:
-            defaults[name] = default
-    entry = dataclasses.replace(entry, defaults=defaults, parameters=parameters)
+        return partial(
+            method, state=state, fixed_graph=fixed_graph, stochastic=stochastic, title=title, dimension=dimension
+        )
+    entry = make_method_entry(function, state, fixed_graph, stochastic, dimension=dimension, title=title)
+    entry = _declare_parameters(entry, function)
     with record_registrations([former for former in ALGORITHMS.entries() if "method" in former.traits]):
         ALGORITHMS.add(entry)
     return entry
+
+
+def _declare_parameters(entry: AlgorithmEntry, function: Callable) -> AlgorithmEntry:
+    """Return the entry of a method with the parameters and the defaults from the signature of its function."""
+    defaults = {}
+    parameters = {}
+    for argument, item in [*inspect.signature(function).parameters.items()][2:]:
+        name = entry.settings[argument]
+        default = None if item.default is item.empty else item.default
+        if name in _SHARED:
+            if default not in (None, builtin_fields(Settings)[name].default):
+                _check_shared_default(entry.name, name, default)
+                defaults[name] = default
+        elif name in ADDED_SETTINGS and default is None:
+            continue  # the setting supplies the default
+        elif name in ADDED_SETTINGS and default == ADDED_SETTINGS[name].default:
+            # A copy keeps the method's default, even if `add_setting` is called again with another one.
+            parameters[name] = _copy_setting(ADDED_SETTINGS[name])
+        else:
+            parameters[name] = Parameter(f"Parameter of {entry.name}.", default=default)
+    return dataclasses.replace(entry, defaults=defaults, parameters=parameters)
+
+
+def _check_shared_default(method_name: str, name: str, default: Any) -> None:
+    """Refuse a method's default for a setting of ddjax, unless that setting's default of 0 leaves the choice open."""
+    if name == "learning_rate" or getattr(Settings, name):
+        raise InputError(
+            f"{method_name}: this parameter gets the setting {name!r}, which has a default of its own; leave out "
+            f"your default, and give {name}={default} when you run the method"
+        )
+
+
+def _copy_setting(field: Field) -> Parameter:
+    """Return a parameter with the help, the bounds and the default of a setting."""
+    minimum = -math.inf if field.minimum is None else field.minimum
+    is_static = field.role is not Role.HYPERPARAMETER
+    return Parameter(field.help, minimum, field.maximum, field.positive, is_static, field.default)

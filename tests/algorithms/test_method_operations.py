@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import ddjax
+from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import draw_clients
 from ddjax.algorithms.methods.algorithm import Method, run_dry
 from ddjax.algorithms.methods.oracle import Sampling
@@ -278,3 +279,120 @@ def test_float64_data_cause_no_warning_in_float32():
 def test_a_loss_that_is_no_finite_sum_is_refused(changes, settings, message):
     with pytest.raises(ddjax.InputError, match=message):
         study(loss=LOSS._replace(**changes), algorithm="dsgd", **settings)
+
+
+def step_from_broadcast(s, net):
+    active = net.participants
+    return {"x": s.x - net.upload(net.grad(net.broadcast(s.x[0], mask=active), mask=active), mask=active)}
+
+
+def step_from_copies(s, net):
+    x = net.broadcast(s.x[0])
+    return {"x": x - net.upload(net.grad(x))}
+
+
+def step_from_compressed_model(s, net):
+    return {"x": s.x - net.upload(net.grad(net.broadcast(net.compress(s.x[0], "float16"))))}
+
+
+def subtract_known_model(s, net):
+    active = net.participants
+    x = net.broadcast(s.x[0], mask=active)
+    return {"x": s.x[0] + net.upload(x - net.grad(x, mask=active) - s.x, mask=active)}
+
+
+def read_model_in_its_branch(s, net):
+    def synchronize():
+        net.broadcast(s.x[0])
+        return s.x[0] - upload(s, net)
+
+    return {"x": net.cond(net.coin(0.1), synchronize, lambda: s.x[0])}
+
+
+def personalize(s, net):
+    h = s.h - net.grad(s.h)
+    return {"x": h + net.upload(h), "h": h}
+
+
+def broadcast_rarely(s, net):
+    h = net.cond(net.coin(0.1), lambda: net.broadcast(s.x[0]), lambda: s.h)
+    return {"x": s.x[0] - upload(s, net), "h": h}
+
+
+def broadcast_to_participants(s, net):
+    return {"x": s.x[0] - upload(s, net), "h": net.broadcast(s.x[0], mask=net.participants)}
+
+
+def read_model_under_another_mask(s, net):
+    active = net.participants
+    gradients = net.grad(net.broadcast(s.x[0], mask=active), mask=active)
+    return {"x": s.x[0] + net.upload(gradients - s.x, mask=active & (gradients[:, 0] > 0))}
+
+
+def forget_the_participants(s, net):
+    return {"x": s.x[0] - net.upload(net.grad(s.x, mask=net.participants), mask=net.participants)}
+
+
+@pytest.mark.parametrize(
+    ("function", "participants", "vectors", "is_certain"),
+    [
+        (step_from_broadcast, N, 0, True),
+        (step_from_broadcast, 2, 0, True),
+        (step_from_copies, N, 0, True),
+        (step_from_compressed_model, N, 0, True),
+        (subtract_known_model, 2, 0, True),
+        (read_model_in_its_branch, N, 0, True),
+        (personalize, N, 1, True),
+        (broadcast_rarely, N, 1, False),
+        (broadcast_to_participants, N, 0, True),
+        (broadcast_to_participants, 2, 1, False),
+        (read_model_under_another_mask, 2, 0, False),
+        (forget_the_participants, N, 1, True),
+        (forget_the_participants, 2, 1, False),
+    ],
+)
+def test_a_broadcast_serves_only_its_own_devices_and_rounds(function, participants, vectors, is_certain):
+    outline = run_dry(Method(function, "h", False, "doubly", ""), (N, P), Sampling(1, 0, True), None, {}, participants)
+    assert [broadcast.describe() for broadcast in outline.inferred] == ["vector in every round"] * vectors
+    assert outline.is_certain == is_certain
+
+
+@pytest.mark.parametrize("name", [name for name, entry in ALGORITHMS.own.items() if "method" in entry.traits])
+def test_the_baselines_call_all_their_broadcasts(name):
+    entry = ALGORITHMS[name]
+    (method,) = entry.build.args
+    parameters = {argument: 0.5 for argument in entry.settings if not argument.startswith("_")}
+    outline = run_dry(method, (N, P), Sampling(1, 0, True), None, parameters, 2)
+    assert (outline.inferred, outline.is_certain) == ([], True)
+
+
+def test_a_study_counts_and_names_the_model_that_a_rare_broadcast_does_not_deliver():
+    @ddjax.method(state="anchor")
+    def loopless(s, net, step_size):
+        anchor = net.cond(s.round % 4 == 0, lambda: net.broadcast(s.x[0]), lambda: s.anchor)
+        return {"x": s.x[0] - step_size * upload(s, net), "anchor": anchor}
+
+    with pytest.warns(UserWarning, match=r"may be wrong.*net\.broadcast"):
+        result = study(algorithm=loopless)
+    assert result.curves.bits_down.iloc[-1] == N * (ROUNDS + ROUNDS // 4) * DENSE
+    assert "inferred broadcast to all devices: vector in every round; the bytes from the server are" in repr(result)
+
+
+@pytest.mark.parametrize(("names", "omega"), [(["unbiased_random_k:1"], P - 1), (["identity", ""], 0)])
+def test_omega_belongs_to_the_compressor_that_a_method_names(names, omega):
+    seen = []
+
+    def function(s, net):
+        seen.append(net.omega)
+        return {"x": sum(net.mix(net.compress(s.x, name)) for name in names)}
+
+    run_dry(Method(function, "", False, "doubly", ""), (N, P), Sampling(1, 0, True), None, {})
+    assert seen[-1] == omega
+
+
+def test_omega_is_refused_for_two_named_compressors():
+    def function(s, net):
+        return {"x": net.omega * net.mix(net.compress(net.mix(net.compress(s.x, "sign")), "unbiased_random_k:1"))}
+
+    with pytest.raises(ddjax.InputError, match="single compressor, but this method uses sign and unbiased"):
+        run_dry(Method(function, "", False, "doubly", ""), (N, P), Sampling(1, 0, True), None, {})

@@ -173,6 +173,41 @@ def test_parameters_are_listed_computed_and_tuned(tmp_path):
         study(**settings | {"learning_rate": lambda mu: 0.4 / mu})
 
 
+def normalize_rows(s, net, step_size):
+    matrices = net.grad(s.x).reshape(N, 3, 4)
+    return {"x": s.x - step_size * net.average((matrices / abs(matrices).sum(2, keepdims=True)).reshape(N, 12))}
+
+
+def plan_names(entry):
+    """Return the names of the runs of a method that uses no graph and no compressor, beside `dsgd`."""
+    lists = {"algorithm": [entry.name, "dsgd"], "topology": "ring,complete", "compressor": "sign", "devices": str(N)}
+    return [run.name for run in plan_runs(lists, {}, SweepSettings()) if run.settings.algorithm == entry.name]
+
+
+def test_a_method_for_one_size_of_model_takes_only_its_own_settings():
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", DeprecationWarning)
+        names = plan_names(ddjax.method(normalize_rows, dimension=12))
+    assert names == ["NAME"]  # as in commit 294d11f4
+    with pytest.warns(DeprecationWarning, match=r"dimension=P"):
+        assert plan_names(ddjax.method(normalize_rows)) == names
+    with pytest.raises(ddjax.InputError, match="a positive integer"):
+        ddjax.method(normalize_rows, dimension=(3, 4))
+
+
+def test_a_method_keeps_its_default_and_the_bounds_if_an_added_setting_changes():
+    add_setting("damping_factor", 0.5, "Factor of the step size.", minimum=0)
+
+    @ddjax.method
+    def own_default(s, net, step_size, damping_factor=0.5):
+        return {"x": s.x - damping_factor * step_size * net.average(net.grad(s.x))}
+
+    add_setting("damping_factor", 2.0, "Factor of the step size.", minimum=0)
+    assert Settings(algorithm="own_default").damping_factor == 0.5
+    with pytest.raises(ddjax.InputError, match="damping_factor must be"):
+        ddjax.train(algorithm=own_default, damping_factor=-1.0, **SMALL)
+
+
 class NormalizedCNN(nnx.Module):
     def __init__(self, rngs):
         self.conv, self.norm = nnx.Conv(1, 4, (3, 3), strides=2, rngs=rngs), nnx.BatchNorm(4, momentum=0.8, rngs=rngs)

@@ -48,6 +48,22 @@ def test_a_formula_knows_the_dimension_and_the_variance_of_the_compressor():
         study(**settings | {"algorithm": "ef21"}, learning_rate="1/(1 + omega)")
 
 
+def test_formulas_know_a_named_compressor_and_give_whole_steps_and_zero():
+    """L = 1 and μ = 1/4, and keeping 2 of 10 numbers has ω = 4."""
+
+    @ddjax.method
+    def compressed(s, net, step_size, period=1.0, shift=1.0, uplink="unbiased_random_k:2"):
+        x = net.repeat(period, lambda x: x - step_size * net.grad(x), s.x)
+        return {"x": s.x + net.average(net.compress(x - s.x, uplink)) + shift}
+
+    settings = {"algorithm": compressed, "dataset": "quadratic:1:10:1:0.25", "devices": 8, "rounds": 2}
+    settings |= {"learning_rate": "1/(L*(1+omega))", "shift": "omega-4"}
+    result = study(**settings, period=["L/mu", "4+1e-12", "4.001"])
+    assert [*result.runs.step_size] == pytest.approx([1 / 5] * 3)
+    assert [*result.runs.shift_value] == [0] * 3
+    assert [*result.curves.query("round == 1").gradient_evaluations] == [8 * 4, 8 * 4, 8 * 5]
+
+
 def test_equal_devices_stay_out_of_the_power_law_in_float32():
     datasets = [f"quadratic:{heterogeneity}" for heterogeneity in (0, 1, 10)]
     result = study(algorithm="dsgd", dataset=datasets, learning_rate=0.5, rounds=20, precision="float32")

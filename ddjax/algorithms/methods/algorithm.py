@@ -1,6 +1,5 @@
 """The `Algorithm` that executes a method."""
 
-import contextlib
 import functools
 from collections.abc import Callable, Mapping
 from types import SimpleNamespace
@@ -8,9 +7,11 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from ddjax.algorithms.fedavg import draw_clients
 from ddjax.algorithms.methods.dry_run import DryRun
+from ddjax.algorithms.methods.implicit import InferredBroadcast
 from ddjax.algorithms.methods.operations import Kind, Ledger, Operations, Plan, open_ledger, promote_dtypes
 from ddjax.algorithms.methods.oracle import ModelOracle, Sampling, describe_sampling, insert_parameters
 from ddjax.backend.eager import is_eager, mute_debugging
@@ -41,6 +42,8 @@ _ADVICE = {
 class Method(NamedTuple):
     """A method's function and the arguments of its decorator.
 
+    The digests of stored runs cover these fields, so that a further field would keep such runs from continuing.
+
     Attributes:
       function: `(s, net, **parameters) → dict`.
       state: as in `ddjax.method`, and so are `fixed_graph` and `stochastic`.
@@ -59,9 +62,11 @@ class Method(NamedTuple):
 
     def start(self, x: jax.Array, net: Operations) -> dict[str, jax.Array]:
         """Return the variables besides `x` before the first round."""
-        names = self.state.replace(",", " ").split() if isinstance(self.state, str) else ()
         with net._enter("start"):
-            values = self.state(x, net) if callable(self.state) else {name: jnp.zeros_like(x) for name in names}
+            if isinstance(self.state, str):
+                values: Any = {name: jnp.zeros_like(x) for name in self.state.replace(",", " ").split()}
+            else:
+                values = self.state(x, net)
         if not isinstance(values, Mapping) or {"x", "round"} & {*values}:
             raise self.blame("`state` must give names other than x and round, or a dictionary with such keys")
         return {name: jnp.asarray(value) for name, value in values.items()}
@@ -74,6 +79,14 @@ class Method(NamedTuple):
             variables = jax.tree.map(jnp.copy, variables)
             s = SimpleNamespace(**variables, round=round)
             changes = self.function(s, net, **parameters)
+        self._check_changes(changes, variables, s)
+        results = variables | {name: jnp.asarray(value) for name, value in changes.items()}
+        if isinstance(net, DryRun):
+            net.flow.feed_back({name: results[name] for name in variables}, variables)
+        return results
+
+    def _check_changes(self, changes: Any, variables: dict, s: SimpleNamespace) -> None:
+        """Raise `InputError` unless the function has returned new values for some of its `variables`."""
         if not isinstance(changes, Mapping):
             raise self.blame("a method must return the variables that change, as in dict(x=…)")
         for name in vars(s).keys() - {"round", *changes}:
@@ -83,15 +96,15 @@ class Method(NamedTuple):
             if name not in variables:
                 raise self.blame(f"the method returns {name!r}, but its `state` has no such variable")
             shape = variables[name].shape
-            if jnp.shape(value) not in (shape, shape[name == "x" :]):
-                hint = "; net.broadcast sends an array of the server to the devices" * (jnp.shape(value) == shape[1:])
-                raise self.blame(f"{name} must keep the shape {[*shape]}, but got {[*jnp.shape(value)]}{hint}")
+            is_single_row = jnp.shape(value) == shape[1:]
+            is_server_model = name == "x" and is_single_row
+            if jnp.shape(value) != shape and not is_server_model:
+                text = f"{name} must keep the shape {[*shape]}, but got {[*jnp.shape(value)]}"
+                if is_single_row:
+                    text += "; net.broadcast sends an array of the server to the devices"
+                raise self.blame(text)
             if jnp.iscomplexobj(value):
                 raise self.blame(f"{name} must be real, but it is complex")
-        results = variables | {name: jnp.asarray(value) for name, value in changes.items()}
-        if isinstance(net, DryRun):
-            net.flow.feed_back({name: results[name] for name in variables}, variables)
-        return results
 
     def blame(self, text: str) -> InputError:
         """Return an error that names the place of the method."""
@@ -122,12 +135,22 @@ class Outline(NamedTuple):
       used: which of the `OPERATIONS` it calls.
       sizes: bytes of one message of each kind.
       plan: what its operations must know in advance.
+      inferred: the broadcasts that are counted although the method does not call them.
+      is_certain: whether the devices are certain to need these broadcasts, and no others.
     """
 
     variables: dict[str, Any]
     used: frozenset[str]
     sizes: dict[Kind, int]
     plan: Plan
+    inferred: list[InferredBroadcast]
+    is_certain: bool
+
+
+def find_outline(algorithm: Algorithm, problem: Problem) -> Outline | None:
+    """Return the outline of a method on a problem, or `None` for another algorithm."""
+    inspect = algorithm.extras.get("_outline")
+    return inspect(problem) if inspect else None
 
 
 def count_examples(state: State) -> int:
@@ -146,14 +169,16 @@ def build_method(
     **parameters: Any,
 ) -> Algorithm:
     """Make the algorithm of a method; `parameters` are the arguments of its function, with a schedule as step size."""
-    name, size, l1_penalty = method.function.__name__, population.size, _l1_penalty
+    name = method.function.__name__
+    size = population.size
+    num_participants = count_from_fraction(_participation, size)
     compressor = require_contraction(_compressor) if method.contracts else _compressor
     trained = single_group(population, name).learner.trained
 
     @functools.cache
     def outline_for(sampling: Sampling) -> Outline:
         shape = size, sum(leaf.size // size for leaf in jax.tree.leaves(trained(population.parameters)))
-        return run_dry(method, shape, sampling, compressor, parameters)
+        return run_dry(method, shape, sampling, compressor, parameters, num_participants)
 
     def inspect(problem: Problem) -> Outline:
         return outline_for(describe_sampling(population, problem))
@@ -164,7 +189,9 @@ def build_method(
         return State(jnp.int32(0), population.init(key, common=True), variables, counts)
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys, (devices,), outline = round_keys(key), state.devices, inspect(problem)
+        keys = round_keys(key)
+        (devices,) = state.devices
+        outline = inspect(problem)
         network = problem.network.at_round(keys.graph, state.round)
         x = flatten_stacked(trained(devices.params))
         unsent = {
@@ -178,25 +205,15 @@ def build_method(
             ModelOracle(population, problem, keys.train),
             functools.partial(_select_links, network, method.stochastic == "column"),
             compressor,
-            l1_penalty,
-            participants=draw_clients(keys.mix, size, count_from_fraction(_participation, size)),
+            _l1_penalty,
+            participants=draw_clients(keys.mix, size, num_participants),
             plan=outline.plan,
         )
-        variables, ledger = state.variables, net._ledger
-
-        def start() -> tuple[dict[str, jax.Array], Ledger]:
-            return _cast(method.start(x, net), state.variables), net._ledger
-
-        if callable(method.state):  # within the first round, so that its gradients and messages are counted
-            variables, net._ledger = jax.lax.cond(state.round == 0, start, lambda: (variables, ledger))
-        variables, ledger = method.step(variables | {"x": x}, state.round, net, parameters), net._ledger
+        variables = _start_in_first_round(method, state, x, net)
+        variables = method.step(variables | {"x": x}, state.round, net, parameters)
+        ledger = net._ledger
         x = jnp.broadcast_to(variables.pop("x"), x.shape).astype(x.dtype)
-        high, low = state.counts["examples"].T
-        added = low + ledger.examples.astype(jnp.uint32)
-        counts = {
-            "communications": state.counts["communications"] + ledger.communications,
-            "examples": jnp.stack([high + (added < low), added], 1),
-        }
+        counts = _add_counts(state.counts, ledger)
         devices = devices._replace(params=insert_parameters(population, x, ledger.params))
         info = Info(ledger.loss, jnp.zeros(size), ledger.gradients, _as_traffic(ledger.messages))
         return State(state.round + 1, (devices,), _cast(variables, state.variables), counts), info
@@ -207,18 +224,49 @@ def build_method(
             used = inspect(problem).used
         for operation in sorted(used.difference(method.operations)):
             raise method.blame(f"whether a method calls net.{operation} must not depend on the model or the data")
-        requested = {"compress": compressor, "prox": l1_penalty, "participants": _participation < 1}
-        if unused := [operation for operation, value in requested.items() if operation not in used and value]:
-            raise InputError(f"--{OPERATIONS[unused[0]]} has no effect, because {name} does not use net.{unused[0]}")
+        requested = {"compress": compressor, "prox": _l1_penalty, "participants": _participation < 1}
+        for operation, value in requested.items():
+            if operation not in used and value:
+                setting = OPERATIONS[operation]
+                raise InputError(f"--{setting} has no effect, because {name} does not use net.{operation}")
         if isinstance(problem.network, Faulty):
             raise InputError(f"{name} needs all devices and all links in every round")
         if "mix" in used:
-            check_network(problem.network, method.stochastic, fixed=name * method.fixed_graph)
+            check_network(problem.network, method.stochastic, fixed=name if method.fixed_graph else "")
 
     def predict(state: State, x: jax.Array) -> jax.Array:
         return population.predict(state.devices, x)
 
-    return Algorithm(init, round, predict, lambda problem: _as_traffic(inspect(problem).sizes), check)
+    def message_bytes(problem: Problem) -> Traffic:
+        return _as_traffic(inspect(problem).sizes)
+
+    return Algorithm(init, round, predict, message_bytes, check, {"_outline": inspect})
+
+
+def _start_in_first_round(method: Method, state: State, x: jax.Array, net: Operations) -> dict[str, jax.Array]:
+    """Return the variables with which a round begins.
+
+    A function that initializes them runs within the first round, so that its gradients and messages are counted.
+    """
+    if not callable(method.state):
+        return state.variables
+    ledger = net._ledger
+
+    def start() -> tuple[dict[str, jax.Array], Ledger]:
+        variables = _cast(method.start(x, net), state.variables)
+        return variables, net._ledger
+
+    variables, net._ledger = jax.lax.cond(state.round == 0, start, lambda: (state.variables, ledger))
+    return variables
+
+
+def _add_counts(counts: dict[str, jax.Array], ledger: Ledger) -> dict[str, jax.Array]:
+    """Return `State.counts` after a round. The examples take two words, because JAX may lack 64-bit integers."""
+    high, low = counts["examples"].T
+    new_low = low + ledger.examples.astype(jnp.uint32)
+    communications = counts["communications"] + ledger.communications
+    carry = new_low < low
+    return {"communications": communications, "examples": jnp.stack([high + carry, new_low], 1)}
 
 
 def run_dry(
@@ -227,37 +275,60 @@ def run_dry(
     sampling: Sampling,
     compressor: Compressor | None,
     parameters: dict[str, Any],
+    num_participants: int | None = None,
 ) -> Outline:
-    """Trace a method without a model. A variable keeps its initial dtype, unless a round needs a wider one."""
-    runs = list[DryRun]()
-    dtypes = dict[str, Any]()
+    """Trace a method without a model; by default, all devices participate.
+
+    The trace is repeated until its assumptions hold. A variable keeps its initial dtype, unless a round needs a wider
+    one, and `net.omega` may be read before the method names its compressor.
+    """
+    participants = slice(None) if num_participants in (None, shape[0]) else np.arange(num_participants or 0)
+    nets: list[DryRun] = []
+    dtypes: dict[str, Any] = {}
+    named_compressors: frozenset[str] = frozenset()
 
     def run() -> tuple[dict[str, jax.Array], ...]:
-        runs.append(net := DryRun(shape, sampling, compressor))
-        first = method.start(x := jnp.zeros(shape), net)
+        net = DryRun(shape, sampling, compressor, participants, named_compressors)
+        nets.append(net)
+        x = jnp.zeros(shape)
+        first = method.start(x, net)
         first = {name: value.astype(dtypes.get(name, _widen(value, value))) for name, value in first.items()}
         last = method.step(first | {"x": x}, jnp.int32(0), net, parameters)
-        net.flow.mark("needed", last["x"] if last["x"].shape == shape else None)
+        if last["x"].shape == shape:
+            net.flow.mark("returned", last["x"])
         net.finish()
         return first, last
 
     while True:
         program, (first, last) = _trace(run)
+        net = nets[-1]
         dtypes |= {name: _widen(value, last[name]) for name, value in first.items()}
-        if all(value.dtype == dtypes[name] for name, value in first.items()):
+        has_right_dtypes = all(value.dtype == dtypes[name] for name, value in first.items())
+        has_right_omega = not net.has_read_omega or net.list_named_compressors() <= named_compressors
+        named_compressors |= net.list_named_compressors()
+        if has_right_dtypes and has_right_omega:
             break
-    outline = Outline(first, frozenset(runs[-1].used), runs[-1].sizes, runs[-1]._plan)
-    for scope, text, length in runs[-1].flow.find_broadcasts(program.jaxpr) if program else ():
-        outline.sizes["down", text + _IMPLICIT] = length
-        outline.plan.implicit.setdefault(scope or (("round",),), []).append(("down", text + _IMPLICIT))
-    return outline
+
+    inferred, is_certain = net.flow.find_broadcasts(program.jaxpr) if program else ([], True)
+    plan = net._plan._replace(compressors=named_compressors)
+    for broadcast in inferred:
+        kind = "down", broadcast.content + _IMPLICIT
+        net.sizes[kind] = broadcast.length
+        plan.implicit.setdefault(broadcast.scope, []).append(kind)
+    return Outline(first, frozenset(net.used), net.sizes, plan, inferred, is_certain)
 
 
 def _trace(function: Callable[[], Any]) -> tuple[Any, Any]:
     """Return the program and the shapes of a function; in a debugger, a function that needs values has no program."""
     with mute_debugging():
-        with contextlib.suppress(*[Exception] * is_eager()), jax.disable_jit(False):
-            return jax.make_jaxpr(lambda: function(), return_shape=True)()  # a new function, because JAX caches traces
+        is_debugging = is_eager()
+        try:
+            with jax.disable_jit(False):
+                # The lambda is a new function, for which JAX has no cached trace.
+                return jax.make_jaxpr(lambda: function(), return_shape=True)()
+        except Exception:  # of any type, from the user's code
+            if not is_debugging:
+                raise
         return None, tree_shapes(function())
 
 

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax.extend.core import get_opaque_trace_state
 
 from ddjax.algorithms.methods.implicit import Dataflow
-from ddjax.algorithms.methods.operations import Kind, Operations, open_ledger
+from ddjax.algorithms.methods.operations import Kind, Operations, Plan, open_ledger
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query, Sampling
 from ddjax.errors import InputError
 from ddjax.mixing.compression import Compressor
@@ -23,19 +23,42 @@ class DryRun(Operations):
       sizes: bytes of one message of each kind.
       used: which of the operations that have settings were called.
       flow: marks of what the server receives, and of what the devices need.
+      has_read_omega: whether the method has read `omega`.
     """
 
-    def __init__(self, shape: tuple[int, int], sampling: Sampling, compressor: Compressor | None):
+    def __init__(
+        self,
+        shape: tuple[int, int],
+        sampling: Sampling,
+        compressor: Compressor | None,
+        participants: Any = slice(None),
+        named_compressors: frozenset[str] = frozenset(),
+    ):
         key = jax.random.key(0)
         ones = jnp.ones(shape[0], jnp.int32)
-        ledger = open_ledger(key, shape[0], {}, ())
-        oracle = Oracle(sampling, sampling.max_examples * ones, key)
-        super().__init__(ledger, shape, oracle, lambda mask, senders: (jnp.copy, ones), compressor, 0.0)
+        super().__init__(
+            open_ledger(key, shape[0], {}, ()),
+            shape,
+            Oracle(sampling, sampling.max_examples * ones, key),
+            lambda mask, senders: (jnp.copy, ones),
+            compressor,
+            l1_penalty=0.0,
+            participants=participants,
+            plan=Plan({}, {}, named_compressors),
+        )
         self.sizes: dict[Kind, int] = {}
         self.used: set[str] = set()
         self.flow = Dataflow(shape)
-        self._sent = list[jax.Array]()
+        self.has_read_omega = False
+        self._sent: list[jax.Array] = []
+        self._masks: dict[int, tuple[Any, Any]] = {}  # id of an argument → that argument, and its checked mask
         self._trace = get_opaque_trace_state()
+
+    @property
+    def omega(self) -> float:
+        """Note the call."""
+        self.has_read_omega = True
+        return super().omega
 
     @property
     def participants(self) -> jax.Array:
@@ -50,12 +73,20 @@ class DryRun(Operations):
 
     def compress(self, x: jax.Array, compressor: str | None = None) -> jax.Array:
         """Note whether the run's compressor is used."""
-        self.used |= {"compress"} if compressor is None else set()
+        if compressor is None:
+            self.used.add("compress")
         return super().compress(x, compressor)
+
+    def list_named_compressors(self) -> frozenset[str]:
+        """Return the compressors that the method has named, unless it also uses the setting `compressor`."""
+        if "compress" in self.used:
+            return frozenset()
+        return frozenset(item.name for item in self._compressed if item.name and item.name != "identity")
 
     def finish(self) -> None:
         """Raise `InputError` if a compressed array was not sent."""
-        if not {id(x) for x, *_ in self._compressed} <= {*map(id, self._sent)}:
+        sent = {id(x) for x in self._sent}
+        if any(id(item.array) not in sent for item in self._compressed):
             raise InputError(
                 "a result of net.compress is never sent, so its bits cannot be counted; pass it unchanged to net.mix, "
                 "net.upload, net.broadcast or net.average, and let the receivers add it to what they know"
@@ -76,8 +107,10 @@ class DryRun(Operations):
         return self._merge(site, condition, *results)
 
     def _loop(self, times: Any, function: Callable[[Any, Any], Any], x: Any) -> Any:
-        with self._enter("loop", site := self._add_site()):
-            result = function(jnp.int32(0), x := jax.tree.map(jnp.copy, x))
+        site = self._add_site()
+        with self._enter("loop", site):
+            x = jax.tree.map(jnp.copy, x)  # so that the result is fed back into the loop, and not into earlier code
+            result = function(jnp.int32(0), x)
             self.flow.feed_back(result, x)
         return self._merge(site, times > 0, result, x)
 
@@ -101,18 +134,34 @@ class DryRun(Operations):
         super()._update(**changes)
 
     def _read_mask(self, mask: Any) -> Any:
-        self.flow.mark("needed", mask := super()._read_mask(mask))
-        return mask
+        # The same argument must give the same array, because `flow` compares masks by their identity.
+        if id(mask) not in self._masks:
+            self._masks[id(mask)] = mask, super()._read_mask(mask)
+        _, checked = self._masks[id(mask)]
+        self.flow.mark("needed", checked)
+        return checked
 
-    def _answer(self, x: jax.Array, query: Query) -> Answer:
-        self.flow.mark("needed", (x, query.positions))
-        return jax.tree.map(lambda zeros: zeros + 1, self._oracle(x, (), query))
+    def _answer(self, x: jax.Array, query: Query, mask: Any) -> Answer:
+        self.flow.mark("needed", (x, query.positions), mask)
+        answer = jax.tree.map(lambda zeros: zeros + 1, self._oracle(x, (), query))
+        self.flow.mark("local", answer)
+        return answer
 
     def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> jax.Array:
-        self._update()
+        self._update()  # which refuses a message inside `jax.lax` or `jax.vmap`
         self._sent.append(x)
-        self.sizes[kind], result = length, jnp.copy(deliver(jnp.asarray(x)))
-        self.used |= {"mix"} if kind[0] == "peer" else set()
-        self.flow.mark("sent" if kind[0] == "down" else "needed", jnp.asarray(x))
-        self.flow.mark("uploaded", result if kind[0] == "up" else None)
+        self.sizes[kind] = length
+        x = jnp.asarray(x)
+        result = jnp.copy(deliver(x))
+        direction, _ = kind
+        if direction == "peer":
+            self.used.add("mix")
+            self.flow.mark("needed", x)
+            self.flow.mark("local", result)
+        elif direction == "up":
+            self.flow.mark("needed", x, mask=links)
+            self.flow.mark("uploaded", result)
+        else:
+            self.flow.mark("sent", x, mask=links)
+            self.flow.mark("delivered", result)
         return result

@@ -3,15 +3,16 @@
 import dataclasses
 import functools
 import inspect
-import re
+import numbers
 from collections.abc import Callable, Collection
 from typing import Any
 
 import jax
 
-from ddjax.algorithms.methods.algorithm import OPERATIONS, Method, build_method, run_dry
+from ddjax.algorithms.methods.algorithm import OPERATIONS, Method, build_method, find_outline, run_dry
 from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.algorithms.registry import AVERAGING, TRAINING, AlgorithmEntry
+from ddjax.deprecated.model_sizes import retry_with_sizes_in_errors
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.networks.checks import STOCHASTIC
@@ -24,7 +25,8 @@ _REFUSED = {
     "epsilon": "the privacy accountant does not know how many gradients it takes",
     "audit": "the attacker does not know what its messages mean",
 }
-_TRIAL_SIZE, _MOST_TRIALS = 840, 6  # parameters of the model with which a method is traced first; it has many divisors
+# Runs are planned before their models and data exist, so a method is first traced with these sizes.
+_TRIAL_DIMENSION = 840  # which has many divisors
 _TRIAL_EXAMPLES = 120
 
 
@@ -35,11 +37,13 @@ def make_method_entry(
     stochastic: str = "doubly",
     operations: Collection[str] | None = None,
     contracts: bool = False,
+    dimension: int | None = None,
     **attributes: Any,
 ) -> AlgorithmEntry:
     """Make the entry of a method, whose parameters get the settings of the same names.
 
-    `Method` describes the arguments. Without `operations`, each run learns them by tracing the method.
+    `Method` describes the arguments. Without `operations`, each run learns them by tracing the method with a model of
+    `dimension` parameters.
     """
     parameters = [*inspect.signature(function).parameters.values()] if inspect.isfunction(function) else []
     if len(parameters) < 2 or any(item.kind in (item.VAR_KEYWORD, item.VAR_POSITIONAL) for item in parameters):
@@ -48,28 +52,42 @@ def make_method_entry(
         raise InputError(f'state takes names, as in "g h", or a function (x, net) → dict; got {state!r}')
     if stochastic not in STOCHASTIC:
         raise unknown_name_error("kind of stochastic matrix", stochastic, STOCHASTIC)
+    if dimension is not None and not (isinstance(dimension, numbers.Integral) and dimension > 0):
+        raise InputError(f"dimension takes the number of the model's parameters, a positive integer; got {dimension!r}")
     settings = {item.name: item.name for item in parameters[2:]}
-    candidates = [name for name in settings if name in ("step_size", "learning_rate")]
-    step_size = next(iter(candidates + [item.name for item in parameters[2:3] if item.default is item.empty]), "")
+    step_size = _find_step_size(parameters[2:])
     method = Method(function, state, fixed_graph, stochastic, step_size, contracts=contracts)
     # The softmax temperature only affects the measured disagreement, so a method may take that name.
     uses = [name for name in _OF_GRADIENTS if name != "temperature" or name not in settings]
+    if step_size:
+        settings[step_size] = "learning_rate"
+        uses += _RATES
     entry = AVERAGING(
         function.__name__,
         _bind_method(method),
-        settings=settings | ({step_size: "learning_rate"} if step_size else {}),
-        uses=(*uses, *_RATES * bool(step_size)),
+        settings=settings,
+        uses=tuple(uses),
         mixes="",
         offers="parameters",
         weights=lambda mixer, settings: stochastic,
         traits={"method", "penalizes"},
         refuses=_REFUSED,
-        warnings=(_warn_of_silence,),
+        warnings=(_warn_of_silence, _warn_of_uncertain_downlink),
         family="optimization methods",
-        specialize=functools.partial(_trace_entry, method) if operations is None else None,
+        specialize=functools.partial(_trace_entry, method, dimension) if operations is None else None,
         **attributes,
     )
     return entry if operations is None else _add_operations(entry, method, frozenset(operations))
+
+
+def _find_step_size(parameters: list[inspect.Parameter]) -> str:
+    """Return which of the parameters after `s` and `net` gets the learning rate; empty if none does."""
+    for parameter in parameters:
+        if parameter.name in ("step_size", "learning_rate"):
+            return parameter.name
+    if parameters and parameters[0].default is inspect.Parameter.empty:
+        return parameters[0].name
+    return ""
 
 
 @functools.lru_cache(maxsize=256)
@@ -79,63 +97,88 @@ def _bind_method(method: Method) -> Callable:
 
 
 def _add_operations(entry: AlgorithmEntry, method: Method, operations: frozenset[str]) -> AlgorithmEntry:
-    settings = {"_compressor": "compressor"} if "compress" in operations else {}
-    settings |= {"_l1_penalty": "l1_penalty"} if "prox" in operations else {}
-    settings |= {"_participation": "client_fraction"} if "participants" in operations else {}
-    return dataclasses.replace(
-        entry,
-        build=_bind_method(method._replace(operations=operations)),
-        settings={**entry.settings, **settings},
-        uses=(*entry.uses, *ON_GRAPH * ("mix" in operations), *["participation"] * ("participants" in operations)),
-    )
+    """Return an entry that also takes the settings of these operations."""
+    settings = dict(entry.settings)
+    uses = list(entry.uses)
+    if "compress" in operations:
+        settings["_compressor"] = "compressor"
+    if "prox" in operations:
+        settings["_l1_penalty"] = "l1_penalty"
+    if "mix" in operations:
+        uses += ON_GRAPH
+    if "participants" in operations:
+        settings["_participation"] = "client_fraction"
+        uses.append("participation")
+    build = _bind_method(method._replace(operations=operations))
+    return dataclasses.replace(entry, build=build, settings=settings, uses=tuple(uses))
 
 
-def _trace_entry(method: Method, entry: AlgorithmEntry, settings: Any) -> AlgorithmEntry:
+def _trace_entry(method: Method, dimension: int | None, entry: AlgorithmEntry, settings: Any) -> AlgorithmEntry:
     """Return the entry with the settings of the operations that the method calls in a run."""
     values = {argument: getattr(settings, name) for argument, name in entry.settings.items()}
     # Runs that differ only in floats share a trace, unless the method branches on one. Formulas are floats, too.
     floats = tuple(name for name, x in values.items() if type(x) not in (bool, int, str) or name == method.step_size)
-    static = tuple(item for item in values.items() if item[0] not in floats)
-    code = tuple(named[2:] for named in bound_objects(settings.algorithm))
+    static = tuple((name, x) for name, x in values.items() if name not in floats)
+    digests = tuple(named[2:] for named in bound_objects(settings.algorithm))
     is_random = settings.batch_size or settings.gradient_noise or settings.augment
     sampling = Sampling(_TRIAL_EXAMPLES, settings.batch_size, not is_random)
-    trace = functools.partial(_trace_operations, method, code, settings.devices, sampling)
+    trace = functools.partial(_trace_operations, method, digests, settings.devices, dimension, sampling)
     operations = trace(static, floats)
-    if operations is None:
+    if operations is None:  # the method may branch on a float
         operations = trace(tuple(values.items()), ())
-    return _add_operations(entry, method, frozenset(OPERATIONS) if operations is None else operations)
+    if operations is None:  # the run accepts all settings, so that it reports the method's own error when it is built
+        operations = frozenset(OPERATIONS)
+    return _add_operations(entry, method, operations)
 
 
 @functools.lru_cache(maxsize=256)
 def _trace_operations(
-    method: Method, code: tuple, devices: int, sampling: Sampling, static: tuple, floats: tuple[str, ...]
+    method: Method,
+    digests: tuple,
+    devices: int,
+    dimension: int | None,
+    sampling: Sampling,
+    static: tuple,
+    floats: tuple[str, ...],
 ) -> frozenset[str] | None:
-    """Return the operations that a method calls; `None` if it fails, which is reported when the run is built.
+    """Return the operations that a method calls on a model of `dimension` parameters; `None` if the method fails.
 
-    Runs are planned before their models exist. If a method needs a certain size, its error names that size. The
-    digests `code` are part of the cache's key, because a notebook may redefine a function that the method calls.
+    The `digests` of its code are part of the cache's key, because a notebook may redefine a function that it calls.
     """
-    sizes = [_TRIAL_SIZE]
-    runs = []
 
-    def run(size: int, traced: dict[str, Any]) -> None:
-        runs.append(run_dry(method, (devices, size), sampling, None, dict(static) | traced).used)
+    def trace(size: int) -> frozenset[str]:
+        outlines = []
 
-    for size in sizes:  # the list grows
-        try:
-            jax.eval_shape(functools.partial(run, size), dict.fromkeys(floats, 1.0))
-            return frozenset(runs[-1])
-        except (TypeError, ValueError, InputError) as error:
-            numbers = dict.fromkeys(map(int, re.findall(r"(?<=[(\[, ])[1-9]\d*(?=[)\],])", str(error))))
-            sizes += [number for number in numbers if number not in sizes][: _MOST_TRIALS - len(sizes)]
-        except Exception:  # of any type, from the user's code
-            break
-    return None
+        def run(traced: dict[str, Any]) -> None:
+            outlines.append(run_dry(method, (devices, size), sampling, None, dict(static) | traced))
+
+        jax.eval_shape(run, dict.fromkeys(floats, 1.0))
+        return outlines[-1].used
+
+    try:
+        return trace(int(dimension or _TRIAL_DIMENSION))
+    except Exception:  # of any type, from the user's code
+        if dimension:
+            return None
+    return retry_with_sizes_in_errors(trace, _TRIAL_DIMENSION, method.function)
 
 
 def _warn_of_silence(run: Any) -> str:
-    name, messages = run.settings.algorithm, run.simulation.message_bytes
+    name = run.settings.algorithm
+    messages = run.simulation.message_bytes
     if not any(messages) and run.settings.devices > 1:
         return f"{name} sends no message; an exchange such as x.mean(0) counts only as net.average(x)"
-    is_idle = "topology" in run.resolved.used and not messages.peer
-    return f"{name} does not call net.mix, so the graph has no effect" * is_idle
+    if "topology" in run.resolved.used and not messages.peer:
+        return f"{name} does not call net.mix, so the graph has no effect"
+    return ""
+
+
+def _warn_of_uncertain_downlink(run: Any) -> str:
+    outline = find_outline(run.simulation.algorithm, run.problem)
+    if outline is None or outline.is_certain:
+        return ""
+    return (
+        f"the bytes from the server may be wrong, because {run.settings.algorithm} uses the server's arrays in a way "
+        "that depends on masks or branches; let the devices compute only with results of net.broadcast, and return "
+        "the server's model as [P]"
+    )

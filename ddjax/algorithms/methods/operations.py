@@ -22,6 +22,9 @@ from ddjax.types import PyTree, working_dtype
 COMPRESSED = "compressed "  # prefix of the kind of a message that the run's compressor has compressed
 Kind = tuple[str, str]  # the direction of a message, which is a field of `Traffic`, and its description
 Scope = tuple[tuple, ...]  # the nested branches and loops in which an operation stands
+# Relative error up to which a number of steps counts as an integer. Constants such as L and μ are computed numerically,
+# possibly from data in float32.
+_ROUNDING_ERROR = 1e-5
 
 
 class Ledger(NamedTuple):
@@ -54,10 +57,20 @@ class Plan(NamedTuple):
     Attributes:
       implicit: for each scope, the messages from the server that the method needs, but does not send.
       results: for each branch and loop, by its scope and its number there, the shapes and dtypes of its results.
+      compressors: the compressors that the method names; empty if it uses the setting `compressor`.
     """
 
     implicit: dict[Scope, list[Kind]]
     results: dict[tuple[Scope, int], PyTree]
+    compressors: frozenset[str] = frozenset()
+
+
+class _Compressed(NamedTuple):
+    """A result of `Operations.compress`, its compressor, and the text by which the method has named that one."""
+
+    array: jax.Array
+    compressor: Compressor | None
+    name: str | None
 
 
 def open_ledger(key: jax.Array, devices: int, messages: dict[Kind, jax.Array], params: PyTree) -> Ledger:
@@ -73,8 +86,8 @@ class Operations:
     Row `n` of an array `[N, P]` belongs to device `n`, and an array `[P]` belongs to the server. The operations count
     gradients, examples, communications and bytes. A message takes the bits of its dtype, rounded up to whole bytes; a
     Boolean takes one bit. If the devices use a result of `upload` without `broadcast`, the smallest array that tells it
-    to them counts as a broadcast to all. Anything else that you compute across rows yourself, such as `x.mean(0)`, is
-    not counted.
+    to them counts as a broadcast to all, and a run warns if masks or branches make this count uncertain. Anything else
+    that you compute across rows yourself, such as `x.mean(0)`, is not counted.
 
     A `mask` is a Boolean array `[N]`. Only its devices compute, send or receive, and only their costs count.
 
@@ -94,13 +107,16 @@ class Operations:
         participants: Any = slice(None),
         plan: Plan | None = None,
     ):
-        self._ledger, self._shape, self._oracle, self._select_links = ledger, shape, differentiate, multiply
+        self._ledger = ledger
+        self._shape = shape
+        self._oracle = differentiate
+        self._select_links = multiply
         self._compressor = compressor
         self._l1_penalty = l1_penalty
         self._plan = plan or Plan({}, {})
         self._ids = participants
         self._participants = jnp.zeros(shape[0], bool).at[participants].set(True)
-        self._compressed: list[tuple[jax.Array, Compressor | None, str | None]] = []
+        self._compressed: list[_Compressed] = []
         self._scope: Scope = ()
         self._sites = 0  # branches and loops so far in this scope
 
@@ -238,23 +254,30 @@ class Operations:
         """
         if not isinstance(compressor, str | None):
             raise InputError('net.compress takes one array, and a compressor as a text such as "top_k:0.1"')
-        chosen = (
-            self._compressor if compressor is None else COMPRESSORS.parse(compressor).build() if compressor else None
-        )
+        chosen = self._choose_compressor(compressor)
         rows = jnp.atleast_2d(x)
         key = self.key()
         if chosen:
             chosen.message_bytes((rows[0].size,))  # which refuses an unsuitable size
         decoded = compress_messages(chosen, key, _to_float(rows)) if chosen else rows
-        self._compressed.append((decoded.reshape(x.shape).copy(), chosen, compressor))
-        return self._compressed[-1][0]
+        result = decoded.reshape(x.shape).copy()  # a new object, by whose identity `_send` recognizes it
+        self._compressed.append(_Compressed(result, chosen, compressor))
+        return result
 
     @property
     def omega(self) -> float:
-        """`ω` of an unbiased `compressor` `C`, with `E‖C(x) − x‖² ≤ ω ‖x‖²`; any other one raises `InputError`."""
-        if not self._compressor:
+        """`ω` of an unbiased compressor `C`, with `E‖C(x) − x‖² ≤ ω ‖x‖²`; any other one raises `InputError`.
+
+        `C` is the setting `compressor` or, if the method does not use that setting, the one compressor that it names.
+        """
+        names = sorted(self._plan.compressors)
+        if len(names) > 1:
+            raise InputError(f"net.omega needs a single compressor, but this method uses {' and '.join(names)}")
+        compressor = self._choose_compressor(names[0] if names else None)
+        if not compressor:
             return 0.0
-        if not (variance := getattr(self._compressor, "variance", None)):
+        variance = getattr(compressor, "variance", None)
+        if not variance:
             raise InputError("this method needs an unbiased compressor, such as unbiased_random_k")
         return variance(self._shape[1])
 
@@ -288,13 +311,23 @@ class Operations:
         return result
 
     def repeat(self, times: Any, function: Callable[[Any], Any], x: Any) -> Any:
-        """Apply `function` to `x` repeatedly; a float `times`, which a study can tune or compute, is rounded up."""
-        times = times if isinstance(times, int) else jnp.ceil(times).astype(int)
+        """Apply `function` to `x` repeatedly.
+
+        A float `times`, which a study can tune or compute, is rounded up, unless it exceeds an integer only by a
+        relative rounding error of at most 10⁻⁵.
+        """
+        if not isinstance(times, int):
+            times = _round_up(times)
         return self._loop(times, lambda _, x: function(x), x)
 
     def for_each(self, items: jax.Array, function: Callable[[Any, jax.Array], Any], x: Any) -> Any:
         """Compute `x = function(x, item)` for each item along the first axis, such as the minibatches of `shuffle`."""
         return self._loop(len(items), lambda number, x: function(x, jnp.asarray(items)[number]), x)
+
+    def _choose_compressor(self, name: str | None) -> Compressor | None:
+        if name is None:
+            return self._compressor
+        return COMPRESSORS.parse(name).build() if name else None
 
     def _loop(self, times: Any, function: Callable[[Any, Any], Any], x: Any) -> Any:
         site = self._add_site()
@@ -346,46 +379,47 @@ class Operations:
 
     def _read_mask(self, mask: Any) -> Any:
         """Check a mask, and return `None` if it is known to have all devices."""
-        if mask is None or (mask is self._participants and isinstance(self._ids, slice)):
+        all_participate = isinstance(self._ids, slice)
+        if mask is None or (mask is self._participants and all_participate):
             return None
-        if (mask := jnp.asarray(mask)).shape != self._shape[:1] or mask.dtype != bool:
+        mask = jnp.asarray(mask)
+        if mask.shape != self._shape[:1] or mask.dtype != bool:
             raise InputError(f"a mask must be a Boolean array [{self._shape[0]}], but got {mask.dtype} {[*mask.shape]}")
         return mask
 
     def _draw(self, batch_size: int | None, epoch: bool) -> jax.Array:
         if batch_size is not None and not (isinstance(batch_size, int) and batch_size >= 0):
             raise InputError("the size of a minibatch must be a Python integer, and not negative")
-        self._update(draws=(draw := self._ledger.draws) + 1)
+        draw = self._ledger.draws
+        self._update(draws=draw + 1)
         return self._oracle.draw(draw, self.batch_size if batch_size is None else batch_size, epoch)
 
     def _query(
         self, points: tuple[jax.Array, ...], examples: Any, mask: Any, full: bool = False, per_example: bool = False
     ) -> list[Answer]:
-        if wrong := [x for x in points if jnp.shape(x) != self._shape]:
-            raise InputError(
-                f"a gradient needs a point for each device, {[*self._shape]}, but got {[*jnp.shape(wrong[0])]}; "
-                "net.broadcast sends the server's point to the devices"
-            )
-        ledger, (size, _), ids = self._ledger, self._shape, self._ids if mask is self._participants else slice(None)
+        """Compute the losses and gradients at the `points` on one minibatch, and count them."""
+        for x in points:
+            if jnp.shape(x) != self._shape:
+                raise InputError(
+                    f"a gradient needs a point for each device, {[*self._shape]}, but got {[*jnp.shape(x)]}; "
+                    "net.broadcast sends the server's point to the devices"
+                )
+        ledger = self._ledger
+        # Only the participants have a fixed number, which allows to skip the other devices instead of masking them.
+        ids = self._ids if mask is self._participants else slice(None)
         mask = self._read_mask(mask)
-        positions = None
         if examples is None:
-            used = self.num_examples if full or not self.batch_size else jnp.full(size, self.batch_size)
+            positions = None
+            used = self.num_examples if full or not self.batch_size else jnp.full(self._shape[0], self.batch_size)
             used = _fill(mask, used, 0)
             needed = None if mask is None else mask[:, None]
         else:
-            examples = jnp.asarray(examples)
-            if examples.ndim not in (1, 2) or len(examples) != size or not jnp.issubdtype(examples.dtype, jnp.integer):
-                raise InputError(
-                    f"examples must be integers [{size}] or [{size}, B], as from net.sample, but got {examples.dtype} "
-                    f"{[*examples.shape]}"
-                )
-            positions = examples.reshape((size, -1, 1) if per_example else (size, 1, -1))
+            positions = self._read_examples(examples, per_example)
             valid = _fill(mask, is_example(positions, self.num_examples[:, None, None]), False)
             used = valid.sum((1, 2))
             needed = valid.any(2)
         query = Query(ledger.draws, full, positions, needed, ids)
-        answers = [self._answer(jnp.asarray(x, working_dtype()), query) for x in points]
+        answers = [self._answer(jnp.asarray(x, working_dtype()), query, mask) for x in points]
         loss = answers[0].losses.sum(1) / (jnp.maximum(used, 1) if per_example else 1)
         self._update(
             draws=ledger.draws + len(points),
@@ -396,26 +430,47 @@ class Operations:
         )
         return answers
 
-    def _answer(self, x: jax.Array, query: Query) -> Answer:
+    def _read_examples(self, examples: Any, per_example: bool) -> jax.Array:
+        """Check the argument `examples`, and return it as `Query.positions`."""
+        size = self._shape[0]
+        examples = jnp.asarray(examples)
+        has_row_per_device = examples.ndim in (1, 2) and len(examples) == size
+        if not has_row_per_device or not jnp.issubdtype(examples.dtype, jnp.integer):
+            raise InputError(
+                f"examples must be integers [{size}] or [{size}, B], as from net.sample, but got {examples.dtype} "
+                f"{[*examples.shape]}"
+            )
+        return examples.reshape((size, -1, 1) if per_example else (size, 1, -1))
+
+    def _answer(self, x: jax.Array, query: Query, mask: Any) -> Answer:
         return self._oracle(x, self._ledger.params, query)
 
     def _send(self, direction: str, arrays: tuple[Any, ...], links: Any, deliver: Callable) -> Any:
         results = []
         for x in arrays:
-            shape = jnp.shape(x)
-            from_server = direction == "down"
-            if from_server and shape == self._shape:
-                raise InputError("net.broadcast takes an array of the server, [P], but got one row per device")
-            if not from_server and shape[:1] != self._shape[:1]:
-                raise InputError(f"a message needs a row for each of the {self._shape[0]} devices, but got {[*shape]}")
-            size = math.prod(shape[not from_server :])
-            compressor, name = next((item[1:] for item in self._compressed if item[0] is x), (None, None))
-            text, length = describe_message(size, jnp.asarray(x).dtype, self._shape[1])
-            if compressor:
-                text = f"{text}, compressed by {name}" if name else COMPRESSED + text
-                length = compressor.message_bytes((size,))
+            text, length = self._describe(x, self._count_entries(x, direction))
             results.append(self._deliver(x, (direction, text), length, links, deliver))
         return tuple(results) if len(arrays) > 1 else results[0]
+
+    def _count_entries(self, x: Any, direction: str) -> int:
+        """Check the shape of an array to send, and return the number of entries in one message."""
+        shape = jnp.shape(x)
+        if direction == "down":
+            if shape == self._shape:
+                raise InputError("net.broadcast takes an array of the server, [P], but got one row per device")
+            return math.prod(shape)
+        if shape[:1] != self._shape[:1]:
+            raise InputError(f"a message needs a row for each of the {self._shape[0]} devices, but got {[*shape]}")
+        return math.prod(shape[1:])
+
+    def _describe(self, x: Any, size: int) -> tuple[str, int]:
+        """Return the description and the bytes of one message of `x`, which has `size` entries."""
+        text, length = describe_message(size, jnp.asarray(x).dtype, self._shape[1])
+        for array, compressor, name in self._compressed:
+            if array is x and compressor:
+                text = f"{text}, compressed by {name}" if name else COMPRESSED + text
+                return text, compressor.message_bytes((size,))
+        return text, length
 
     def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> jax.Array:
         self._count_messages(kind, links)
@@ -425,11 +480,24 @@ class Operations:
 def describe_message(size: int, dtype: Any, parameters: int) -> tuple[str, int]:
     """Return the description and the bytes of an uncompressed array, in a run whose model has `parameters` numbers."""
     text = "vector" if size == parameters else f"array of size {size}"
-    if jnp.issubdtype(dtype, jnp.floating) or jnp.issubdtype(dtype, jnp.integer):
-        bits = (jnp.finfo if jnp.issubdtype(dtype, jnp.floating) else jnp.iinfo)(dtype).bits
-    else:
-        bits = 1 if jnp.issubdtype(dtype, bool) else 8 * dtype.itemsize
-    return text + f" as {dtype}" * (dtype != working_dtype()), math.ceil(size * bits / 8)
+    if dtype != working_dtype():
+        text += f" as {dtype}"
+    return text, math.ceil(size * _count_bits(dtype) / 8)
+
+
+def _count_bits(dtype: Any) -> int:
+    # Types such as int4 take fewer bits in a message than in memory.
+    if jnp.issubdtype(dtype, jnp.floating):
+        return jnp.finfo(dtype).bits
+    if jnp.issubdtype(dtype, jnp.integer):
+        return jnp.iinfo(dtype).bits
+    return 1 if jnp.issubdtype(dtype, bool) else 8 * dtype.itemsize
+
+
+def _round_up(number: Any) -> jax.Array:
+    nearest = jnp.round(number)
+    is_integer = jnp.abs(number - nearest) <= _ROUNDING_ERROR * nearest
+    return jnp.where(is_integer, nearest, jnp.ceil(number)).astype(int)
 
 
 def promote_dtypes(first: Any, second: Any) -> Any:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 import jax
 import numpy as np
 
+from ddjax.algorithms.methods.algorithm import find_outline
 from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import operation_count
 from ddjax.errors import InputError
@@ -202,9 +203,8 @@ def measure_runs(
         if study.target_error:
             result |= {f"{name}_to_target": value for name, value in count_costs(experiment, trace).items()}
             note = "; ".join(filter(None, [note, _compare_with_devices(trace, study, measure)]))
-        note = "; ".join(
-            filter(None, [note, describe_other_weights(experiment, study), _describe_local_smoothness(cell)])
-        )
+        notes = [note, describe_other_weights(experiment, study), _describe_local_smoothness(cell)]
+        note = "; ".join(filter(None, [*notes, _describe_inferred_broadcasts(experiment)]))
         facts["objective"] = "\n".join(format_objective(experiment, study, solved))
         facts["result"] = {**result, **constants, "spectral_gap": next(iter(facts["spectral_gap"]), None), "note": note}
         facts["resolution"] = [solved.resolution if solved else {}]
@@ -260,6 +260,17 @@ def _describe_local_smoothness(cell: SweepRun) -> str:
     has_smoothness = any(name.startswith("L") for rule in find_rules(cell).values() for name in rule.symbols)
     text = "L is the curvature at a single point; where the loss curves more, this formula can be unsafe"
     return text if has_smoothness and cell.settings.models == CONVEX_LOSS else ""
+
+
+def _describe_inferred_broadcasts(experiment: Experiment) -> str:
+    """Return a note if the costs of a method include broadcasts that it does not call, or may lack some."""
+    outline = find_outline(experiment.simulation.algorithm, experiment.problem)
+    if outline is None:
+        return ""
+    notes = [f"inferred broadcast to all devices: {broadcast.describe()}" for broadcast in outline.inferred]
+    if not outline.is_certain:
+        notes.append("the bytes from the server are uncertain without net.broadcast")
+    return "; ".join(notes)
 
 
 def _describe_miss(trace: _Trace, study: StudySettings) -> str:

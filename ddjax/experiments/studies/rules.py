@@ -35,8 +35,8 @@ SYMBOLS = {
 _NEEDS = {
     "gap": "an algorithm with a graph",
     "P": "devices with one architecture",
-    "omega": "an algorithm that sends parameters or gradients uncompressed, or with an unbiased compressor such as "
-    "unbiased_random_k",
+    "omega": "an algorithm that sends parameters or gradients uncompressed, or with a single unbiased compressor such "
+    "as unbiased_random_k",
 }
 _KEEP_DEFAULTS = ("P", "omega")  # programs for commit ca758137 may give a function their own values of these
 _FUNCTIONS = {"sqrt": math.sqrt, "log": math.log, "min": min, "max": max}
@@ -58,20 +58,27 @@ class Rule(Deferred):
     function: Callable[..., Any] | None = None
     digest = ""
 
-    def evaluate(self, constants: Mapping[str, Any]) -> float:
-        """Compute a formula; raise `InputError` if a constant is unknown, or the result is not a positive number."""
-        if unknown := [name for name in self.symbols if constants.get(SYMBOLS[name]) is None]:
-            need = _NEEDS.get(unknown[0], "a linear model or a convex DeviceLoss")
-            raise InputError(f"the formula {self} has {unknown[0]}, which is known only for {need}")
+    def evaluate(self, constants: Mapping[str, Any], positive: bool = True) -> float:
+        """Compute a formula; raise `InputError` if a constant is unknown, or the result is not finite or `positive`."""
+        for name in self.symbols:
+            if constants.get(SYMBOLS[name]) is None:
+                need = _NEEDS.get(name, "a linear model or a convex DeviceLoss")
+                raise InputError(f"the formula {self} has {name}, which is known only for {need}")
         values = {name: float(constants[SYMBOLS[name]]) for name in self.symbols}
         result = math.nan
         with explain_mistakes(), contextlib.suppress(ArithmeticError, ValueError, TypeError):
-            code = None if self.function else compile(_parse_formula(self), "<formula>", "eval")
-            result = float(eval(code, {"__builtins__": _FUNCTIONS}, values) if code else self.function(**values))  # type: ignore[misc]
-        if not 0 < result < math.inf:
+            result = float(self._compute(values))
+        if not math.isfinite(result) or (positive and result <= 0):
+            kind = "positive" if positive else "finite"
             listed = "".join(f", {name} = {value:.4g}" for name, value in values.items())
-            raise InputError(f"the formula {self} must give a positive number, but it gives {result:g}{listed}")
+            raise InputError(f"the formula {self} must give a {kind} number, but it gives {result:g}{listed}")
         return result
+
+    def _compute(self, values: dict[str, float]) -> Any:
+        if self.function:
+            return self.function(**values)
+        code = compile(_parse_formula(self), "<formula>", "eval")
+        return eval(code, {"__builtins__": _FUNCTIONS}, values)
 
 
 def _parse_formula(text: str) -> ast.Expression:
@@ -113,7 +120,9 @@ def _read_rule(name: str, value: Any) -> Any:
             symbols = [item.name for item in parameters if item.name in SYMBOLS]
             symbols = [name for name in symbols if name in required or name not in _KEEP_DEFAULTS]
             rule = Rule(_describe_function(value, symbols))
-            rule.symbols, rule.function, rule.digest = symbols, value, fingerprint_contents(value)
+            rule.symbols = symbols
+            rule.function = value
+            rule.digest = fingerprint_contents(value)
             return rule
         if len(required) > 1 or required[0].startswith(("L", "mu", "kappa")) or f"{name}_schedule" not in LISTED:
             raise InputError(f"a function for {name} takes some of {', '.join(SYMBOLS)}, but got {', '.join(required)}")

@@ -44,6 +44,7 @@ from ddjax.experiments.options.resolution import (
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import TASKS
 from ddjax.phrases import install_hint
+from ddjax.schedules import is_complete_schedule
 
 COSTS_TO_TARGET = ("rounds_to_target", "bytes_to_target", "seconds_to_target")
 _sweep = partial(setting, section="The sweep")
@@ -329,7 +330,16 @@ def _expand_grids(
                 used += [used_values(settings)] if grid.lists else []
                 yield grid, settings, conditions
             if not grid.overridden:
-                _check_used(grid.lists.keys() - set(inherited), used, strict=True)
+                _check_used(grid.lists.keys() - set(inherited) - _list_scheduled(grid), used, strict=True)
+
+
+def _list_scheduled(grid: Grid) -> set[str]:
+    """Return the step sizes that a grid replaces by Optax schedules; it lists them only to override shared values."""
+    return {
+        name.removesuffix("_schedule")
+        for name, specs in grid.lists.items()
+        if name.endswith("_schedule") and name in BUILTIN_LISTED and all(map(is_complete_schedule, specs))
+    }
 
 
 def _parse_point(texts: Mapping[str, str], fields: Mapping[str, Field], claimed: Collection[str]) -> dict[str, Any]:
