@@ -36,7 +36,8 @@ EXPERIMENTS = (
     ("options",),
     ("construction",),
     ("after_training",),
-    ("descriptions",),
+    ("descriptions", "sweep_runs"),
+    ("migration",),
     ("storage", "overview", "runner", "figures", "trained"),
     ("callbacks",),
     ("training",),
@@ -95,8 +96,9 @@ def test_each_layer_imports_only_from_those_before_it():
     for path in files():
         parts = ("ddjax", *path.relative_to(PACKAGE).with_suffix("").parts)
         for package, layers in ((("ddjax",), LAYERS), (("ddjax", "experiments"), EXPERIMENTS)):
-            depth, rank = len(package), {room: rank for rank, rooms in enumerate(layers) for room in rooms}
-            if parts[:depth] != package or parts[depth] in ("__init__", "migration"):
+            depth = len(package)
+            rank = {room: rank for rank, rooms in enumerate(layers) for room in rooms}
+            if parts[:depth] != package or parts[depth] == "__init__":
                 continue
             for module in imports(path):
                 *above, room = module.split(".")[: depth + 1]

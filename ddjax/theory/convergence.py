@@ -157,7 +157,9 @@ def full_batch_gradients(
     reference = None if targets is None else problem.reference[:]
     shared = problem.x, problem.y, reference
     weights = private_example_mask(problem)
-    values, group_gradients, start = [], [], 0
+    values = []
+    group_gradients = []
+    start = 0
     for group, stacked in zip(population.groups, devices, strict=True):
         members = slice(start, start + group.size)
         start += group.size

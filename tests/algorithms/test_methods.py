@@ -1,6 +1,7 @@
 """`ddjax.method` and the baselines that are written with it, against loops in NumPy and counts by hand."""
 
 import itertools
+import warnings
 from functools import partial
 
 import jax
@@ -11,6 +12,8 @@ import pytest
 from flax import nnx
 
 import ddjax
+from ddjax.experiments import Settings, add_setting
+from ddjax.experiments.sweeps.plan import SweepSettings, plan_runs
 from ddjax.mixing.compression import COMPRESSORS, declare_unbiased, top_k
 
 N, P, ETA, ROUNDS = 4, 5, 0.1, 20
@@ -173,9 +176,8 @@ def test_parameters_are_listed_computed_and_tuned(tmp_path):
         study(**settings | {"learning_rate": lambda mu: 0.4 / mu})
 
 
-def normalize_rows(s, net, step_size):
-    matrices = net.grad(s.x).reshape(N, 3, 4)
-    return {"x": s.x - step_size * net.average((matrices / abs(matrices).sum(2, keepdims=True)).reshape(N, 12))}
+def precondition(s, net, step_size):
+    return {"x": s.x - step_size * net.average(net.grad(s.x) / np.arange(1, 13))}
 
 
 def plan_names(entry):
@@ -187,12 +189,12 @@ def plan_names(entry):
 def test_a_method_for_one_size_of_model_takes_only_its_own_settings():
     with warnings.catch_warnings():
         warnings.simplefilter("error", DeprecationWarning)
-        names = plan_names(ddjax.method(normalize_rows, dimension=12))
-    assert names == ["NAME"]  # as in commit 294d11f4
+        names = plan_names(ddjax.method(precondition, dimension=12))
+    assert names == ["precondition-536ecd4bb8"]  # as in commit 294d11f4
     with pytest.warns(DeprecationWarning, match=r"dimension=P"):
-        assert plan_names(ddjax.method(normalize_rows)) == names
+        assert plan_names(ddjax.method(precondition)) == names
     with pytest.raises(ddjax.InputError, match="a positive integer"):
-        ddjax.method(normalize_rows, dimension=(3, 4))
+        ddjax.method(precondition, dimension=(3, 4))
 
 
 def test_a_method_keeps_its_default_and_the_bounds_if_an_added_setting_changes():

@@ -167,6 +167,8 @@ def test_a_setting_of_a_grid_replaces_a_shared_one_that_it_excludes():
     assert listed(runs, "participation", "client_fraction") == [(0.25, 1.0)]
     runs = plan_keywords(algorithm="dsgd", learning_rate=0.3, grid=[{"optimizer": optax.adam(0.1)}, {}])
     assert listed(runs, "learning_rate") == [(0.0,), (0.3,)]
+    runs = plan_keywords(algorithm="dsgd", learning_rate=0.3, grid=[{"learning_rate": optax.constant_schedule(1)}, {}])
+    assert listed(runs, "learning_rate", "learning_rate_schedule") == [(0.0, "optax_schedule"), (0.3, "constant")]
     later = plan_request(read_flags("--grid=algorithm=dsgd local_steps=4", "--local_epochs=2"))
     assert listed(later, "local_steps", "local_epochs") == [(1, 2)]
 

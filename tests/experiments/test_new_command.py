@@ -31,6 +31,8 @@ def test_the_folder_works_from_another_one(tmp_path, monkeypatch, capsys):
     include_files([folder / "rare_sgd.py"])
     algorithms = {cell.settings.algorithm for cell in cells("--flagfile=papers/rare_sgd/paper.flags")}
     assert {"rare_sgd", "dsgd"} < algorithms
+    runs = cells("--algorithm=rare_sgd,dsgd", "--pull=0,0.5")
+    assert [run.values["pull"] for run in runs] == [0, 0.5, None]
 
 
 def test_its_tests_pass(tmp_path, monkeypatch):

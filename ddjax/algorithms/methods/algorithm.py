@@ -73,10 +73,11 @@ class Method(NamedTuple):
 
     def step(self, variables: dict, round: jax.Array, net: Operations, parameters: dict) -> dict[str, jax.Array]:
         """Return the variables after a round, in which `x` may be the server's model `[P]`."""
-        if callable(rate := parameters.get(self.step_size)):
-            parameters = parameters | {self.step_size: rate(round)}
+        schedule = parameters.get(self.step_size)
+        if callable(schedule):
+            parameters = parameters | {self.step_size: schedule(round)}
         with net._enter("round"):
-            variables = jax.tree.map(jnp.copy, variables)
+            variables = jax.tree.map(jnp.copy, variables)  # so that a dry run sees them as arrays of the round
             s = SimpleNamespace(**variables, round=round)
             changes = self.function(s, net, **parameters)
         self._check_changes(changes, variables, s)
@@ -175,10 +176,12 @@ def build_method(
     compressor = require_contraction(_compressor) if method.contracts else _compressor
     trained = single_group(population, name).learner.trained
 
+    def count_parameters() -> int:
+        return sum(leaf.size // size for leaf in jax.tree.leaves(trained(population.parameters)))
+
     @functools.cache
     def outline_for(sampling: Sampling) -> Outline:
-        shape = size, sum(leaf.size // size for leaf in jax.tree.leaves(trained(population.parameters)))
-        return run_dry(method, shape, sampling, compressor, parameters, num_participants)
+        return run_dry(method, (size, count_parameters()), sampling, compressor, parameters, num_participants)
 
     def inspect(problem: Problem) -> Outline:
         return outline_for(describe_sampling(population, problem))
@@ -227,8 +230,10 @@ def build_method(
         requested = {"compress": compressor, "prox": _l1_penalty, "participants": _participation < 1}
         for operation, value in requested.items():
             if operation not in used and value:
-                setting = OPERATIONS[operation]
-                raise InputError(f"--{setting} has no effect, because {name} does not use net.{operation}")
+                message = f"--{OPERATIONS[operation]} has no effect, because {name} does not use net.{operation}"
+                if method.operations == set(OPERATIONS):  # as is assumed if the first trace has failed
+                    message += f"; if it needs this model's size, give @ddjax.method(dimension={count_parameters()})"
+                raise InputError(message)
         if isinstance(problem.network, Faulty):
             raise InputError(f"{name} needs all devices and all links in every round")
         if "mix" in used:

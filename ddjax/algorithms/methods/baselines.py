@@ -61,7 +61,8 @@ def ef21(s: Any, net: Operations, step_size: float) -> dict:
 
     With `l1_penalty` and `participation`, this is EF21-Prox and EF21-PP (Fatkhullin et al. 2021).
     """
-    x, active = net.prox(s.x[0] - step_size * s.mean, step_size), net.participants
+    x = net.prox(s.x[0] - step_size * s.mean, step_size)
+    active = net.participants
     change = net.compress(net.grad(net.broadcast(x, mask=active), mask=active) - s.g)
     return {"x": x, "g": s.g + active[:, None] * change, "mean": s.mean + net.upload(change, mask=active, fill=0)}
 
@@ -92,23 +93,32 @@ def marina(s: Any, net: Operations, step_size: float, coin_probability: float) -
     By default, the probability of full gradients is `r/N / (1 + ω)`, and at most `b/(m + b)` for the mean `m`.
     """
     active, b = net.participants, net.batch_size
-    default = jnp.minimum(active.sum() / len(active) / (1 + net.omega), b / (net.num_examples.mean() + b) if b else 1)
+    balances_bits = active.sum() / len(active) / (1 + net.omega)
+    balances_examples = b / (net.num_examples.mean() + b) if b else 1
+    default = jnp.minimum(balances_bits, balances_examples)
     coin = net.coin(jnp.where(coin_probability > 0, coin_probability, default))
-    if not net.deterministic:
-        x = s.x - step_size * net.broadcast(s.g)
+    if net.deterministic:
+        return _step_marina_with_full_batches(s, net, step_size, coin)
+    x = s.x - step_size * net.broadcast(s.g)
 
-        def correct() -> jax.Array:
-            new, old = net.grad(x, s.x, mask=active)
-            return s.g + net.upload(net.compress(new - old), mask=active)
+    def correct() -> jax.Array:
+        new, old = net.grad(x, s.x, mask=active)
+        return s.g + net.upload(net.compress(new - old), mask=active)
 
-        return {"x": x, "g": net.cond(coin, lambda: net.upload(net.full_grad(x)), correct)}
+    return {"x": x, "g": net.cond(coin, lambda: net.upload(net.full_grad(x)), correct)}
+
+
+def _step_marina_with_full_batches(s: Any, net: Operations, step_size: float, coin: jax.Array) -> dict:
+    """Compute a round in which no device repeats a gradient; masks select what each device computes and sends."""
+    active = net.participants
     first = jnp.full(len(active), s.round == 0)
-    heads = jnp.full(len(active), coin)
-    tails = active & ~coin
+    heads = jnp.full(len(active), coin)  # these devices send their gradient
+    tails = active & ~coin  # these send a compressed difference
     lacking = first | (tails & ~s.has_last_gradient)  # their `last_gradient` is zero
     old = net.cond(lacking.any(), lambda: s.last_gradient + net.full_grad(s.x, mask=lacking), lambda: s.last_gradient)
     g = s.g + net.upload(old, mask=first)
-    new = net.full_grad(x := s.x - step_size * net.broadcast(g), mask=heads | tails)
+    x = s.x - step_size * net.broadcast(g)
+    new = net.full_grad(x, mask=heads | tails)
     g = jnp.where(coin, net.upload(new, mask=heads), g + net.upload(net.compress(new - old), mask=tails))
     return {"x": x, "g": g, "last_gradient": new, "has_last_gradient": heads | tails}
 

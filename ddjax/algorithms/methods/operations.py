@@ -232,7 +232,8 @@ class Operations:
 
         The rows outside the `mask` are zero, and `arrays` are as in `mix`.
         """
-        mask, size = self._read_mask(mask), self._shape[0]
+        mask = self._read_mask(mask)
+        size = self._shape[0]
         return self._send("down", (x, *arrays), mask, lambda x: _fill(mask, jnp.broadcast_to(x, (size, *x.shape)), 0))
 
     def average(self, x: jax.Array, *arrays: jax.Array, mask: Any = None) -> Any:
@@ -405,7 +406,7 @@ class Operations:
                     "net.broadcast sends the server's point to the devices"
                 )
         ledger = self._ledger
-        # Only the participants have a fixed number, which allows to skip the other devices instead of masking them.
+        # The number of participants is fixed, so the other devices can be skipped. Any other mask only hides results.
         ids = self._ids if mask is self._participants else slice(None)
         mask = self._read_mask(mask)
         if examples is None:

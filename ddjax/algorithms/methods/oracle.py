@@ -50,7 +50,9 @@ class Oracle:
     """Source of minibatches for devices with `counts` `[N]` examples; its gradients only have the right shapes."""
 
     def __init__(self, sampling: Sampling, counts: jax.Array, key: jax.Array):
-        self.sampling, self.counts, self.key = sampling, counts, key
+        self.sampling = sampling
+        self.counts = counts
+        self.key = key
 
     def draw(self, draw: Any, batch_size: int, epoch: bool) -> jax.Array:
         """Draw positions of examples, as `draw_positions` does."""
@@ -74,9 +76,9 @@ class ModelOracle(Oracle):
         learner, (draw, full, positions, needed, ids) = self._population.groups[0].learner, query
 
         def expand(leaf: jax.Array) -> jax.Array:
-            leaf = (
-                leaf if isinstance(ids, slice) else jnp.zeros((len(x), *leaf.shape[1:]), leaf.dtype).at[ids].set(leaf)
-            )
+            """Give all devices a row, which is zero unless it is needed."""
+            if not isinstance(ids, slice):
+                leaf = jnp.zeros((len(x), *leaf.shape[1:]), leaf.dtype).at[ids].set(leaf)
             return leaf if needed is None else jnp.where(expand_like(needed, leaf), leaf, 0)
 
         points = jax.tree.map(lambda leaf: leaf[ids], insert_parameters(self._population, x, params))
@@ -88,6 +90,7 @@ class ModelOracle(Oracle):
         values = losses + jax.vmap(learner.penalty)(points)[:, None]
         gradients, values, losses = jax.tree.map(expand, (gradients, values, losses))
         if losses.shape[1] == 1:  # single examples have no useful batch statistics
+            # The "gradient" of a running statistic is its change.
             changed = subtract(params, jax.tree.map(lambda leaf: leaf[:, 0], gradients))
             params = fill_missing(learner.trained(params), changed)
         return Answer(jax.vmap(flatten_stacked)(learner.trained(gradients)), values, losses, params)

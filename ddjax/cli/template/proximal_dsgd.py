@@ -5,7 +5,7 @@ import jax
 from ddjax.algorithms import ALGORITHMS, AlgorithmEntry, dsgd
 from ddjax.algorithms.registry import MIXING, TRAINING
 from ddjax.learning import Population, round_keys
-from ddjax.registry import Argument, number_in_range
+from ddjax.registry import Parameter
 from ddjax.types import Algorithm, Info, Mixer, Problem, PyTree
 
 
@@ -30,6 +30,13 @@ def proximal_dsgd(population: Population, mixer: Mixer, pull: float = 0.1) -> Al
     return dsgd.dsgd(population, mixer)._replace(round=round)
 
 
-# --algorithm=proximal_dsgd:0.5 sets the weight of the correction.
-PULL = Argument("PULL", number_in_range(0), optional=True)
-ALGORITHMS.add(AlgorithmEntry("proximal_dsgd", proximal_dsgd, (PULL,), uses=(*TRAINING, *MIXING), mixes="parameters"))
+# Each parameter becomes a flag, as in --pull=0.5. Its default is that in the signature of the function.
+ALGORITHMS.add(
+    AlgorithmEntry(
+        "proximal_dsgd",
+        proximal_dsgd,
+        parameters={"pull": Parameter("Weight of the pull toward the start of the round.", minimum=0)},
+        uses=(*TRAINING, *MIXING),
+        mixes="parameters",
+    )
+)

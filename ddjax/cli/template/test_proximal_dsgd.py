@@ -1,6 +1,5 @@
 """Tests of Proximal D-SGD."""
 
-import dataclasses
 import math
 
 import ddjax
@@ -17,6 +16,6 @@ def test_it_passes_the_checks_of_ddjax() -> None:
 # TODO: a case in which the result of your idea is known
 def test_without_a_pull_it_is_dsgd() -> None:
     plain = Settings(algorithm="dsgd", devices=4, models="linear", local_steps=3, rounds=10, eval_every=10)
-    limit = dataclasses.replace(plain, algorithm="proximal_dsgd:0")
-    losses = [build(settings).run()[-1].loss for settings in (plain, limit)]
-    assert math.isclose(*losses, rel_tol=1e-5)
+    expected = build(plain).run()[-1].loss
+    loss = build(plain, algorithm="proximal_dsgd", pull=0.0).run()[-1].loss
+    assert math.isclose(loss, expected, rel_tol=1e-5)

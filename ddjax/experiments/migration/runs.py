@@ -75,7 +75,8 @@ def upgrade_config(config: Mapping[str, Any]) -> dict[str, Any]:
     revision = config.get("revision", 0)
     data = dict(config.get("data", {}))
     flags = Settings().values() | upgrade_flags(config["flags"])
-    flags |= reset_replaced_settings(flags) if revision < 3 else {}
+    if revision < 3:
+        flags |= reset_replaced_settings(flags)
     data |= {name: data.get(name, "revision" not in config) for name in (_OLD_MODELS, _OLD_INPUTS)}
     if data[_OLD_MODELS]:
         records = {
@@ -91,7 +92,9 @@ def upgrade_config(config: Mapping[str, Any]) -> dict[str, Any]:
     examples = data.get("examples", {})
     count = sum(number for number in examples.values() if type(number) is int)
     is_large = flags["models"] in LINEAR_MODELS and 8 * count * math.prod(inputs.get("shape", ())) >= 2**30
-    if (revision < 2 and is_large) or (not revision and flags["reference_dataset"] and inputs.get("padding")):
+    is_now_sparse = revision < 2 and is_large
+    has_new_padding = not revision and flags["reference_dataset"] and inputs.get("padding")
+    if is_now_sparse or has_new_padding:
         data.pop("digest", None)
     upgraded = {**config, "revision": revision, "flags": flags, **({"data": data} if "data" in config else {})}
     return upgraded | {"flags": flags | _translate_values(flags, upgraded)}
@@ -225,11 +228,13 @@ def find_stored_array(name: str) -> list[str]:
 
 
 def is_optional_array(experiment: Experiment, name: str) -> bool:
-    """Return whether an array of a method's checkpoint differs between commit ca758137 and this version.
+    """Return whether an array of a method's checkpoint may differ between an earlier release and this version.
 
     Only studies read the counts, and they have no checkpoints. MARINA computes the gradients that it lacks.
     """
-    changed = r"\.state\.counts|messages\." + "|last_gradient" * (experiment.settings.algorithm == "marina")
+    changed = r"\.state\.counts|messages\."
+    if experiment.settings.algorithm == "marina":
+        changed += "|last_gradient"
     return "method" in experiment.resolved.entry.traits and bool(re.search(changed, name))
 
 

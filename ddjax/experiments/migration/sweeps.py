@@ -5,7 +5,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -14,14 +14,7 @@ from ddjax.experiments.migration.runs import has_same_python, reset_replaced_set
 from ddjax.experiments.options.fields import Deferred
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.sweeps.plan import (
-    BUILTIN_LISTED,
-    SweepRun,
-    SweepSettings,
-    hashed_run_name,
-    split_copy,
-    used_values,
-)
+from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
 from ddjax.registry import bound_objects
 
 FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
@@ -37,11 +30,14 @@ def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]
     flags: Mapping[str, Any] = {"algorithm": "", **saved}
     if flags["algorithm"] == "fedmd":
         flags = _run_flags(folder) or flags
-    if (reset := reset_replaced_settings(flags)) and _read_json(folder / "config.json").get("revision", 0) < 3:
+    reset = reset_replaced_settings(flags)
+    if reset and _read_json(folder / "config.json").get("revision", 0) < 3:
         flags = {**flags, **reset}
     values = {name: value for name, value in upgrade_flags(flags).items() if value is not None}
-    has_added = values.keys() - Settings.__dataclass_fields__.keys() - {LABEL} and not _is_legacy_format(flags)
-    if not flags["algorithm"] or "include" in flags or has_added or flags.keys() >= BUILTIN_LISTED.keys():
+    has_parameters = values.keys() - Settings.__dataclass_fields__.keys() - {LABEL} and not _is_legacy_format(flags)
+    may_need_user_code = "include" in flags or has_parameters  # without which the settings cannot be resolved again
+    is_up_to_date = flags.keys() >= BUILTIN_LISTED.keys()
+    if not flags["algorithm"] or may_need_user_code or is_up_to_date:
         return dict(flags)
     settings = {name: value for name, value in values.items() if name in BUILTIN_LISTED}
     label = {LABEL: saved[LABEL]} if LABEL in saved else {}
@@ -84,30 +80,73 @@ def match_stored_runs(
     Returns:
       The `runs`, with the stored name wherever a stored run is the same, and the finished runs that keep their values.
     """
-    runs, earlier = [*runs], dict[str, dict[str, Any]]()
-    names = {run.name for run in runs}
+    runs = list(runs)
+    planned_names = {run.name for run in runs}
+    # Digests of code hash its bytecode, so those of another version of Python cannot be compared.
     ignores_code = not has_same_python(_read_json(path / "sweep.json"))
-    for name in (name for name in saved if name not in names):
-        stored, is_finished = saved[name], (path / "cells" / name).is_dir()
+    earlier: dict[str, dict[str, Any]] = {}
+    for name, stored in saved.items():
+        if name in planned_names:
+            continue
         if any(_lacks_participation(stored, run, ignores_code) for run in runs):
             earlier[name] = stored
             continue
-        for number, run in enumerate(runs if is_finished or ignores_code else ()):
-            if split_copy(run.name)[1] != split_copy(name)[1]:
+        is_finished = (path / "cells" / name).is_dir()
+        if not is_finished and not ignores_code:
+            continue
+        for number, run in enumerate(runs):
+            if split_copy(run.name)[1] != split_copy(name)[1]:  # the runs are copies for different labels
                 continue
-            differing = _list_differences(stored, run, ignores_code)
-            # Earlier releases listed some settings without effect, and left out those that an entry is supplied.
-            idle = {key for key in differing if run.values.get(key, "") is None}
-            supplied = ALGORITHMS.parse(run.settings.algorithm).entry.supplied
-            omitted = {key for key in (*supplied, "delta") if supplied and stored.get(key) is None}
-            if not differing - idle <= omitted or (differing and not is_finished):
+            differences = _classify_differences(stored, run, ignores_code)
+            if differences.changed:
                 continue
-            earlier |= {name: stored} if differing or run.name in saved else {}
-            is_same = all(run.values[key] == BUILTIN_LISTED[key].default for key in differing - idle)
-            if is_same and (idle or not differing) and run.name not in saved:
+            if differences.exist and not is_finished:  # only results are worth keeping under their earlier values
+                continue
+            has_own_entry = run.name in saved
+            if differences.exist or has_own_entry:
+                earlier[name] = stored
+            if not has_own_entry and _can_reuse(run, differences):
                 runs[number] = run._replace(name=name)
                 break
     return runs, earlier
+
+
+class _Differences(NamedTuple):
+    """The settings in which a stored run differs from a planned run, by the cause of the difference.
+
+    Attributes:
+      idle: settings without effect, which an earlier release listed nevertheless.
+      omitted: settings that an earlier release did not pass to the algorithm (see `AlgorithmEntry.supplied`).
+      changed: all other settings; any of them shows that the runs come from different commands.
+    """
+
+    idle: set[str]
+    omitted: set[str]
+    changed: set[str]
+
+    @property
+    def exist(self) -> bool:
+        """Whether the runs differ in any setting."""
+        return bool(self.idle or self.omitted or self.changed)
+
+
+def _classify_differences(stored: Mapping[str, Any], run: SweepRun, ignores_code: bool) -> _Differences:
+    differing = _list_differences(stored, run, ignores_code)
+    idle = {key for key in differing if key in run.values and run.values[key] is None}
+    supplied = ALGORITHMS.parse(run.settings.algorithm).entry.supplied
+    omissible = {*supplied, "delta"} if supplied else set()  # `delta` comes with the supplied `client_epsilon`
+    omitted = {key for key in (differing - idle) & omissible if stored.get(key) is None}
+    return _Differences(idle, omitted, differing - idle - omitted)
+
+
+def _can_reuse(run: SweepRun, differences: _Differences) -> bool:
+    """Return whether a stored run from the same command, with these differences, has the results of `run`."""
+    if not differences.exist:
+        return True
+    # The stored run had the defaults of the omitted settings. Defaults are no part of a name, so that only an idle
+    # setting explains why it has another name.
+    has_defaults = all(run.values[key] == BUILTIN_LISTED[key].default for key in differences.omitted)
+    return has_defaults and bool(differences.idle)
 
 
 def _lacks_participation(stored: Mapping[str, Any], run: SweepRun, ignores_code: bool) -> bool:
@@ -120,14 +159,17 @@ def _lacks_participation(stored: Mapping[str, Any], run: SweepRun, ignores_code:
 
 def _list_differences(stored: Mapping[str, Any], run: SweepRun, ignores_code: bool) -> set[str]:
     """Return the settings in which two runs differ, except for defaults of settings that did not exist then."""
-    then, values = (_mask_digests(part, run) if ignores_code else part for part in (stored, run.values))
-    keys = {
-        key
-        for key in {*then, *values} - {LABEL, "target_accuracy"}
-        if not _is_same_value(then.get(key), values.get(key))
-    }
-    fields = run.fields if keys - then.keys() else {}
-    return keys - {key for key in (keys - then.keys()) & fields.keys() if values[key] == fields[key].default}
+    planned: Mapping[str, Any] = run.values
+    if ignores_code:
+        stored = _mask_digests(stored, run)
+        planned = _mask_digests(planned, run)
+    keys = {*stored, *planned} - {LABEL, "target_accuracy"}
+    differing = {key for key in keys if not _is_same_value(stored.get(key), planned.get(key))}
+    new_keys = differing - stored.keys()
+    if not new_keys:  # which saves the slow listing of the run's fields
+        return differing
+    fields = run.fields
+    return differing - {key for key in new_keys if key in fields and planned[key] == fields[key].default}
 
 
 def _is_same_value(stored: Any, value: Any) -> bool:
@@ -137,14 +179,16 @@ def _is_same_value(stored: Any, value: Any) -> bool:
 
 def _mask_digests(values: Mapping[str, Any], run: SweepRun) -> dict[str, Any]:
     """Remove from the values of a run the digests of the code that `run` has."""
-    names = [
-        named.entry.name for named in bound_objects(*vars(run.settings).values()) if named.fingerprint or named.contents
-    ]
-    digest = re.compile(rf"(\b(?:{'|'.join(names) or '^$'}):|\w=|formula )(?:[0-9a-f]{{12}}|[0-9a-f]{{6}})\b")
+    objects = bound_objects(*vars(run.settings).values())
+    names = [named.entry.name for named in objects if named.fingerprint or named.contents]
+    any_name = "|".join(names) or "^$"
+    # A digest follows the name of an object, the name of a study's setting, or the word for an unnamed formula.
+    digest = re.compile(rf"(\b(?:{any_name}):|\w=|formula )(?:[0-9a-f]{{12}}|[0-9a-f]{{6}})\b")
     return {name: digest.sub(r"\1", x) if isinstance(x, str) and digest.search(x) else x for name, x in values.items()}
 
 
 def _is_legacy_format(flags: Mapping[str, Any]) -> bool:
+    """Return whether flags have the first storage format, the only one in which `upgrade_flags` renames `fedmd`."""
     return upgrade_flags({**flags, "algorithm": "fedmd"})["algorithm"] != "fedmd"
 
 
@@ -172,11 +216,11 @@ def upgraded_run_names(path: Path) -> set[str]:
     return {*map(hashed_run_name, read_run_values(path))}
 
 
-def translate_legacy_lists(lists: Mapping[str, Any], sweep: SweepSettings) -> tuple[dict[str, Any], SweepSettings]:
+def translate_legacy_lists(lists: Mapping[str, Any], sweep: Any) -> tuple[dict[str, Any], Any]:
     """Translate a sweep command written for the earliest version of ddjax, so that it keeps its original meaning.
 
-    In the flag values `lists` and in `--exclude`, `fedmd` becomes `server_distillation`. The learning rate defaults to
-    0.05.
+    In the flag values `lists`, and in `exclude` of the `SweepSettings`, `fedmd` becomes `server_distillation`. The
+    learning rate defaults to 0.05.
     """
     lists = {**lists, "learning_rate": lists.get("learning_rate", "0.05")}
     if "algorithm" in lists:

@@ -63,8 +63,10 @@ class Study:
                 }
                 tables.append(pd.DataFrame(next(rows) | {"round": curve.rounds} | columns))
                 floors += [{name: find_resolution(curve, _name_quantity(name)) for name in _ERRORS}] * len(curve.rounds)
-        self.runs, self.curves = self._table.runs, pd.concat(tables, ignore_index=True)
-        self._floors, self._error = pd.DataFrame(floors), settings.error
+        self.runs = self._table.runs
+        self.curves = pd.concat(tables, ignore_index=True)
+        self._floors = pd.DataFrame(floors)
+        self._error = settings.error
         if settings.error == StudySettings.error and self.curves[settings.error].isna().all():
             self._error = "gradient_norm_sq"
 
@@ -92,27 +94,31 @@ class Study:
                 text = _format_cost(runs[f"{cost}_to_target"], cost)
                 if missed := runs["rounds_to_target"].isna().sum():
                     text = "missed" if missed == len(runs) else f"missed by {missed} of {len(runs)}"
-                mark = "†" * bool(runs["note"].str.contains("edge").any())
-                entries.setdefault(label_title(label), {})[head or COSTS[cost]] = text + mark
+                if runs["note"].str.contains("edge").any():
+                    text += "†"
+                entries.setdefault(label_title(label), {})[head or COSTS[cost]] = text
         else:
             for _, label, rows in self._table.split_rows(self.curves, ""):
                 last = rows[rows["round"] == rows["round"].max()]
                 spent = _format_cost(last[cost.replace("rounds", "round")], cost)
                 row = entries[label_title(label)] = {COSTS[cost]: "diverged" if last["objective"].hasnans else spent}
-                for name in (name for name in _ERRORS if not last[name].hasnans):
-                    (mean, half), floor = confidence_interval(last[name].to_numpy()), self._floors[name][last.index[0]]
+                for name in _ERRORS:
+                    if last[name].hasnans:
+                        continue
+                    mean, half = confidence_interval(last[name].to_numpy())
+                    floor = self._floors[name][last.index[0]]
                     row[name] = (
                         f"below {floor:.0e}" if mean < floor else f"{mean:.3g} ± {half:.2g}".removesuffix(" ± nan")
                     )
         return pd.DataFrame([*entries.values()], [*entries]).fillna("–")
 
     def _describe_table(self, cost: str) -> str:
-        place = ", averaged over the devices' own models" * (self._settings.measure_at == "devices")
+        place = ", averaged over the devices' own models" if self._settings.measure_at == "devices" else ""
         if not (target := self._settings.target_error):
             return f"errors after the last round{place}"
         cost = self._check_cost(cost)
         goals = [COSTS[name] for name in COSTS if name != cost and name in {*self.runs.get("tuned_for", ())}]
-        tuning = f", in runs that were tuned for {' or '.join(goals)} instead" * bool(goals)
+        tuning = f", in runs that were tuned for {' or '.join(goals)} instead" if goals else ""
         return f"{COSTS[cost]} to a {_ERRORS[self._settings.error]} of {target:g}{place}{tuning}"
 
     def latex(self, cost: str = "") -> str:
@@ -159,7 +165,9 @@ class Study:
         """
         if against not in CONDITIONS:
             raise unknown_name_error("condition", against, CONDITIONS)
-        (title, values), names, lines = self._list_results(cost), list[str](), list[Line]()
+        title, values = self._list_results(cost)
+        names: list[str] = []
+        lines: list[Line] = []
         for series in self._table.list_series(against):
             if (usable := (values[series.rows] > 0).all(0)).sum() > 1:
                 y = values[series.rows][:, usable]
@@ -210,36 +218,45 @@ class Study:
             usable = (
                 (rows[error] > self._floors[error][rows.index]) & np.isfinite(rows[error]) & (is_linear | (rows[x] > 0))
             )
-            if len(rows := rows[usable.groupby(rows["round"]).transform("all")]):
+            rows = rows[usable.groupby(rows["round"]).transform("all")]
+            if len(rows):
                 means = (
                     pd.DataFrame({"x": rows[x], "y": np.log(rows[error])}).groupby(rows["round"]).mean().to_numpy().T
                 )
-                names += [label] * (label not in names)
+                if label not in names:
+                    names.append(label)
                 empty = Panel("", (COSTS[cost], _ERRORS[error]), [], "", "y" if is_linear else "xy")
                 line = Line(names.index(label), means[0], np.exp(means[1]), means[1] * np.nan)
                 drawn.setdefault(legend_title(head), (empty, names))[0].lines.append(line)
         if not drawn:
             raise InputError(f"no run of this study has a positive {error}; it may need a known optimum")
         figure = draw_figure(drawn, _choose_looks(names), width)
-        for axis in figure.axes if self._settings.target_error and error == self._settings.error else ():
-            axis.axhline(self._settings.target_error, color="#888888", linewidth=0.8)
-            place = {"transform": axis.get_yaxis_transform(), "ha": "right", "va": "bottom"}
-            axis.text(0.99, self._settings.target_error, "target", place, color="#666666", size="small")
+        if self._settings.target_error and error == self._settings.error:
+            for axis in figure.axes:
+                axis.axhline(self._settings.target_error, color="#888888", linewidth=0.8)
+                place = {"transform": axis.get_yaxis_transform(), "ha": "right", "va": "bottom"}
+                axis.text(0.99, self._settings.target_error, "target", place, color="#666666", size="small")
         return figure
+
+    def _describe_exponents(self) -> list[str]:
+        fits = self.exponents()
+        if not len(fits):
+            return []
+        title, _ = self._list_results("")
+        lines = [f"exponents of the {title}, with intervals over seeds:"]
+        for fit in fits.itertuples():
+            exponent = f"{fit.exponent:z.2f} ± {fit.half_interval:.2f}".removesuffix(" ± nan")
+            line = f"  {label_title(fit.curve)}: {exponent} against {CONDITIONS[fit.against][0]}"
+            line += f" from {fit.first:.4g} to {fit.last:.4g}"
+            if fit.with_gap:
+                line += ", including the effect of their spectral gap"
+            lines.append(line)
+        return lines
 
     def __repr__(self) -> str:
         lines = [f"{self._describe_table('')}:", self.table().to_string()]
         lines += [f"note: {text}" for text in self._table.exemptions]
-        lines += [f"exponents of the {self._list_results('')[0]}, with intervals over seeds:"] * bool(
-            len(fits := self.exponents())
-        )
-        lines += [
-            f"  {label_title(fit.curve)}: "
-            + f"{fit.exponent:z.2f} ± {fit.half_interval:.2f}".removesuffix(" ± nan")
-            + f" against {CONDITIONS[fit.against][0]} from {fit.first:.4g} to {fit.last:.4g}"
-            + ", including the effect of their spectral gap" * fit.with_gap
-            for fit in fits.itertuples()
-        ]
+        lines += self._describe_exponents()
         lines += [
             f"note: {series.label}: there is no exponent against {title}, because the runs also differ in "
             + ", ".join(series.confounders)
@@ -250,7 +267,9 @@ class Study:
         chosen = [name for name in self.runs if name.endswith("_value") and name not in self._table.varied]
         for _, label, runs in self._table.split_rows(self.runs, ""):
             values = [f"{name.removesuffix('_value')} = {x:.3g}" for name, x in runs[chosen].mean().dropna().items()]
-            lines += [f"{label_title(label)}: {', '.join(values)}{' on average' * (len(runs) > 1)}"] * bool(values)
+            if values:
+                average = " on average" if len(runs) > 1 else ""
+                lines.append(f"{label_title(label)}: {', '.join(values)}{average}")
         notes = zip(self._table.label_rows(self.runs), self.runs["note"], strict=True)
         return "\n".join([*lines, *{label: f"note: {label}: {note}" for label, note in notes if note}.values()])
 
@@ -275,7 +294,8 @@ def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], 
     cost = settings.cost
     figures = {}
     write_atomically(folder / "runs.csv", csv_text(study.runs))
-    write_atomically(folder / "exponents.csv", csv_text(exponents := study.exponents()))
+    exponents = study.exponents()
+    write_atomically(folder / "exponents.csv", csv_text(exponents))
     write_atomically(folder / "table.tex", study.latex())
     for name in [study._error] if settings.target_error or cost == "rounds" else _ERRORS:
         with contextlib.suppress(InputError):  # no run has this error
@@ -287,5 +307,6 @@ def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], 
             write_atomically(folder / f"{name}.{extension}", figure_bytes(figure, format=extension, dpi=200))
             figure.set_layout_engine("none")  # keeps the layout, which takes as long to compute as the drawing
     images = {name: name for name in figures}
-    images |= {} if settings.target_error else page.write_rate_figures(folder, curves, summary)
+    if not settings.target_error:
+        images |= page.write_rate_figures(folder, curves, summary)
     page.write_page(folder, summary, images, repr(study))

@@ -36,13 +36,16 @@ def prepare_curve(
     """
     names = [name for name in ("learning_rate", "rounds") if not getattr(cells[0].settings, name)]
     names = [name for name in names if cells[0].values[name] is not None]  # an Optax optimizer has its own rate
-    steps, rounds, lines = [], [], []
+    steps = []
+    rounds = []
+    lines = []
     for cell in cells if names or describe_data else ():
         settings, step = cell.settings, cell.settings.learning_rate
         experiment = build(
             dataclasses.replace(settings, learning_rate=step or 1.0), make_device_mesh(jax.local_devices())
         )
-        lines += describe_data(experiment) if describe_data else []
+        if describe_data:
+            lines += describe_data(experiment)
         if not names:
             continue
         solved = settings.algorithm in ("distillation", "local") and has_closed_form(cell, experiment.problem)

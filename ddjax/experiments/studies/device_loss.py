@@ -77,7 +77,8 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
     if loss.device_starts and not (is_list and len(starts) == len(loss.data)):
         raise InputError(f"with device_starts, start must be a list of {len(loss.data)} parameters of the same shapes")
     rows = np.array([np.concatenate([leaf.ravel() for leaf in jax.tree.leaves(start)]) for start in starts])
-    start, flat = starts[0], rows[0]
+    start = starts[0]
+    flat = rows[0]
 
     def evaluate(flat: jax.Array, part: Any) -> jax.Array:
         _, unflatten = ravel_pytree(jax.tree.map(lambda leaf: leaf.astype(flat.dtype), start))

@@ -58,7 +58,8 @@ def fit_slopes(curve: Curve, window: tuple[int, int]) -> dict[str, Any]:
     for name in [name for name in curve.values if name not in ("objective", *COSTS)]:
         values = mask_rounding_noise(curve, name)
         bounds = window
-        if len(resolved := curve.rounds[np.isfinite(values).all(0)]) and window == fit_window(curve.rounds, ""):
+        resolved = curve.rounds[np.isfinite(values).all(0)]
+        if len(resolved) and window == fit_window(curve.rounds, ""):
             bounds = fit_window(resolved, "")
         fits[name] = {scale: fit_slope(curve.rounds, values, bounds, scale) for scale in ("log-log", "semi-log")}
         fits[name]["log-log, late"] = fit_slope(curve.rounds, values, (math.sqrt(bounds[0] * bounds[1]), bounds[1]))
@@ -86,7 +87,8 @@ def suits_linear_axis(curves: Sequence[Curve], name: str) -> bool:
             falls = (values[:, resolved][:, -1] < 1e-2 * values[:, resolved].max(1)).all()
             is_linear = falls and _choose_scale(curve.rounds, values, window)[0] == "semi-log"
             longest = max(longest, window[1])
-            linear = max(linear, window[1] * is_linear)
+            if is_linear:
+                linear = max(linear, window[1])
     return bool(5 * linear > longest)
 
 

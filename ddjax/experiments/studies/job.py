@@ -121,7 +121,8 @@ class StudyJob(NamedTuple):
     def _format_files(
         self, preparing: float, seconds: float, run: SweepRun, experiment: Experiment, measured: Measured
     ) -> Outcome:
-        (values, devices, facts), rounds = measured, [0, *measured_rounds(run.settings, self.study.points)]
+        values, devices, facts = measured
+        rounds = [0, *measured_rounds(run.settings, self.study.points)]
         result = facts["result"]
         numbers = {
             name: result.get(f"{name}_value", result["step_size"]) for name in ("learning_rate", *find_rules(run))

@@ -188,7 +188,8 @@ def measure_runs(
     def count_costs(experiment: Experiment, trace: _Trace) -> dict[str, float]:
         if math.isinf(trace.since):
             return dict.fromkeys(COSTS, math.nan)
-        costs = _extrapolate_costs(points, trace.costs, since := int(trace.since))
+        since = int(trace.since)
+        costs = _extrapolate_costs(points, trace.costs, since)
         costs = costs or [*start([experiment], [trace.changes] * copies).trace_costs([0, since], 1)][1][0][1]
         return {"rounds": since, **costs}
 
@@ -199,7 +200,8 @@ def measure_runs(
         result |= {
             f"{name}_value": values[keys.get(name, name)] for name in find_rules(cell) if name != "learning_rate"
         }
-        result |= {"tuned_for": study.cost} if ranges else {}
+        if ranges:
+            result["tuned_for"] = study.cost
         if study.target_error:
             result |= {f"{name}_to_target": value for name, value in count_costs(experiment, trace).items()}
             note = "; ".join(filter(None, [note, _compare_with_devices(trace, study, measure)]))
@@ -224,7 +226,8 @@ def measure_runs(
         return [*map(conclude, cells, experiments, traces, (_describe_miss(trace, study) for trace in traces))]
     # With noise or a schedule, an error may rise or fall again after it has settled.
     is_noisy = settings.batch_size or settings.gradient_noise
-    for stops_early in (False,) if is_noisy or settings.learning_rate_schedule != "constant" else (True, False):
+    may_stop_early = not is_noisy and settings.learning_rate_schedule == "constant"
+    for stops_early in (True, False) if may_stop_early else (False,):
         best, scores = search_hyperparameters(partial(start, experiments), bounds, settings.rounds, width, stops_early)
         (trace,) = record([dict(zip(bounds, best, strict=True))], copies)
         if trace.since == scores[best].since:
@@ -277,7 +280,10 @@ def _describe_miss(trace: _Trace, study: StudySettings) -> str:
     if not study.target_error or math.isfinite(trace.since):
         return ""
     error = trace.errors[study.error][-1]
-    return "this step size does not reach the target" + f"; it ends at {error:.3g}" * math.isfinite(error)
+    text = "this step size does not reach the target"
+    if math.isfinite(error):
+        text += f"; it ends at {error:.3g}"
+    return text
 
 
 def _compare_with_devices(trace: _Trace, study: StudySettings, measure: Callable) -> str:
@@ -326,7 +332,8 @@ def _collect_measurements(
         "distance_to_solution": np.full(len(points), np.nan),
         "distance_to_centralized": np.full(len(points), np.nan),
     }
-    facts["solved"], facts["consensus_step_size"] = coefficients is not None, experiment.consensus_step_size
+    facts["solved"] = coefficients is not None
+    facts["consensus_step_size"] = experiment.consensus_step_size
     facts["loses_messages"] = experiment.topology.network.loses_messages
     if facts["solved"]:
         totals["distance_to_solution"], predictions = compare_with_solution(cell, experiment, np.asarray(coefficients))
@@ -393,7 +400,9 @@ def _compile_measure(
     program = open_core(simulation).derived.setdefault(
         (_compile_measure, measure_at, is_exact), Program(measure, simulation.mesh, (0,), compiler_options=options)
     )
-    problem, values, objective = simulation.problem, simulation.hyperparameters, solved and solved.objective
+    problem = simulation.problem
+    values = simulation.hyperparameters
+    objective = solved.objective if solved else None
     return lambda state, changes: jax.tree.map(
         np.asarray, program(int(width), state, problem, values | changes, objective)
     )

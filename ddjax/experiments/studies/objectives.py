@@ -171,11 +171,12 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     if constants.get("heterogeneity", math.inf) < resolution["gradient_norm_sq"]:
         constants = constants | {"heterogeneity": 0.0}
     if 0 < study.target_error < resolution.get(study.error, 0):
+        remedy = "raise the target"
+        if settings.precision != "float64":
+            remedy += ", or use --precision=float64"
         raise InputError(
             f"--target_error={study.target_error:g} lies below {resolution[study.error]:.1e}, where rounding in "
-            f"{working_dtype()} decides the {study.error} of this problem; raise the target"
-            + ", or use --precision=float64"
-            * (settings.precision != "float64")
+            f"{working_dtype()} decides the {study.error} of this problem; {remedy}"
         )
     objective = jax.device_put(objective._replace(optimum=optimum, minimum=minimum))
     return SolvedObjective(objective, learner, constants, resolution)
@@ -234,7 +235,8 @@ def _solve(
 
 def _bound_curvatures(experiment: Experiment, oracle: Any, objective: Objective, point: np.ndarray) -> dict[str, float]:
     """Return `L` and `μ` of the devices' losses and of `F`; for a `DeviceLoss`, they hold only at `point`."""
-    (decay, nonconvex), classifies = objective.penalties, experiment.facts["task"] != "regression"
+    decay, nonconvex = objective.penalties
+    classifies = experiment.facts["task"] != "regression"
     least, most = find_curvatures(oracle, objective.shares, 0 * point if classifies else point).T
     if classifies:  # the curvature of a softmax is 1/K at zero, and between 0 and ½ anywhere
         of_penalties = decay + 2 * (nonconvex or 0)
@@ -268,11 +270,15 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
         f"{CONSTANTS[name]} = {value:{',' if name == 'dimension' else '.4g'}}"
         for name, value in solved.constants.items()
     ]
-    numbers += [f"σ² = {noise:g}"] if (noise := settings.gradient_noise) else []
+    if settings.gradient_noise:
+        numbers.append(f"σ² = {settings.gradient_noise:g}")
     if reason := _explain_missing_optimum(experiment):
         lines.append(f"optimum    unknown, because {reason}; only gradient norms and the consensus error are measured")
     if solved.constants:
-        local = f"; L and μ are those at {'0' if reason else 'θ*'}" * (_find_model(experiment) == CONVEX_LOSS)
+        local = ""
+        if _find_model(experiment) == CONVEX_LOSS:
+            point = "0" if reason else "θ*"
+            local = f"; L and μ are those at {point}"
         lines.append(f"constants  {', '.join(numbers)} (seed {settings.seed}{local})")
     if solved.constants.get("smoothness", 0) > _STEEP and experiment.facts["columns"] and not settings.standardize:
         lines.append("note       L is large, because the data are not scaled; --standardize=columns scales them")
@@ -290,7 +296,12 @@ def _format_loss(experiment: Experiment) -> str:
         return "function(θ, data[n])"
     if (settings.dataset.partition(":")[0], name) == ("quadratic", "least_squares"):
         return "½ ‖A_n θ − b_n‖²"
-    output = "Wx + b" if name == "linear" else "θᵀx" if name in LINEAR_MODELS else f"{name}(θ, x)"
+    if name == "linear":
+        output = "Wx + b"
+    elif name in LINEAR_MODELS:
+        output = "θᵀx"
+    else:
+        output = f"{name}(θ, x)"
     if experiment.facts["task"] == "regression":
         return f"mean ‖{output} − y‖²"
     is_binary = name == "logistic" and experiment.facts["outputs"] == 2

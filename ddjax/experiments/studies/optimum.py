@@ -17,8 +17,8 @@ from ddjax.types import Learner, Problem, PyTree
 # `(θ [P], v [P] or [N, P]) → (f_n(θ) [N], ∇f_n(θ) [N, P], ∇²f_n(θ) v_n [N, P])` in float64.
 Oracle = Callable[[np.ndarray, np.ndarray], tuple[np.ndarray, np.ndarray, np.ndarray]]
 _TOLERANCE = 1e-9  # gradient norm at the optimum, relative to the devices' gradients at the start
-_LARGEST_HESSIANS = 2**27
-_MOST_PARAMETERS = 1000  # entries of all devices' Hessians, and rows of each
+_LARGEST_HESSIANS = 2**27  # entries of all devices' Hessians
+_MOST_PARAMETERS = 1000  # rows of each device's Hessian
 
 
 class Objective(NamedTuple):
@@ -118,7 +118,8 @@ def find_optimum(oracle: Oracle, shares: np.ndarray, start: np.ndarray, l1: floa
     if not np.isfinite(tolerance):
         raise InputError("the gradient of the objective is not finite at the start")
     if l1:
-        parts, options = np.concatenate([start, -start]).clip(0), {"gtol": tolerance, "ftol": 0}
+        parts = np.concatenate([start, -start]).clip(0)
+        options = {"gtol": tolerance, "ftol": 0}
         parts = minimize(evaluate_parts, parts, jac=True, bounds=Bounds(0), method="L-BFGS-B", options=options).x
         point = np.subtract(*parts.reshape(2, -1))
     else:
@@ -126,7 +127,12 @@ def find_optimum(oracle: Oracle, shares: np.ndarray, start: np.ndarray, l1: floa
         point = minimize(evaluate, start, jac=True, hessp=multiply, method="trust-ncg", options=options).x
     # Both solvers compare values, which stop changing long before the gradient is exact.
     best, norm = point, np.inf
-    while (length := np.linalg.norm(residual := _map_gradient(point, evaluate(point)[1], l1))) < 0.9 * norm:
+    while True:
+        residual = _map_gradient(point, evaluate(point)[1], l1)
+        length = np.linalg.norm(residual)
+        has_improved = length < 0.9 * norm
+        if not has_improved:
+            break
         best = point
         norm = float(length)
         point = take_newton_step(point, residual)

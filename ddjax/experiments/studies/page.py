@@ -174,11 +174,11 @@ def write_page(folder: Path, summary: dict[str, Any], images: dict[str, str], re
         *_rates_section(curves),
     ]
     objectives = {curve["objective"]: curve["label"] for curve in curves[::-1] if curve.get("objective")}
-    lines += ["## Objectives", ""] * bool(objectives)
-    lines += [
-        textwrap.indent(f"{label}\n" * (len(objectives) > 1) + f"{text}\n", "    ")
-        for text, label in reversed(objectives.items())
-    ]
+    if objectives:
+        lines += ["## Objectives", ""]
+    for text, label in reversed(objectives.items()):
+        heading = f"{label}\n" if len(objectives) > 1 else ""
+        lines.append(textwrap.indent(f"{heading}{text}\n", "    "))
     if any(curve["endpoints"] for curve in curves):
         lines += ["## Classification of the final points", ""]
         head = ["curve", "verdicts", "smallest curvature of all points (± uncertainty)", "largest curvature"]
@@ -229,8 +229,11 @@ def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
             _format_number(_mean(gaps), ".4f") if gaps else "",
             mixing,
         ])  # fmt: skip
-    notes = [_ABOUT_RATES, ""] + [_ABOUT_THEORY, ""] * any(curve["theory"] for curve in curves)
-    notes += [_ABOUT_OWN_MODELS, ""] * (not all(curve.get("objective") for curve in curves))
+    notes = [_ABOUT_RATES, ""]
+    if any(curve["theory"] for curve in curves):
+        notes += [_ABOUT_THEORY, ""]
+    if not all(curve.get("objective") for curve in curves):
+        notes += [_ABOUT_OWN_MODELS, ""]
     return ["## Rates", "", *_markdown_table(head, rows), *notes]
 
 

@@ -83,7 +83,8 @@ class Rule(Deferred):
 
 def _parse_formula(text: str) -> ast.Expression:
     """Parse arithmetic on floats, `SYMBOLS` and `_FUNCTIONS`; raise `SyntaxError` for anything else."""
-    for node in ast.walk(tree := ast.parse(text.strip(), mode="eval")):
+    tree = ast.parse(text.strip(), mode="eval")
+    for node in ast.walk(tree):
         if isinstance(node, ast.Constant) and isinstance(node.value, int | float):
             node.value = float(node.value)  # a power of integers could take for ever
         elif not (isinstance(node, (*_ARITHMETIC, ast.USub)) or getattr(node, "id", "") in (*SYMBOLS, *_FUNCTIONS)):
@@ -106,7 +107,8 @@ def read_rule(name: str, value: Any) -> Any:
     if LISTED[name].kind is not object:
         return _read_rule(name, value)
     with contextlib.suppress(InputError):  # other algorithms may take a text or a function under this name
-        if isinstance(rule := _read_rule(name, value), Rule) and (rule.symbols or not rule.function):
+        rule = _read_rule(name, value)
+        if isinstance(rule, Rule) and (rule.symbols or not rule.function):
             return rule
     return value
 

@@ -112,7 +112,8 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
 
 
 def _check_run(run: SweepRun, lists: dict[str, Any], study: StudySettings) -> None:
-    check_algorithm(name := run.settings.algorithm)
+    name = run.settings.algorithm
+    check_algorithm(name)
     if "l1_penalty" in _find_ignored(run, lists):
         raise InputError(f"{name} has no proximal step for --l1_penalty; use {describe_setting_users('l1_penalty')}")
     if (ranges := [*find_ranges(run, study)]) and not study.target_error:
@@ -162,7 +163,8 @@ def _choose_defaults(lists: dict[str, Any], grids: Sequence[Grid], study: StudyS
                 check_algorithm(spec)
     defaults = {"rounds": "10000"} if study.target_error else {}
     is_precise = study.target_error or any(all(map(is_convex, spec.split("+"))) for spec in models)
-    defaults |= {"precision": "float64"} if is_precise else {}
+    if is_precise:
+        defaults["precision"] = "float64"
     one_model = all(has_one_model(ALGORITHMS.parse(spec).entry) for spec in algorithms)
 
     def choose(dataset: str) -> dict[str, str]:
@@ -245,7 +247,8 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
                 execution.configure_jax(process, own_process=reporter.own_process, shares_run=False)
             drafts = plan_curves(runs, study)
         planned = [_name_runs(_keep_derived(curve, stored), study) for curve in drafts]
-    runs, job = [run for curve in planned for run in curve.cells], StudyJob(study, sweep.runs_at_once)
+    runs = [run for curve in planned for run in curve.cells]
+    job = StudyJob(study, sweep.runs_at_once)
     try:
         code, store = course.execute(runs, folder, request, sweep, context, job=job)
     except InputError as error:
@@ -288,8 +291,10 @@ def _is_finished(runs: Sequence[SweepRun], stored: list[dict[str, Any]], invento
 
 def _keep_derived(curve: PlannedCurve, stored: list[dict[str, Any]]) -> PlannedCurve:
     """Give further seeds of a stored curve the step size and the rounds that were derived for its first seeds."""
+    if not curve.derived:
+        return curve
     names = {plan.split_copy(run.name)[0] for run in curve.cells}
-    for values in stored if curve.derived else ():
+    for values in stored:
         texts = dict(part.partition("=")[::2] for part in values.get("study_settings", "").split())
         if _name_before_study(values) in names and curve.derived.keys() <= texts.keys():
             derived = {name: plan.LISTED[name].parse(texts[name]) for name in curve.derived}

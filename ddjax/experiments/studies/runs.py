@@ -53,7 +53,8 @@ class RunTable:
     def __init__(self, curves: Sequence[Curve]):
         values = [cell.values for curve in curves for cell in curve.cells]
         varied = [name for name in LISTED if len({run.get(name) for run in values} - {None}) > 1]
-        varied = [LABEL] * (LABEL in values[0]) + varied
+        if LABEL in values[0]:
+            varied.insert(0, LABEL)
         self.varied = ["algorithm", *(name for name in varied if name not in ("algorithm", "seed"))]
         self.settings = [
             {
@@ -105,7 +106,9 @@ class RunTable:
             rows = part.reset_index(names="row number").pivot(index="seed", columns=settings, values="row number")
             rows = rows.dropna().to_numpy(int)
             x = self.runs[condition].to_numpy(float)[rows].mean(0)
-            ignored = (*settings, *["rounds"] * ("rounds_to_target" in runs))  # which then only limit a run
+            ignored = list(settings)
+            if "rounds_to_target" in runs:  # the rounds then only limit a run
+                ignored.append("rounds")
             confounders = [name for name in self.varied if name not in ignored and part[name].nunique() > 1]
             if "dataset" in settings:
                 names = [name for name in CONSTANTS if name not in ("heterogeneity", "minimum")]

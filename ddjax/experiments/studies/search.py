@@ -36,9 +36,10 @@ def choose_width(experiment: Experiment, requested: int) -> int:
     """Return how many trials to train at a time: `requested`, or as many as pay and take a few gigabytes."""
     fitting = max(1, _BATCH_BYTES // estimate_run_memory(experiment.simulation)[1])
     is_cached = experiment.population.size * max(experiment.population.parameter_counts()) <= _CACHED_PARAMETERS
-    useful = (
-        (_CPU_WIDTH if is_cached else 1) if sharding.mesh_platform(experiment.simulation.mesh) == "cpu" else _FIRST_GRID
-    )
+    if sharding.mesh_platform(experiment.simulation.mesh) == "cpu":
+        useful = _CPU_WIDTH if is_cached else 1
+    else:
+        useful = _FIRST_GRID
     return min(requested or min(fitting, useful), _FIRST_GRID)
 
 

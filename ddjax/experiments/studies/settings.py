@@ -125,7 +125,8 @@ def has_one_model(entry: AlgorithmEntry) -> bool:
 def find_ranges(run: SweepRun, study: StudySettings, smoothness: float = 1.0) -> dict[str, tuple[float, float]]:
     """Return setting → bounds for the settings that a study tunes in a run, beginning with the learning rate."""
     ranges = {name: rule.bounds for name, rule in find_rules(run).items() if rule.bounds}
-    ranges |= {"learning_rate": study.parse_step_sizes(smoothness)} if is_tuned(run, study) else {}
+    if is_tuned(run, study):
+        ranges["learning_rate"] = study.parse_step_sizes(smoothness)
     return dict(sorted(ranges.items(), key=lambda item: item[0] != "learning_rate"))
 
 

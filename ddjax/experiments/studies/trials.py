@@ -125,7 +125,9 @@ class Trials:
     ):
         experiment = experiments[0]
         self._experiments = [*experiments, *[experiments[-1]] * (len(changes) - len(experiments))]
-        first, rounds, observer = experiment.simulation, experiment.settings.rounds, None
+        first = experiment.simulation
+        rounds = experiment.settings.rounds
+        observer = None
         keys = [jax.random.key(run.settings.seed) for run in self._experiments]
         runs = [
             vary_hyperparameters(run.simulation, run.simulation.hyperparameters | change)
@@ -147,9 +149,14 @@ class Trials:
         totals = totals._replace(
             watch=_Monitor(totals.watch, np.int32(0), first_error, scale, np.int32(0 if error < target else -1))
         )
-        self._progress, self._batch = progress, Batch(runs, keys, observer)
-        self._states, self._totals = self._batch.stack(states), stack_totals([totals] * len(runs))
-        self.round, self._pace, self._cost, self._meters = 0, 1, study.cost, list[CostMeter]()
+        self._progress = progress
+        self._batch = Batch(runs, keys, observer)
+        self._states = self._batch.stack(states)
+        self._totals = stack_totals([totals] * len(runs))
+        self.round = 0
+        self._pace = 1
+        self._cost = study.cost
+        self._meters: list[CostMeter] = []
 
     @property
     def diverged(self) -> np.ndarray:

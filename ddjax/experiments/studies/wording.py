@@ -39,8 +39,16 @@ def format_slope(facts: dict[str, Any], name: str) -> str:
     if not law and late and abs(late["value"]) < 0.02:
         return "at rest"
     formats = {"semi-log": (".2e", "per round"), "log-log": (".2f", "as a power")}
-    text = f"{format_fit(fit, formats[scale][0])} {formats[scale][1]}" + ", law unclear" * (not fits.get("clear", True))
+    number_format, unit = formats[scale]
+    text = f"{format_fit(fit, number_format)} {unit}"
+    if not fits.get("clear", True):
+        text += ", law unclear"
     if not law:
         return text
-    unit = f" {formats[law['scale']][1]}" * (law["scale"] != scale)
-    return f"{text} (theory {'at most ' if law['bound'] else ''}{law['value']:{formats[law['scale']][0]}}{unit})"
+    law_format, law_unit = formats[law["scale"]]
+    prediction = f"{law['value']:{law_format}}"
+    if law["bound"]:
+        prediction = f"at most {prediction}"
+    if law["scale"] != scale:
+        prediction += f" {law_unit}"
+    return f"{text} (theory {prediction})"

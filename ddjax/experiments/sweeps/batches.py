@@ -56,7 +56,9 @@ class RunBatch(NamedTuple):
     @property
     def label(self) -> str:
         """Label of the first run, with the number of further runs."""
-        return self.runs[0].label + f" and {len(self.runs) - 1} more" * (len(self.runs) > 1)
+        if len(self.runs) == 1:
+            return self.runs[0].label
+        return f"{self.runs[0].label} and {len(self.runs) - 1} more"
 
 
 class SavedBatch(NamedTuple):
@@ -113,6 +115,7 @@ def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested:
     if estimate.is_spread:
         return [RunBatch([run]) for run in runs]
     groups = _group_by_roles(runs, {*Role} - {Role.HYPERPARAMETER})
+    # Runs that differ only in hyperparameters share their data, so that each needs only the memory of its round.
     bytes_each = estimate.memory if len(groups) > 1 else estimate.round_memory
     if requested or estimate.accelerator_memory:  # on a CPU, runs on different data gain nothing from a batch
         groups = _group_by_roles([run for group in groups for run in group], {Role.EVALUATION})
@@ -124,7 +127,8 @@ def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested:
         )
     batches = []
     for group in groups:
-        width = math.ceil(len(group) / math.ceil(len(group) / largest))
+        num_batches = math.ceil(len(group) / largest)
+        width = math.ceil(len(group) / num_batches)  # as even as possible, because all compute the full width
         batches += [RunBatch(group[start : start + width], width) for start in range(0, len(group), width)]
     return batches
 
@@ -135,9 +139,12 @@ def _choose_width(runs: Sequence[SweepRun], estimate: Estimate, total: int) -> i
         return 1
     if estimate.accelerator_memory:  # the estimate of a run is rough, and evaluations need memory too
         fitting = estimate.accelerator_memory // (8 * estimate.memory)
+    elif estimate.parameters <= _FEW_PARAMETERS:
+        fitting = _CACHED_BYTES // estimate.round_memory
     else:
-        fitting = _CACHED_BYTES // estimate.round_memory if estimate.parameters <= _FEW_PARAMETERS else 1
-    return max(1, min(_WIDEST, fitting, max(_MOST_ROUNDS // rounds, total // _FEWEST_BATCHES)))
+        fitting = 1
+    leaves_work_for_others = max(_MOST_ROUNDS // rounds, total // _FEWEST_BATCHES)
+    return max(1, min(_WIDEST, fitting, leaves_work_for_others))
 
 
 def _group_by_roles(runs: Sequence[SweepRun], roles: set[Role]) -> list[list[SweepRun]]:

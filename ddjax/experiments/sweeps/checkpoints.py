@@ -34,7 +34,9 @@ class BatchCheckpoints:
     """
 
     def __init__(self, location: str, width: int, warn: Callable[[str], None]):
-        self.location, self._width, self._warn = location, width, warn
+        self.location = location
+        self._width = width
+        self._warn = warn
         self.mirror = Mirror(location, warn)
         self.mirror.queue.is_connected = True  # the sweep has tried the bucket
         self._path = Path(self.mirror.local)
@@ -92,7 +94,8 @@ class BatchCheckpoints:
         Raises:
           TransientError: the checkpoint does not fit the run, as when the data or the user's code have changed.
         """
-        if (record := self.find(name)) and record["inputs"] != _identify_inputs(experiment):
+        record = self.find(name)
+        if record and record["inputs"] != _identify_inputs(experiment):
             raise self._make_error("was written with other data or other code, which you can restore")
         if "progress" not in record:
             return None

@@ -8,6 +8,7 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,7 +32,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import check_tensorboard
 from ddjax.experiments.sweeps import estimates, plan
-from ddjax.experiments.sweeps.batches import find_first_run, restore_batch, select_runs
+from ddjax.experiments.sweeps.batches import RunBatch, find_first_run, restore_batch, select_runs
 from ddjax.experiments.sweeps.checkpoints import CheckpointFolder
 from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.context import Context
@@ -62,7 +63,8 @@ def resolve_sweep_folder(sweep_dir: str, cells: Sequence[SweepRun], selection: s
 def _selection_folders(settings: SweepSettings, cells: Sequence[SweepRun]) -> tuple[Path, Path]:
     """Return the folders of the runs on the test set and of the trials, for a sweep with `--select`."""
     options = f"{settings.select} {settings.select_per} {settings.trials} {settings.trial_seeds}"
-    options += f" {settings.select_megabytes}" if settings.select_megabytes else ""
+    if settings.select_megabytes:  # the text is hashed, so that without this option it must stay as it is
+        options += f" {settings.select_megabytes}"
     path = resolve_sweep_folder(settings.sweep_dir, cells, options).resolve()
     return path, path.with_name(f"{path.name}-trials")
 
@@ -105,7 +107,7 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
     warned: set[str] = set()
     for run, (estimate, speed) in pool.measure(firsts, reporter.say):
         store.check_data(estimate.files)
-        group, settings, lines = by_program[run.program], run.settings, estimate.lines
+        group = by_program[run.program]
         for warning in estimate.warnings:
             if warning not in warned:
                 warned.add(warning)
@@ -114,23 +116,32 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
             reporter.say(f"{run.label}: autotune picked {estimate.tuning.note}")
             tuned = {**estimate.tuning.strategies, "autotune": False}
             group = [member._replace(settings=dataclasses.replace(member.settings, **tuned)) for member in group]
-        batches = [
-            batch._replace(is_spread=estimate.is_spread, work=estimate.work * batch.width)
-            for batch in pool.job.divide(group, estimate, len(store.cells))
-        ]
-        width = max(batch.width for batch in batches)
-        seconds = estimates.estimate_time_components(estimate.operations, 0, speed)[0] + estimate.overhead
-        memory = math.inf if estimate.is_spread else width * estimate.memory
-        programs.append(Program(batches, memory, width * seconds, estimate.compiling))
-        heading_key = settings.dataset, settings.epsilon > 0, *lines[:2]
-        if lines and heading_key not in headings:  # printed once, not for each number of devices
-            headings.add(heading_key)
-            heading = f"{settings.dataset}, with {format_count(settings.devices, 'device')}"
-            reporter.say("\n".join([heading, *(f"  {line}" for line in lines)]))
-        if estimate.details and (key := (settings.dataset, *estimate.details)) not in headings:
-            headings.add(key)
-            reporter.say("\n".join([run.label, *(f"  {line}" for line in estimate.details)]))
+        programs.append(_make_program(pool.job.divide(group, estimate, len(store.cells)), estimate, speed))
+        _describe_data(run, estimate, headings, reporter)
     return programs
+
+
+def _make_program(batches: Sequence[RunBatch], estimate: estimates.Estimate, speed: float) -> Program:
+    """Queue batches, given the estimate for one of their runs and the accelerator's peak FLOP/s."""
+    batches = [batch._replace(is_spread=estimate.is_spread, work=estimate.work * batch.width) for batch in batches]
+    width = max(batch.width for batch in batches)
+    arithmetic, _ = estimates.estimate_time_components(estimate.operations, 0, speed)
+    memory = math.inf if estimate.is_spread else width * estimate.memory
+    return Program(batches, memory, width * (arithmetic + estimate.overhead), estimate.compiling)
+
+
+def _describe_data(run: SweepRun, estimate: estimates.Estimate, described: set[tuple], reporter: Reporter) -> None:
+    """Report the data and the details of a run, unless their keys are already in `described`; add them there."""
+    settings = run.settings
+    data_key = settings.dataset, settings.epsilon > 0, *estimate.lines[:2]  # the same for all numbers of devices
+    if estimate.lines and data_key not in described:
+        described.add(data_key)
+        heading = f"{settings.dataset}, with {format_count(settings.devices, 'device')}"
+        reporter.say("\n".join([heading, *(f"  {line}" for line in estimate.lines)]))
+    details_key = settings.dataset, *estimate.details
+    if estimate.details and details_key not in described:
+        described.add(details_key)
+        reporter.say("\n".join([run.label, *(f"  {line}" for line in estimate.details)]))
 
 
 def plan_from_command_line(
@@ -169,11 +180,11 @@ def plan_or_continue(
         runs = plan_runs(as_then=True)
     else:
         today = plan_runs()
-        if (
-            settings.select
-            or resolve_sweep_folder("", today).exists()
-            or not (legacy_sweeps := [*filter(legacy.is_legacy_sweep, Path("runs").glob("sweep-*"))])
-        ):
+        if settings.select or resolve_sweep_folder("", today).exists():  # the earliest version had no --select
+            return settings, today
+        # The names of the runs have changed since then, and with them the name of the default folder.
+        legacy_sweeps = [path for path in Path("runs").glob("sweep-*") if legacy.is_legacy_sweep(path)]
+        if not legacy_sweeps:
             return settings, today
         runs = plan_runs(as_then=True, warn=lambda text: None)
         matches = [path for path in legacy_sweeps if legacy.upgraded_run_names(path) == {run.name for run in runs}]
@@ -217,6 +228,16 @@ def run_sweep(command_line: GivenSettings, context: Context) -> int:
         reporter.say(note)
     if command_line.values["tensorboard"]:
         check_tensorboard(settings.sweep_dir)
+    _report_notes(runs, command_line, reporter)
+    column = plan.selection_column(settings, runs)
+    if column:
+        return select(runs, column, command_line, settings, context).code
+    code, _ = execute(runs, resolve_sweep_folder(settings.sweep_dir, runs), command_line, settings, context)
+    return code
+
+
+def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporter: Reporter) -> None:
+    """Report the given settings that have no effect, or another effect than a user may expect."""
     if any(run.settings.algorithm == "fedmd" for run in runs):
         reporter.say(f"note: {FEDMD}")
     names = [name for name in LISTED if name in command_line.present and name not in BINDING]
@@ -231,10 +252,6 @@ def run_sweep(command_line: GivenSettings, context: Context) -> int:
         warnings = dict.fromkeys(itertools.chain(*zeros))
     for warning in warnings:
         reporter.warn(warning)
-    column = plan.selection_column(settings, runs)
-    if column:
-        return select(runs, column, command_line, settings, context).code
-    return execute(runs, resolve_sweep_folder(settings.sweep_dir, runs), command_line, settings, context)[0]
 
 
 class Selected(NamedTuple):
@@ -270,7 +287,8 @@ def select(
     reporter = context.reporter
     locate = context.mirror.locate
     context = context.place_shard(path, trials_path)
-    if not (is_selected := Inventory(path, context.mirror).has_plan()):
+    is_selected = Inventory(path, context.mirror).has_plan()
+    if not is_selected:
         Store(path, [])  # raises an error if the folder cannot hold a sweep
     elif missing := Store(trials_path, trials, context.mirror).count_waiting():
         raise InputError(
@@ -311,11 +329,10 @@ def select(
     without_results = sorted(
         {run.settings.algorithm for run in trials} - {choice.system["algorithm"] for choice in choices}
     )
-    missing_note = (
-        f"the tables have no rows for {', '.join(without_results)}, because none of their trials ran to its end"
-        if without_results
-        else ""
-    )
+    missing_note = ""
+    if without_results:
+        names = ", ".join(without_results)
+        missing_note = f"the tables have no rows for {names}, because none of their trials ran to its end"
     tuning_notes = selection.describe_uneven_trials(choices), selection.describe_edge_choices(choices, trials)
     for note in filter(None, (missing_note, *tuning_notes, _describe_failed_runs(results))):
         reporter.say(f"note: {note}")
@@ -360,32 +377,23 @@ def execute(
       TransientError: storage or workers have failed, so that runs of this shard are left.
     """
     context = context.place_shard(path)
-    reporter, shard, mirror = context.reporter, context.shard, context.mirror
+    reporter = context.reporter
+    shard = context.shard
+    mirror = context.mirror
     precision = plan.process_precision(cells)
     began = reporter.began or time.monotonic()
-    with waiting_for("checking the settings and the stored runs"):
-        check_runs(cells)
-        store = Store(path, cells, mirror)
-        store.check_finished_runs(reporter.warn)
-        corrections = describe_corrections(mirror.locate(path), read_configs(path).values())
-    for warning in corrections:
-        reporter.warn(warning)
+    store = _open_store(cells, path, context)
     cells = store.distinct
     todo = [run for run in cells if not store.holds(run) and (retries or not store.has_failed(run))]
     reporter.say(f"{format_count(len(cells), 'run')}; {sum(map(store.holds, cells))} done already")
     if settings.model_megabytes and (count := store.count_runs_without_models()):
         reporter.warn(f"{count} of the finished runs kept no models; to get them, repeat these runs in a new folder")
     division = store.inventory.read_division() if shard.total > 1 else None
-    if is_divided := _is_divided(cells, shard, division):
+    is_divided = _is_divided(cells, shard, division)
+    if is_divided:
         todo = _select_shard(todo, shard, division)
-    threads = command_line.values["host_devices"]
-    if settings.scheduler and todo:
-        opened = connect_cluster(
-            settings.scheduler, threads or execution.available_cores(), todo, store.check_data, reporter.warn
-        )
-    else:
-        opened = open_local_workers(Settings(host_devices=threads, precision=precision), reporter)
-    with opened as pool:
+    process = Settings(host_devices=command_line.values["host_devices"], precision=precision)
+    with _open_pool(settings.scheduler, process, todo, store, reporter) as pool:
         pool.job = job or TrainingJob(settings)
         with waiting_for("loading the data and checking each program"):
             # Shards that divide the sweep must count the same batches, whenever they start.
@@ -406,6 +414,10 @@ def execute(
         begun = None if settings.scheduler else frozenset(store.inventory.list_checkpoints())
         folder = None if context.is_temporary else CheckpointFolder(mirror.locate(path.absolute()), begun)
         pool.job = job or TrainingJob(settings, folder, context.make_callbacks)
+
+        def count_overhead() -> float:
+            return time.monotonic() - began - pool.seconds_busy
+
         with reporter.defer_interrupts() as interrupted:
             should_stop = functools.partial(mirror.should_stop, interrupted)
             try:
@@ -417,18 +429,45 @@ def execute(
                         pool.run(programs, store, display, should_stop)
             finally:
                 with waiting_for("writing the tables"):
-                    failures = store.collect(lambda: time.monotonic() - began - pool.seconds_busy)
+                    failures = store.collect(count_overhead)
     store.check_ended(todo)
     if shard.is_joined:
         shard.wait_for_others(stage)
-        failures = store.collect(lambda: time.monotonic() - began - pool.seconds_busy)
-    reporter.began = None
+        failures = store.collect(count_overhead)
     failed = failures[failures["cell"].isin([run.name for run in shard_runs])]
-    total = sum(store.holds(run) for run in cells)
-    if len(failed) and not total and not store.count_waiting():
+    return _conclude(store, failed, context), store
+
+
+def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Store:
+    """Check the runs against the folder, and warn of faults in the results that earlier versions stored there."""
+    with waiting_for("checking the settings and the stored runs"):
+        check_runs(cells)
+        store = Store(path, cells, context.mirror)
+        store.check_finished_runs(context.reporter.warn)
+        corrections = describe_corrections(context.mirror.locate(path), read_configs(path).values())
+    for warning in corrections:
+        context.reporter.warn(warning)
+    return store
+
+
+def _open_pool(
+    scheduler: str, process: Settings, todo: Sequence[SweepRun], store: Store, reporter: Reporter
+) -> AbstractContextManager[Pool]:
+    """Open the workers for the runs `todo`; a finished sweep does not wait for those of a scheduler."""
+    if scheduler and todo:
+        threads = process.host_devices or execution.available_cores()
+        return connect_cluster(scheduler, threads, todo, store.check_data, reporter.warn)
+    return open_local_workers(process, reporter)
+
+
+def _conclude(store: Store, failed: pd.DataFrame, context: Context) -> int:
+    """Report the end of a sweep in which these runs of this shard have failed or diverged; return the exit code."""
+    context.reporter.began = None  # so that a further stage measures its own overhead
+    finished = sum(store.holds(run) for run in store.distinct)
+    if len(failed) and not finished and not store.count_waiting():
         raise InputError(f"every run failed, the first because {failed['reason'].iloc[0]}")
-    reporter.conclude(mirror.locate(store.path), total, len(cells), failed)
-    return 3 if len(failed) else 0, store
+    context.reporter.conclude(context.mirror.locate(store.path), finished, len(store.distinct), failed)
+    return 3 if len(failed) else 0
 
 
 def _is_divided(cells: Sequence[SweepRun], shard: Shard, division: Division | None) -> bool:
@@ -476,7 +515,9 @@ def _restore_batches(
         if names <= finished or names & continued:
             continue
         program = program_of[find_first_run(saved.key)]
-        if 0 < runs_at_once < saved.width or any(program_of.get(name) is not program for name in names):
+        is_too_wide = 0 < runs_at_once < saved.width
+        shares_program = all(program_of.get(name) is program for name in names)
+        if is_too_wide or not shares_program:
             warn(
                 f"the checkpoint {saved.key} belongs to a batch of {format_count(saved.width, 'run')}, which this "
                 "command does not train together, so they begin again"
@@ -500,12 +541,16 @@ def _describe_execution(programs: list[Program], todo: list[SweepRun], accelerat
     spread = sum(batch.is_spread for program in programs for batch in program.cells)
     lanes = min(accelerators, len(sizes) - spread or 1)
     if max(sizes) > 1:
-        text += f"in batches of up to {max(sizes)} runs at once, {lanes} batch{'es' * (lanes > 1)} at a time"
+        noun = "batches" if lanes > 1 else "batch"
+        text += f"in batches of up to {max(sizes)} runs at once, {lanes} {noun} at a time"
         text += "; batching changes results by rounding, and --runs_at_once=1 turns it off"
     else:
-        text += f"{lanes} at a time" + "\nnot used: --runs_at_once, because no runs can share a batch" * (requested > 1)
+        text += f"{lanes} at a time"
+        if requested > 1:
+            text += "\nnot used: --runs_at_once, because no runs can share a batch"
     if spread:
         text += f"\n{format_count(spread, 'run')} will use all accelerators of a process, one run after another"
-    if max(program.seconds * len(program.cells) for program in programs) > LONG_RUN and not todo[0].settings.autotune:
+    longest = max(program.seconds * len(program.cells) for program in programs)
+    if longest > LONG_RUN and not todo[0].settings.autotune:
         text += "\nnote: these runs will take long; --autotune may find faster execution strategies"
     return text

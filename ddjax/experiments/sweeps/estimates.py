@@ -91,7 +91,10 @@ def build_first_run(
         experiment = build(cell.settings, mesh, like, tuning_options=TuningOptions(say))
         capacity.check_and_describe_memory(experiment.simulation)
     except InputError as error:
-        error.args = (f"{cell.grid.name}: " * bool(cell.grid.name) + f"run {cell.label}: {error}",)
+        message = f"run {cell.label}: {error}"
+        if cell.grid.name:
+            message = f"{cell.grid.name}: {message}"
+        error.args = (message,)
         raise
     return experiment
 
@@ -99,7 +102,8 @@ def build_first_run(
 def estimate_experiment(experiment: Experiment) -> Estimate:
     """Estimate the costs of a built experiment."""
     simulation, rounds = experiment.simulation, experiment.settings.rounds
-    (least, peak), program = memory.estimate_run_memory(simulation), simulation.traced.jaxpr.jaxpr
+    least, peak = memory.estimate_run_memory(simulation)
+    program = simulation.traced.jaxpr.jaxpr
     state = sum(map(unpadded_bytes, jax.tree.leaves(simulation.shapes.state)))
     capacity = (simulation.mesh.devices.flat[0].memory_stats() or {}).get("bytes_limit", 0)
     per_round = _EQUATION * operation_count(program) + (0 if capacity else state / _BANDWIDTH)
@@ -142,7 +146,9 @@ def estimate_flops(experiment: Experiment) -> float:
 
     Training on an example counts as three forward passes, and evaluating an example counts as one.
     """
-    population, problem, settings = experiment.population, experiment.problem, experiment.settings
+    population = experiment.population
+    problem = experiment.problem
+    settings = experiment.settings
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
     forward = sum(matmul_flops(jax.make_jaxpr(population.predict)(population.shapes, example)))
     max_examples = problem.private_indices.shape[1]

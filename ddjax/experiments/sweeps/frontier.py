@@ -46,7 +46,9 @@ def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
             name = f"frontier{'_worst' if column == worst else ''}{suffix}"
             while f"{name}.png" in figures:  # two data files in different folders may have the same name
                 name += "_"
-            logarithmic = "x" * bool((rows["megabytes"] > 0).any()) + "y" * (scale == "log")
+            logarithmic = "x" if (rows["megabytes"] > 0).any() else ""
+            if scale == "log":
+                logarithmic += "y"
             panel = Panel(name, ("sent by all, with the reference sets (MB)", text), lines, "", logarithmic)
             figures |= {f"{name}.{kind}": content for kind, content in draw_panel(panel, names).files.items()}
     return figures

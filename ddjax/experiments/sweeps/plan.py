@@ -1,37 +1,28 @@
 """Runs of a sweep: for each grid, the Cartesian product of its lists of settings, without excluded combinations."""
 
 import dataclasses
-import hashlib
 import itertools
-import json
 import math
-import re
 import warnings
-from collections.abc import Callable, Collection, ItemsView, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.memo import Memo, share_results
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.experiments.construction.autotuning import STRATEGIES
-from ddjax.experiments.construction.factory import OPTIONAL
 from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.formatting.titles import format_value
-from ddjax.experiments.options.extensions import include_digests
-from ddjax.experiments.options.fields import Deferred, Field, Role, Sweep, builtin_fields, setting, stored_name
+from ddjax.experiments.options.fields import Deferred, Field, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.functions import find_metrics
 from ddjax.experiments.options.grids import LABEL, Grid, blaming, is_excluded, split_formulas, split_list
 from ddjax.experiments.options.measurements import MEASUREMENTS
-from ddjax.experiments.options.objects import bind_components, object_digests
+from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.parameters import (
     ADDED_SETTINGS,
-    list_entry_fields,
-    list_parameter_fields,
     list_selected_entries,
     select_parameters,
-    setting_fields,
 )
 from ddjax.experiments.options.resolution import (
     apply_entry_presets,
@@ -42,6 +33,8 @@ from ddjax.experiments.options.resolution import (
     unmet_conditions,
 )
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.sweep_runs import BUILTIN_LISTED, LISTED, SweepRun, hashed_run_name, used_values
+from ddjax.experiments.sweep_runs import split_copy as split_copy  # for the users of this module
 from ddjax.learning import TASKS
 from ddjax.phrases import install_hint
 from ddjax.schedules import is_complete_schedule
@@ -134,28 +127,6 @@ class SweepSettings:
             raise InputError("with --all_accelerators, runs are trained one at a time; leave out --runs_at_once")
 
 
-class _ListedFields(Mapping[str, Field]):
-    """The settings for which a sweep takes lists, including the parameters of the entries that exist now."""
-
-    def _collect(self) -> dict[str, Field]:
-        parameters = list_parameter_fields(Settings)
-        return BUILTIN_LISTED | {name: field for name, field in parameters.items() if field.sweep is Sweep.LIST}
-
-    def __getitem__(self, name: str) -> Field:
-        return self._collect()[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._collect())
-
-    def __len__(self) -> int:
-        return len(self._collect())
-
-    def items(self) -> ItemsView[str, Field]:
-        return self._collect().items()
-
-
-BUILTIN_LISTED = {name: field for name, field in builtin_fields(Settings).items() if field.sweep is Sweep.LIST}
-LISTED = _ListedFields()
 WHOLE = {name: field for name, field in builtin_fields(Settings).items() if field.sweep is Sweep.WHOLE}
 
 
@@ -174,39 +145,6 @@ def list_fields() -> dict[str, Field]:
 def sweep_fields() -> dict[str, Field]:
     """Return all flags of a sweep."""
     return builtin_fields(SweepSettings) | list_fields()
-
-
-class SweepRun(NamedTuple):
-    """One run of a sweep.
-
-    Attributes:
-      name: the algorithm and a hash of the run's settings.
-      label: values of the settings that distinguish the run from the others.
-      settings: settings of the run.
-      values: maps each setting to its value in this run, or to `None` if the run ignores that setting. If a
-        grid of the sweep has a label, `LABEL` is among the keys; it has no part in the name.
-      grid: the grid from which the run comes.
-    """
-
-    name: str
-    label: str
-    settings: Settings
-    values: dict[str, Any]
-    grid: Grid = Grid({})
-
-    @property
-    def fields(self) -> dict[str, Field]:
-        """Name → definition of the settings that a sweep can vary, as this run understands them."""
-        return BUILTIN_LISTED | {field.name: field for field in select_parameters(self.settings).values()}
-
-    @property
-    def program(self) -> tuple:
-        """Key by which runs are scheduled together, because they probably share compiled code; `Blueprint` decides."""
-        program_roles = (Role.PROGRAM, Role.EXECUTION)
-        settings = ((name, self.values.get(name)) for name, field in self.fields.items() if field.role in program_roles)
-        present = [(name, getattr(self.settings, name) > 0) for name in ("epsilon", *OPTIONAL)]
-        strategies = [(name, getattr(self.settings, name)) for name in STRATEGIES]  # `values` lacks autotuned ones
-        return *settings, *present, *strategies, ("include", str(self.values.get("include")))
 
 
 def plan_runs(
@@ -242,35 +180,10 @@ def plan_runs(
     texts = {name: split_list(text) for name, text in lists.items()}
     seeds = _expand_seeds(texts.pop("seed", ["0"]), sweep.seeds)
     grids = grids or [Grid({})]
-    formulas = {
-        x
-        for part in (texts, *(g.lists for g in grids))
-        for axis in part.values()
-        for x in axis
-        if isinstance(x, Deferred)
-    }
-    excluded = {text: _parse_exclusion(text, formulas) for text in sweep.exclude}
-    matched: set[str] = set()
-    candidates, applicable = [], []
-    unmet: list[tuple[str, str, Any]] = []  # algorithm, setting and value
-    for grid, settings, conditions in _expand_grids(grids, texts, seeds, common, sweep.zip, inherited):
-        values = used_values(settings)
-        matches = {text for text, exclusion in excluded.items() if exclusion.items() <= (values | conditions).items()}
-        matched |= matches
-        if not any(excluded[text].items() <= values.items() for text in matches):
-            candidates.append((settings, grid))
-            if not conditions:
-                applicable.append(candidates[-1])
-            elif not matches:
-                unmet += [(settings.algorithm, *condition) for condition in conditions.items()]
-    # A flag file may exclude runs of algorithms that this sweep leaves out.
-    shared = texts.get("algorithm", [LISTED["algorithm"].default])
-    algorithms = {None, *(name for grid in grids for name in grid.lists.get("algorithm", shared))}
-    unmatched = [
-        text for text, exclusion in excluded.items() if exclusion.get("algorithm") in algorithms and text not in matched
-    ]
-    if unmatched:
-        raise InputError(f"--exclude={unmatched[0]} matches no run of this sweep")
+    exclusions = _parse_exclusions(sweep.exclude, [texts, *(grid.lists for grid in grids)])
+    combinations = _expand_grids(grids, texts, seeds, common, sweep.zip, inherited)
+    candidates, applicable, unmet, matched = _apply_exclusions(combinations, exclusions)
+    _check_exclusions_match(exclusions, matched, texts, grids)
     if not candidates:
         raise InputError("this sweep has no runs: all are excluded")
     runs = make_runs(candidates)
@@ -280,6 +193,7 @@ def plan_runs(
             warn(f"{grid.name} has only runs that are excluded, so its label is not used")
     if len(applicable) == len(candidates):
         return runs
+    # Earlier versions ran an algorithm without a condition that it cannot apply, and a stored sweep keeps its runs.
     varying = [name for name in LISTED if name == "algorithm" or len(texts.get(name, ())) > 1]
     varying += [name for grid in grids for name in grid.lists]
     continued = _find_begun_algorithms(runs, make_runs(applicable), stored(runs), varying)
@@ -294,6 +208,58 @@ def plan_runs(
     return make_runs(pair for pair in candidates if id(pair) in chosen or pair[0].algorithm in continued)
 
 
+class _Combinations(NamedTuple):
+    """The combinations of settings that `--exclude` leaves.
+
+    Attributes:
+      candidates: the settings and the grid of each.
+      applicable: those of the `candidates` whose algorithm can apply their privacy and their attack.
+      unmet: algorithm, setting and value, for each such condition that the user must be told about.
+      matched: the values of `--exclude` that match some combination.
+    """
+
+    candidates: list[tuple[Settings, Grid]]
+    applicable: list[tuple[Settings, Grid]]
+    unmet: list[tuple[str, str, Any]]
+    matched: set[str]
+
+
+def _apply_exclusions(
+    combinations: Iterable[tuple[Grid, Settings, dict[str, Any]]], exclusions: Mapping[str, dict[str, Any]]
+) -> _Combinations:
+    """Sort the results of `_expand_grids` by the results of `_parse_exclusions`."""
+    result = _Combinations([], [], [], set())
+    for grid, settings, conditions in combinations:
+        values = used_values(settings)
+        requested = values | conditions
+        matches = {text for text, exclusion in exclusions.items() if exclusion.items() <= requested.items()}
+        result.matched.update(matches)
+        if any(exclusions[text].items() <= values.items() for text in matches):
+            continue
+        pair = settings, grid
+        result.candidates.append(pair)
+        if not conditions:
+            result.applicable.append(pair)
+        elif not matches:  # a user who has excluded the condition needs no warning about it
+            result.unmet.extend((settings.algorithm, name, value) for name, value in conditions.items())
+    return result
+
+
+def _check_exclusions_match(
+    exclusions: Mapping[str, dict[str, Any]],
+    matched: Collection[str],
+    shared: Mapping[str, list[str]],
+    grids: Sequence[Grid],
+) -> None:
+    """Refuse an exclusion without effect, unless its algorithm is not in the sweep, as with that of a flag file."""
+    shared_algorithms = shared.get("algorithm", [LISTED["algorithm"].default])
+    algorithms = {name for grid in grids for name in grid.lists.get("algorithm", shared_algorithms)}
+    for text, exclusion in exclusions.items():
+        concerns_sweep = "algorithm" not in exclusion or exclusion["algorithm"] in algorithms
+        if concerns_sweep and text not in matched:
+            raise InputError(f"--exclude={text} matches no run of this sweep")
+
+
 def _expand_grids(
     grids: Sequence[Grid],
     shared: dict[str, list[str]],
@@ -303,19 +269,14 @@ def _expand_grids(
     inherited: Collection[str],
 ) -> Iterator[tuple[Grid, Settings, dict[str, Any]]]:
     """Yield each combination's grid, its settings, and the privacy or the attack that its algorithm cannot apply."""
-    tasks = Memo(limit=0)
-    fields = dict(LISTED.items())  # the memo keeps the task of each dataset, but no data
+    tasks = Memo(limit=0)  # keeps the task of each dataset, but no data
+    fields = dict(LISTED.items())
     for name, axis in shared.items():  # so that no grid is blamed for a shared value
         for text in axis:
             fields[name].parse(text)
-    choices = {(name, x) for part in (shared, *(g.lists for g in grids)) for name in part for x in part[name]}
-    entries = (entry for choice in choices for entry, _ in list_selected_entries(dict([choice])))
-    claimed = ADDED_SETTINGS.keys() & {name for entry in entries for name in entry.settings.values()}
+    claimed = _list_claimed_settings([shared, *(grid.lists for grid in grids)])
     for grid in grids:
-        replaced = {fields[name].excludes for name in grid.lists if is_excluded(name, shared, fields)}
-        lists = {name: texts for name, texts in shared.items() if name not in replaced}
-        lists |= {name: [*texts] for name, texts in grid.lists.items()}
-        lists = {name: lists[name] for name in fields if name in lists} if grid.lists else lists
+        lists = _merge_lists(shared, grid, fields)
         used = []
         with blaming(grid.name):
             for point in itertools.product(*_grid_axes(lists, zips), [{"seed": seed} for seed in seeds]):
@@ -327,10 +288,28 @@ def _expand_grids(
                 if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
                     settings = dataclasses.replace(settings, **{name: LISTED[name].default for name in conditions})
                     settings = drop_unused_settings(settings, values)  # such as `delta`
-                used += [used_values(settings)] if grid.lists else []
+                if grid.lists:
+                    used.append(used_values(settings))
                 yield grid, settings, conditions
             if not grid.overridden:
                 _check_used(grid.lists.keys() - set(inherited) - _list_scheduled(grid), used, strict=True)
+
+
+def _list_claimed_settings(parts: Iterable[Mapping[str, Sequence[str]]]) -> set[str]:
+    """Return the settings of `add_setting` that an algorithm or a mixer in these lists takes."""
+    choices = {(name, text) for lists in parts for name, texts in lists.items() for text in texts}
+    entries = [entry for name, text in choices for entry, _ in list_selected_entries({name: text})]
+    return ADDED_SETTINGS.keys() & {name for entry in entries for name in entry.settings.values()}
+
+
+def _merge_lists(shared: dict[str, list[str]], grid: Grid, fields: dict[str, Field]) -> dict[str, list[str]]:
+    """Return the lists of a grid, and the shared lists that it neither overrides nor rules out."""
+    if not grid.lists:
+        return shared
+    replaced = {fields[name].excludes for name in grid.lists if is_excluded(name, shared, fields)}
+    lists = {name: texts for name, texts in shared.items() if name not in replaced}
+    lists |= {name: [*texts] for name, texts in grid.lists.items()}
+    return {name: lists[name] for name in fields if name in lists}  # this order determines that of the runs
 
 
 def _list_scheduled(grid: Grid) -> set[str]:
@@ -358,9 +337,12 @@ def _parse_point(texts: Mapping[str, str], fields: Mapping[str, Field], claimed:
 def _check_used(names: Iterable[str], runs: Sequence[Mapping[str, Any]], strict: bool = False) -> None:
     """Refuse a setting that no run uses; unless `strict`, exempt those that are meant for several algorithms."""
     for name in sorted(names):
-        if (strict or not LISTED[name].shared) and all(values[name] is None for values in runs):
-            users = describe_setting_users(name)
-            raise InputError(f"no run uses --{name}" + f"; it belongs to {users}" * bool(users))
+        is_exempt = not strict and LISTED[name].shared
+        if not is_exempt and all(values[name] is None for values in runs):
+            message = f"no run uses --{name}"
+            if users := describe_setting_users(name):
+                message += f"; it belongs to {users}"
+            raise InputError(message)
 
 
 def _find_begun_algorithms(
@@ -404,34 +386,19 @@ def make_runs(pairs: Iterable[tuple[Settings, Grid]]) -> list[SweepRun]:
     labels: dict[str, set[str]] = {}
     runs = []
     for settings, grid in pairs:
-        values = used_values(settings := pin_parameters(settings))
-        if grid.label not in (seen := labels.setdefault(name := hashed_run_name(values), set())):
-            seen.add(grid.label)
-            runs.append(
-                SweepRun(name + f".{len(seen)}" * (len(seen) > 1), "", apply_entry_presets(settings), values, grid)
-            )
+        settings = pin_parameters(settings)
+        values = used_values(settings)
+        name = hashed_run_name(values)
+        seen = labels.setdefault(name, set())
+        if grid.label in seen:
+            continue
+        seen.add(grid.label)
+        if len(seen) > 1:
+            name += f".{len(seen)}"
+        runs.append(SweepRun(name, "", apply_entry_presets(settings), values, grid))
     if any(run.grid.label for run in runs):
         runs = [run._replace(values=run.values | {LABEL: run.grid.label or None}) for run in runs]
     return _label_runs(runs)
-
-
-def split_copy(name: str) -> tuple[str, str]:
-    """Split the name of a run into that of the run with its first label, and the number of its copy, such as `.2`."""
-    match = re.search(r"(?<=-[0-9a-f]{10})\.\d+", name)
-    return (name[: match.start()], match[0]) if match else (name, "")
-
-
-def used_values(settings: Settings) -> dict[str, Any]:
-    """Map every setting to the value that the run uses, or to `None` if the run does not use the setting."""
-    entry, effective, uses = resolve_settings(settings)
-    values: dict[str, Any] = dict.fromkeys(LISTED)
-    for key, field in setting_fields(settings).items():
-        if key in uses and field.sweep is Sweep.LIST:
-            values[field.name] = getattr(settings, key)
-    values |= {name: entry.fixed[name] for name in ("devices", "rounds") if name in entry.fixed}  # reports need them
-    values |= {"mixing": effective.mixing} if "exact_mean" in entry.traits else {}
-    code = ",".join(filter(None, [include_digests(settings.include), object_digests(settings.values())]))
-    return values | ({"include": code} if code else {})
 
 
 def _expand_seeds(listed: list[str], count: int) -> list[str]:
@@ -492,14 +459,8 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
                 raise InputError(f"--{name} is only for a sweep that selects settings; give --select, too")
         return ""
     column, _, data = sweep.select.partition("@")
-    measures = [f"{metric}_{kind}" for metric in TASKS for kind in ("mean", "min", "max")]
-    measures += [f"ensemble_{metric}" for metric in TASKS]
-    measures += [f"{name}_{kind}" for name in ADDITIONAL_METRICS for kind in ("mean", "min")]
     own_metrics = [find_metrics(run.settings, MEASUREMENTS) for run in cells]
-    for name, metric in own_metrics[0].items():
-        if all(name in metrics for metrics in own_metrics):
-            measures += [f"{name}_mean", f"{name}_min" if metric.higher_is_better else f"{name}_max"]
-    measures += COSTS_TO_TARGET
+    measures = _list_selection_columns(own_metrics)
     if data != "validation":
         raise InputError(
             f"--select={sweep.select} must end with @validation, as in accuracy_mean@validation: if settings are "
@@ -531,6 +492,18 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
         if getattr(sweep, name) < 0:
             raise InputError(f"--{name} must be at least 0, got {getattr(sweep, name)}")
     return column
+
+
+def _list_selection_columns(own_metrics: Sequence[Mapping[str, Any]]) -> list[str]:
+    """List the columns that `--select` accepts, given the user's metrics of each run."""
+    columns = [f"{metric}_{kind}" for metric in TASKS for kind in ("mean", "min", "max")]
+    columns += [f"ensemble_{metric}" for metric in TASKS]
+    columns += [f"{name}_{kind}" for name in ADDITIONAL_METRICS for kind in ("mean", "min")]
+    for name, metric in own_metrics[0].items():
+        if all(name in metrics for metrics in own_metrics):
+            worst = "min" if metric.higher_is_better else "max"
+            columns += [f"{name}_mean", f"{name}_{worst}"]
+    return [*columns, *COSTS_TO_TARGET]
 
 
 def parse_byte_budgets(sweep: SweepSettings) -> list[float]:
@@ -567,9 +540,16 @@ def _grid_axes(lists: dict[str, list[str]], zips: Iterable[str]) -> list[list[di
     axes = []
     for name in lists:
         names = partners.get(name, [name])
-        if name == next(candidate for candidate in lists if candidate in names):
+        first_partner = next(candidate for candidate in lists if candidate in names)
+        if name == first_partner:  # so that zipped settings get only one axis
             axes.append([dict(zip(names, texts, strict=True)) for texts in zip(*map(lists.get, names), strict=True)])
     return axes
+
+
+def _parse_exclusions(texts: Iterable[str], parts: Iterable[Mapping[str, Sequence[str]]]) -> dict[str, dict[str, Any]]:
+    """Parse each value of `--exclude`, which may name the formulas in the lists `parts` of the sweep."""
+    formulas = {value for lists in parts for axis in lists.values() for value in axis if isinstance(value, Deferred)}
+    return {text: _parse_exclusion(text, formulas) for text in texts}
 
 
 def _parse_exclusion(text: str, formulas: Collection[str]) -> dict[str, Any]:
@@ -579,33 +559,17 @@ def _parse_exclusion(text: str, formulas: Collection[str]) -> dict[str, Any]:
         name, equals, value = part.partition("=")
         if not equals:
             raise InputError(f"--exclude={text}: {part!r} is not FLAG=VALUE")
-        if (name := stored_name(name)) not in LISTED:
+        name = stored_name(name)
+        if name not in LISTED:
             raise unknown_name_error("flag to exclude by", name, LISTED)
+        formula = value.replace(", ", ",")
         try:
-            values[name] = formula if (formula := value.replace(", ", ",")) in formulas else LISTED[name].parse(value)
+            values[name] = formula if formula in formulas else LISTED[name].parse(value)
             if name == "algorithm":
                 ALGORITHMS.parse(value)
         except InputError as error:
             raise InputError(f"--exclude={text}: {error}") from None
     return values
-
-
-def hashed_run_name(values: Mapping[str, Any]) -> str:
-    """Name a run by its algorithm and a hash of the settings that differ from their defaults.
-
-    If a later version adds a setting or a parameter, runs that leave it at its default therefore keep their names. The
-    parameters of users' entries are hashed whenever the run uses them, because their defaults may change.
-    """
-    fields = dict(BUILTIN_LISTED)
-    for entry, registry in list_selected_entries(values):
-        fields |= list_entry_fields(entry, registry) if entry is registry.own.get(entry.name) else {}
-    changes = {
-        name: value
-        for name, value in values.items()
-        if value is not None and name != LABEL and (name not in fields or value != fields[name].default)
-    }
-    digest = hashlib.sha256(json.dumps(changes, sort_keys=True).encode()).hexdigest()
-    return f"{values['algorithm'].replace(':', '_')}-{digest[:10]}"
 
 
 def _label_runs(runs: list[SweepRun]) -> list[SweepRun]:
@@ -615,16 +579,22 @@ def _label_runs(runs: list[SweepRun]) -> list[SweepRun]:
         return [name for name in LISTED if len({run.values[name] for run in group} - {None}) > 1]
 
     def title(run: SweepRun) -> str:
-        return (run.grid.label or run.settings.algorithm) if run.grid.lists or run.grid.name else ""
+        if not (run.grid.lists or run.grid.name):  # the sweep has no grids
+            return ""
+        return run.grid.label or run.settings.algorithm
 
     varying = {key: list_varying([run for run in runs if title(run) == key]) for key in {*map(title, runs)}}
 
     def label(run: SweepRun) -> str:
-        parts = [title(run)] + [
-            str(value) if name == "algorithm" else f"{name}={format_value(name, value) or 'default'}"
-            for name in varying[title(run)]
-            if (value := run.values[name]) is not None
-        ]
+        parts = [title(run)]
+        for name in varying[title(run)]:
+            value = run.values[name]
+            if value is None:
+                continue
+            if name == "algorithm":
+                parts.append(str(value))
+            else:
+                parts.append(f"{name}={format_value(name, value) or 'default'}")
         return ", ".join(filter(None, parts)) or str(run.values["algorithm"])
 
     return [run._replace(label=label(run)) for run in runs]

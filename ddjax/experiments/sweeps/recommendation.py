@@ -107,7 +107,9 @@ def fit_rounds_to_limits(
     def cost_key(settings: Settings) -> Settings:
         return dataclasses.replace(settings, seed=cells[0].settings.seed, **_FREE)
 
-    rounds, cheapest, seconds = {}, {}, []
+    rounds = {}
+    cheapest = {}  # days that a configuration needs for its first evaluation → its description
+    seconds = []
     speed = estimates.measure_peak_flops(jax.local_devices()[0])
     for run in plan.runs_from_settings(cost_key(run.settings) for run in cells):
         settings = run.settings
@@ -224,10 +226,11 @@ def _build_answer(
     half_width = tested[f"± {metric}_mean"]
     sent = peak_device_megabytes(row, finals[0].settings.devices)
     text = f"{_describe_settings(choice.system | choice.picked)}: {metric} {format_score(metric, score)}"
-    text += "" if math.isnan(half_width) else f" ± {format_score(metric, half_width)}"
-    text += f" after {format_number(sent)} MB per device" + (
-        f", {describe_simulated_costs(row)}" if simulated_cost_labels(row) else ""
-    )
+    if not math.isnan(half_width):
+        text += f" ± {format_score(metric, half_width)}"
+    text += f" after {format_number(sent)} MB per device"
+    if simulated_cost_labels(row):
+        text += f", {describe_simulated_costs(row)}"
     return Answer(text, finals[0].settings, score, half_width, tested["seeds"], sent)
 
 

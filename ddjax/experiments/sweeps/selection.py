@@ -75,7 +75,8 @@ def plan_trials(cells: Sequence[SweepRun], sweep: SweepSettings) -> list[SweepRu
 
 def metric_of(column: str, columns: Collection[str] = ()) -> str:
     """Return the task's main metric, such as `accuracy`, from the `columns` of the results, or else from `column`."""
-    if len(metrics := find_main_metrics(columns)) == 1:
+    metrics = find_main_metrics(columns)
+    if len(metrics) == 1:
         return metrics[0]
     name = "accuracy" if column in COSTS_TO_TARGET else column.removeprefix("ensemble_")
     return next(
@@ -114,29 +115,20 @@ def choose_best_settings(
     if column not in results:
         raise InputError(f"the trials measured no {column}; name another column with --select")
     rows = _rows_by_run(results)
-    varying = {name for name in LISTED if len({run.values[name] for run in cells} - {None}) > 1} | {"algorithm", LABEL}
-    for name in BINDING:  # a column shows which algorithms ran without the privacy or the attack of the others
-        without = {run.settings.algorithm for run in cells if not run.values[name]}
-        imposed = {run.values[name] for run in cells}
-        varying |= {name for algorithm in without for value in imposed if escapes_condition(algorithm, name, value)}
-    # An algorithm may also run with and without a setting, such as epsilon.
-    optional = {
-        name
-        for group in _group_runs(cells, lambda run: run.settings.algorithm).values()
-        for name in _compared_settings(sweep)
-        if None in (values := {run.values[name] for run in group}) and values - {None, LISTED[name].default}
-    }
-    optional |= {name for name in varying & {*PRIVACY} if any(run.values[name] == 0 for run in cells)}
+    varying = _list_varying_settings(cells)
+    optional = _list_optional_settings(cells, varying, sweep)
     better = max if _is_higher_better(column, results.columns) else min
     choices = []
     for key, group in _group_runs(cells, _algorithm_key(sweep)).items():
         combinations = list(_group_runs(group, _tuned_settings_getter(sweep)).values())
         complete = [trial for trial in combinations if all(_is_successful(rows.get(run.name), column) for run in trial)]
-        algorithm = {
-            name: "none" if name in optional and (value is None or (name in PRIVACY and not value)) else value
-            for name, value in key
-            if name in varying | optional
-        }
+        algorithm = {}
+        for name, value in key:
+            is_off = value is None or (name in PRIVACY and not value)
+            if name in optional and is_off:
+                algorithm[name] = "none"
+            elif name in varying or name in optional:
+                algorithm[name] = value
         if not complete:
             continue
         histories = [[rows[run.name] for run in trial] for trial in complete]
@@ -146,7 +138,7 @@ def choose_best_settings(
             measured = [index for index, score in enumerate(scores) if not math.isnan(score)]
             if not measured:
                 continue
-            if column in COSTS_TO_TARGET:
+            if column in COSTS_TO_TARGET:  # `better` takes the first of equal scores
                 measured.sort(key=lambda index: -_mean_at_budget(histories[index], budget, "accuracy_mean"))
             best = better(measured, key=scores.__getitem__)
             picked = {
@@ -157,6 +149,28 @@ def choose_best_settings(
     if not choices:
         raise InputError(f"no trial ran to its end with a value of {column}; see failures.csv of the trials")
     return choices
+
+
+def _list_varying_settings(cells: Sequence[SweepRun]) -> set[str]:
+    """Return the settings that tell runs apart, and so get a column in the tables."""
+    varying = {name for name in LISTED if len({run.values[name] for run in cells} - {None}) > 1}
+    for name in BINDING:  # a column shows which algorithms ran without the privacy or the attack of the others
+        without = {run.settings.algorithm for run in cells if not run.values[name]}
+        imposed = {run.values[name] for run in cells}
+        if any(escapes_condition(algorithm, name, value) for algorithm in without for value in imposed):
+            varying.add(name)
+    return varying | {"algorithm", LABEL}
+
+
+def _list_optional_settings(cells: Sequence[SweepRun], varying: set[str], sweep: SweepSettings) -> set[str]:
+    """Return the settings, such as `epsilon`, that are off in only some runs; tables show `none` for those runs."""
+    optional = {name for name in varying & {*PRIVACY} if any(run.values[name] == 0 for run in cells)}
+    for group in _group_runs(cells, lambda run: run.settings.algorithm).values():
+        for name in _compared_settings(sweep):
+            values = {run.values[name] for run in group}
+            if None in values and values - {None, LISTED[name].default}:
+                optional.add(name)
+    return optional
 
 
 def restore_audit(choices: list[Choice], cells: Iterable[SweepRun]) -> list[Choice]:
@@ -257,15 +271,20 @@ def describe_edge_choices(choices: Sequence[Choice], trials: Sequence[SweepRun])
     Only non-zero values that were selected for unlimited traffic, from at least three tried values, are listed.
     """
     edges = []
-    for choice in (choice for choice in choices if choice.budget == math.inf):
+    for choice in choices:
+        if choice.budget != math.inf:
+            continue
         runs = [run for run in trials if run.settings.algorithm == choice.cell.settings.algorithm]
         runs = [run for run in runs if run.grid.label == choice.cell.grid.label]
         for name, value in choice.picked.items():
             tried = {run.values[name] for run in runs} - {None}
-            if isinstance(value, int | float) and value and len(tried) > 2 and value in (min(tried), max(tried)):
+            is_nonzero_number = isinstance(value, int | float) and value
+            if is_nonzero_number and len(tried) > 2 and value in (min(tried), max(tried)):
                 edges.append(f"{name}={value:g} for {choice.cell.settings.algorithm}")
+    if not edges:
+        return ""
     listing = ", ".join(dict.fromkeys(edges))
-    return listing and f"these values lie at an end of their list, so values beyond it may be better: {listing}"
+    return f"these values lie at an end of their list, so values beyond it may be better: {listing}"
 
 
 Key = Callable[[SweepRun], tuple]

@@ -108,12 +108,13 @@ class Shard(NamedTuple):
         loads = [0.0] * self.total
         compiled: set[tuple[int, Program]] = set()
         pairs = [(program, batch) for program in programs for batch in program.cells]
-        pairs.sort(key=lambda pair: -pair[1].work)
+        pairs.sort(key=lambda pair: -pair[1].work)  # which the next, stable sort keeps as the second criterion
         pairs.sort(key=lambda pair: all(run.name in finished for run in pair[1].runs))
         for program, batch in pairs:
             number = next((owners[run.name] for run in batch.runs if run.name in owners), None)
             if number is None:
-                ends = [load + batch.work + _COMPILING * ((n, program) not in compiled) for n, load in enumerate(loads)]
+                compiling = [0.0 if (n, program) in compiled else _COMPILING for n in range(self.total)]
+                ends = [load + batch.work + seconds for load, seconds in zip(loads, compiling, strict=True)]
                 number = ends.index(min(ends))
                 loads[number] = ends[number]
                 compiled.add((number, program))
@@ -152,7 +153,7 @@ def find_shard(text: str, host_devices: int, warn: Callable[[str], None]) -> Sha
     if text != "auto":
         return Shard(*parse_shard(text))
     task = _find_array_task(os.environ)
-    if not task or int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:
+    if not task or int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:  # a task with one process has none to join
         try:
             settings = Settings(coordinator_address="auto", host_devices=host_devices)
             execution.configure_jax(settings, warn, own_process=False, shares_run=False)

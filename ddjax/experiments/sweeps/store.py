@@ -77,30 +77,24 @@ class Store:
             self._open(cells)
 
     def _open(self, cells: Sequence[SweepRun]) -> None:
-        path = self.path
-        if path.exists() and not path.is_dir():
-            raise InputError(f"sweep_dir {str(path)!r} is a file")
-        if path.is_symlink() and not path.exists():
-            raise InputError(f"sweep_dir {str(path)!r} is a link to {os.readlink(path)!r}, which does not exist")
-        if path.is_dir() and any(path.glob("[!.]*")) and not (path / "sweep.json").exists():
-            raise InputError(f"sweep_dir {str(path)!r} holds something other than a sweep; name a new folder")
+        _check_folder(self.path)
         saved = read_plan(self.path)
+        # The name that this version gives to a stored run → the name under which it is stored.
         names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}
         renamed = [run._replace(name=names.get(run.name, run.name)) for run in cells]
-        self.cells, self._earlier = legacy.match_stored_runs(path, saved, renamed)
+        self.cells, self._earlier = legacy.match_stored_runs(self.path, saved, renamed)
         stored = {planned.name: run for planned, run in zip(cells, self.cells, strict=True)}
-        self._copies = [
-            (stored[base], run)
-            for name, run in stored.items()
-            if (base := split_copy(name)[0]) in stored and base != name
-        ]
+        self._copies: list[tuple[SweepRun, SweepRun]] = []  # a run, and its copy for a further label
+        for name, run in stored.items():
+            original, number = split_copy(name)
+            if number and original in stored:
+                self._copies.append((stored[original], run))
         copies = {run.name for _, run in self._copies}
         self.distinct = [run for run in self.cells if run.name not in copies]
         self._check()
-        if not self._mirror.url:  # a bucket has only whole files, and need not send all runs to each shard
-            read_tables(
-                read_plan(self.path), self._folder, self._failure
-            )  # reports damaged files before any run starts
+        # Report damaged files before any run starts. A bucket has only whole files, so a shard need not fetch them.
+        if not self._mirror.url:
+            read_tables(read_plan(self.path), self._folder, self._failure)
         self._incomparable: set[str] = set()
         self._digests = self._saved_digests()
 
@@ -126,6 +120,7 @@ class Store:
             yield
 
     def _check(self) -> None:
+        """Raise `InputError` if the folder lists a run that this sweep lacks; a copy for a further label may go."""
         path = self.path
         saved = read_plan(path)
         names = {*self._earlier, *(run.name for run in self.cells)}
@@ -425,6 +420,16 @@ class Store:
         return self.path / "failed" / f"{name}.json"
 
 
+def _check_folder(path: Path) -> None:
+    """Raise `InputError` unless a path is free, is an empty folder, or holds a sweep."""
+    if path.exists() and not path.is_dir():
+        raise InputError(f"sweep_dir {str(path)!r} is a file")
+    if path.is_symlink() and not path.exists():
+        raise InputError(f"sweep_dir {str(path)!r} is a link to {os.readlink(path)!r}, which does not exist")
+    if path.is_dir() and any(path.glob("[!.]*")) and not (path / "sweep.json").exists():
+        raise InputError(f"sweep_dir {str(path)!r} holds something other than a sweep; name a new folder")
+
+
 def attach_sweep(mirror: Mirror, path: Path) -> None:
     """Download what the planning of a sweep reads, which leaves out the tables, the results and the checkpoints."""
     mirror.attach(path, r"sweep\.json", INDEX)
@@ -451,7 +456,8 @@ def _fetch_configs(mirror: Mirror, path: Path, planned: Collection[str] | None =
         return ["sweep.json"]
     samples: dict[object, str] = {}
     for name, values in runs.items():
-        if (config := f"cells/{name}/config.json") not in stored:
+        config = f"cells/{name}/config.json"
+        if config not in stored:
             continue
         is_needed = legacy.needs_config(values) or (planned is not None and name not in planned)
         texts = tuple((key, value) for key, value in values.items() if isinstance(value, str))
@@ -467,12 +473,13 @@ def _identifying_flags(saved: dict[str, Any]) -> dict[str, Any]:
 
 def _differences_from_nearest(settings: dict[str, Any], runs: Sequence[SweepRun]) -> str:
     """List up to three settings in which a run differs from the run in `runs` that is most like it."""
-    differences = [
-        [
-            "other code or data, " * (name == "include") + f"{name}={value}, here {run.values.get(name)}"
-            for name, value in _identifying_flags(settings).items()
-            if run.values.get(name) != value
-        ]
-        for run in runs
-    ]
-    return "; ".join(min(differences, key=len)[:3])
+
+    def list_differences(run: SweepRun) -> list[str]:
+        texts = []
+        for name, value in _identifying_flags(settings).items():
+            if run.values.get(name) != value:
+                cause = "other code or data, " if name == "include" else ""
+                texts.append(f"{cause}{name}={value}, here {run.values.get(name)}")
+        return texts
+
+    return "; ".join(min(map(list_differences, runs), key=len)[:3])

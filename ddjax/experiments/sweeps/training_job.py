@@ -134,7 +134,10 @@ class _Training:
     """One execution of a batch. Its dictionaries are indexed by the names of the runs."""
 
     def __init__(self, job: TrainingJob, batch: RunBatch, channel: _Channel, checkpoints: BatchCheckpoints | None):
-        self._job, self._batch, self._channel, self._checkpoints = job, batch, channel, checkpoints
+        self._job = job
+        self._batch = batch
+        self._channel = channel
+        self._checkpoints = checkpoints
         self._timer = SaveTimer(job.settings.checkpoint_minutes if checkpoints else 0)
         self._runs: dict[str, Run] = {}
         self._outcomes: dict[str, Outcome] = {}
@@ -165,14 +168,18 @@ class _Training:
         # `autotune` may have picked other strategies this time.
         changes = {name: x for name, x in saved.get("strategies", {}).items() if x != getattr(cell.settings, name)}
         experiment = build(dataclasses.replace(cell.settings, **changes) if changes else cell.settings, mesh, like)
-        if not (like and like.traced is experiment.simulation.traced):
+        reuses_program = like and like.traced is experiment.simulation.traced
+        if not reuses_program:
             capacity.check_and_describe_memory(experiment.simulation)
         resume = self._checkpoints.restore(cell.name, experiment) if self._checkpoints else None
         if "outcome" in saved:
             self._outcomes[cell.name] = Outcome.from_json(saved["outcome"])
             return Run(experiment, name=cell.name)
-        callbacks: list[Callback] = [_RowSender(self._channel, position)] * cell.settings.tensorboard
-        callbacks += self._job.make_callbacks(cell) if self._job.make_callbacks else ()
+        callbacks: list[Callback] = []
+        if cell.settings.tensorboard:
+            callbacks.append(_RowSender(self._channel, position))
+        if self._job.make_callbacks:
+            callbacks += self._job.make_callbacks(cell)
         self._timings[cell.name] = {"seconds_prepare": time.perf_counter() - start}
         return Run(experiment, callbacks, resume, saved.get("rows", ()), name=cell.name)
 
@@ -219,17 +226,25 @@ class _Training:
             self._began = time.perf_counter()
 
     def _train_and_save(self, group: list[Run], train: Callable[[Callable[[], bool]], None]) -> None:
-        while (runs := self._list_active(group)) and not self._timer.train_until_due(runs, train, self._should_stop):
+        while runs := self._list_active(group):
+            if self._timer.train_until_due(runs, train, self._should_stop):
+                return
             is_stopped = self._should_stop()
-            if self._checkpoints and any(run.state.progress.round for run in self._runs.values()):
-                outcomes = {name: outcome.to_json() for name, outcome in self._outcomes.items() if outcome.texts}
-                begun = {name: run for name, run in self._runs.items() if name in outcomes or run.checkpoint}
-                if self._checkpoints.save(begun, outcomes):
-                    self._channel.send(Report(0, is_saved=True))
+            self._save()
             if is_stopped:
                 for run in self._list_active(group):
                     run.notify("on_interrupt")
                 raise Stopped
+
+    def _save(self) -> None:
+        """Write a checkpoint of the batch, unless it has none or has not trained yet."""
+        if not self._checkpoints or not any(run.state.progress.round for run in self._runs.values()):
+            return
+        # The sweep stores a batch only as a whole, so the results of its finished runs wait in the checkpoint.
+        outcomes = {name: outcome.to_json() for name, outcome in self._outcomes.items() if outcome.texts}
+        begun = {name: run for name, run in self._runs.items() if name in outcomes or run.checkpoint}
+        if self._checkpoints.save(begun, outcomes):
+            self._channel.send(Report(0, is_saved=True))
 
     def _should_stop(self) -> bool:
         """Return whether the sweep is ending, or the bucket for the checkpoints has stayed away."""
@@ -289,7 +304,9 @@ class _Training:
         """Make the files of a run that has finished or diverged."""
         state = run.state
         timings = self._timings[run.state.name]
-        experiment, last, compiling = state.experiment, state.evaluation, state.progress.seconds_compile
+        experiment = state.experiment
+        last = state.evaluation
+        compiling = state.progress.seconds_compile
         texts: dict[str, str | bytes] = {
             "config.json": json.dumps(records.build_config(experiment), indent=2) + "\n",
             "metrics.csv": csv_text(state.rows),
