@@ -5,8 +5,6 @@ import warnings
 from collections.abc import Callable
 from typing import TypeVar
 
-from ddjax.errors import InputError
-
 _MOST_TRIALS = 6
 _NUMBER_IN_SHAPE = re.compile(r"(?<=[(\[, ])[1-9]\d*(?=[)\],])")
 Result = TypeVar("Result")
@@ -21,7 +19,7 @@ def retry_with_sizes_in_errors(trace: Callable[[int], Result], first_size: int, 
     for size in sizes:  # the list grows
         try:
             result = trace(size)
-        except (TypeError, ValueError, InputError) as error:
+        except (TypeError, ValueError) as error:  # including `InputError`
             numbers = dict.fromkeys(map(int, _NUMBER_IN_SHAPE.findall(str(error))))
             sizes += [number for number in numbers if number not in sizes][: _MOST_TRIALS - len(sizes)]
         except Exception:  # of any type, from the user's code
