@@ -1,6 +1,7 @@
 """`ddjax.method` and the baselines that are written with it, against loops in NumPy and counts by hand."""
 
 import itertools
+import warnings
 from functools import partial
 
 import jax
@@ -11,6 +12,8 @@ import pytest
 from flax import nnx
 
 import ddjax
+from ddjax.experiments import Settings, add_setting
+from ddjax.experiments.sweeps.plan import SweepSettings, plan_runs
 from ddjax.mixing.compression import COMPRESSORS, declare_unbiased, top_k
 
 N, P, ETA, ROUNDS = 4, 5, 0.1, 20
@@ -171,6 +174,40 @@ def test_parameters_are_listed_computed_and_tuned(tmp_path):
     pd.testing.assert_frame_equal(study(**settings).runs, result.runs)
     with pytest.raises(ddjax.InputError, match="holds another"):
         study(**settings | {"learning_rate": lambda mu: 0.4 / mu})
+
+
+def precondition(s, net, step_size):
+    return {"x": s.x - step_size * net.average(net.grad(s.x) / np.arange(1, 13))}
+
+
+def plan_names(entry):
+    """Return the names of the runs of a method that uses no graph and no compressor, beside `dsgd`."""
+    lists = {"algorithm": [entry.name, "dsgd"], "topology": "ring,complete", "compressor": "sign", "devices": str(N)}
+    return [run.name for run in plan_runs(lists, {}, SweepSettings()) if run.settings.algorithm == entry.name]
+
+
+def test_a_method_for_one_size_of_model_takes_only_its_own_settings():
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", DeprecationWarning)
+        names = plan_names(ddjax.method(precondition, dimension=12))
+    assert names == ["precondition-536ecd4bb8"]  # as in commit 294d11f4
+    with pytest.warns(DeprecationWarning, match=r"dimension=P"):
+        assert plan_names(ddjax.method(precondition)) == names
+    with pytest.raises(ddjax.InputError, match="a positive integer"):
+        ddjax.method(precondition, dimension=(3, 4))
+
+
+def test_a_method_keeps_its_default_and_the_bounds_if_an_added_setting_changes():
+    add_setting("damping_factor", 0.5, "Factor of the step size.", minimum=0)
+
+    @ddjax.method
+    def own_default(s, net, step_size, damping_factor=0.5):
+        return {"x": s.x - damping_factor * step_size * net.average(net.grad(s.x))}
+
+    add_setting("damping_factor", 2.0, "Factor of the step size.", minimum=0)
+    assert Settings(algorithm="own_default").damping_factor == 0.5
+    with pytest.raises(ddjax.InputError, match="damping_factor must be"):
+        ddjax.train(algorithm=own_default, damping_factor=-1.0, **SMALL)
 
 
 class NormalizedCNN(nnx.Module):

@@ -36,13 +36,16 @@ def prepare_curve(
     """
     names = [name for name in ("learning_rate", "rounds") if not getattr(cells[0].settings, name)]
     names = [name for name in names if cells[0].values[name] is not None]  # an Optax optimizer has its own rate
-    steps, rounds, lines = [], [], []
+    steps = []
+    rounds = []
+    lines = []
     for cell in cells if names or describe_data else ():
         settings, step = cell.settings, cell.settings.learning_rate
         experiment = build(
             dataclasses.replace(settings, learning_rate=step or 1.0), make_device_mesh(jax.local_devices())
         )
-        lines += describe_data(experiment) if describe_data else []
+        if describe_data:
+            lines += describe_data(experiment)
         if not names:
             continue
         solved = settings.algorithm in ("distillation", "local") and has_closed_form(cell, experiment.problem)
@@ -59,7 +62,8 @@ def prepare_curve(
             raise InputError(
                 "--rounds cannot be derived if --consensus_step_size_schedule is not constant; give a number"
             )
-        equations, rho = least_squares.normal_equations(experiment.problem, 1), effective_distillation_weight(cell)
+        equations = least_squares.normal_equations(experiment.problem, 1)
+        rho = effective_distillation_weight(cell)
         curvatures, pull = least_squares_rates.curvature_bounds(equations, rho)
         consensus, matrix, zeta = consensus_rule(cell, experiment)
         steps.append(step or rates.full_batch_step_size(curvatures, pull, np.linalg.eigvals(matrix), consensus, zeta))

@@ -92,7 +92,10 @@ class StudyJob(NamedTuple):
         self, batch: RunBatch, mesh: jax.sharding.Mesh, like: Simulation | None, report: Callable[[Report], None]
     ) -> tuple[list[Outcome], Simulation | None]:
         """Tune and measure runs; return their files, and a simulation for the next batch."""
-        began, runs, experiments, outcomes = time.perf_counter(), [], [], dict[str, Outcome]()
+        began = time.perf_counter()
+        runs = []
+        experiments = []
+        outcomes = dict[str, Outcome]()
         for run in batch.runs:
             try:
                 run, like = self._prepare(run, mesh, like)
@@ -118,7 +121,8 @@ class StudyJob(NamedTuple):
     def _format_files(
         self, preparing: float, seconds: float, run: SweepRun, experiment: Experiment, measured: Measured
     ) -> Outcome:
-        (values, devices, facts), rounds = measured, [0, *measured_rounds(run.settings, self.study.points)]
+        values, devices, facts = measured
+        rounds = [0, *measured_rounds(run.settings, self.study.points)]
         result = facts["result"]
         numbers = {
             name: result.get(f"{name}_value", result["step_size"]) for name in ("learning_rate", *find_rules(run))

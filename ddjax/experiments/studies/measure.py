@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 import jax
 import numpy as np
 
+from ddjax.algorithms.methods.algorithm import find_outline
 from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import operation_count
 from ddjax.errors import InputError
@@ -127,7 +128,8 @@ def assemble_curve(
     if None in facts["spectral_gap"]:
         facts["spectral_gap"] = []
     cells = [_insert_results(cell, run.facts["result"]) for cell, run in zip(cells, runs, strict=True)]
-    points, facts["theory"] = _list_points(cells[0].settings, study), {}
+    points = _list_points(cells[0].settings, study)
+    facts["theory"] = {}
     with contextlib.suppress(InputError):  # a schedule may have no two positive values to fit
         facts["theory"] = predict_slopes(cells[0], facts, points[1:], fit_window(points, study.window))
     values = {name: np.array([run.values[name] for run in runs]) for name in runs[0].values}
@@ -156,9 +158,12 @@ def measure_runs(
     progress: Callable[[int], None] = lambda round: None,
 ) -> list[Measured]:
     """Measure runs that share a program and an objective, or tune and measure a single run; `width` train at a time."""
-    cell, experiment = cells[0], experiments[0]
-    settings, solved = cell.settings, solve_objective(experiment, study)
-    points, constants = _list_points(settings, study), solved.constants if solved else {}
+    cell = cells[0]
+    experiment = experiments[0]
+    settings = cell.settings
+    solved = solve_objective(experiment, study)
+    points = _list_points(settings, study)
+    constants = solved.constants if solved else {}
     measure = _compile_measure(cell, experiment, solved, study.measure_at)
     initial = measure(experiment.simulation.init(jax.random.key(settings.seed)), {})[0].get(study.error, math.nan)
     start = partial(Trials, study, solved, initial, progress)
@@ -169,7 +174,8 @@ def measure_runs(
     copies = width if work < _SHORT else 1
 
     def record(changes: list[dict[str, float]], width: int) -> list[_Trace]:
-        trials, rows = start(experiments, changes + changes[-1:] * (width - len(changes))), []
+        trials = start(experiments, changes + changes[-1:] * (width - len(changes)))
+        rows = []
         for current in trials.trace_costs(points.tolist(), len(changes)):
             rows.append([
                 jax.tree.map(partial(np.multiply, math.nan if diverged else 1.0), (costs, *measure(state, change)))
@@ -182,7 +188,8 @@ def measure_runs(
     def count_costs(experiment: Experiment, trace: _Trace) -> dict[str, float]:
         if math.isinf(trace.since):
             return dict.fromkeys(COSTS, math.nan)
-        costs = _extrapolate_costs(points, trace.costs, since := int(trace.since))
+        since = int(trace.since)
+        costs = _extrapolate_costs(points, trace.costs, since)
         costs = costs or [*start([experiment], [trace.changes] * copies).trace_costs([0, since], 1)][1][0][1]
         return {"rounds": since, **costs}
 
@@ -193,13 +200,13 @@ def measure_runs(
         result |= {
             f"{name}_value": values[keys.get(name, name)] for name in find_rules(cell) if name != "learning_rate"
         }
-        result |= {"tuned_for": study.cost} if ranges else {}
+        if ranges:
+            result["tuned_for"] = study.cost
         if study.target_error:
             result |= {f"{name}_to_target": value for name, value in count_costs(experiment, trace).items()}
             note = "; ".join(filter(None, [note, _compare_with_devices(trace, study, measure)]))
-        note = "; ".join(
-            filter(None, [note, describe_other_weights(experiment, study), _describe_local_smoothness(cell)])
-        )
+        notes = [note, describe_other_weights(experiment, study), _describe_local_smoothness(cell)]
+        note = "; ".join(filter(None, [*notes, _describe_inferred_broadcasts(experiment)]))
         facts["objective"] = "\n".join(format_objective(experiment, study, solved))
         facts["result"] = {**result, **constants, "spectral_gap": next(iter(facts["spectral_gap"]), None), "note": note}
         facts["resolution"] = [solved.resolution if solved else {}]
@@ -219,7 +226,8 @@ def measure_runs(
         return [*map(conclude, cells, experiments, traces, (_describe_miss(trace, study) for trace in traces))]
     # With noise or a schedule, an error may rise or fall again after it has settled.
     is_noisy = settings.batch_size or settings.gradient_noise
-    for stops_early in (False,) if is_noisy or settings.learning_rate_schedule != "constant" else (True, False):
+    may_stop_early = not is_noisy and settings.learning_rate_schedule == "constant"
+    for stops_early in (True, False) if may_stop_early else (False,):
         best, scores = search_hyperparameters(partial(start, experiments), bounds, settings.rounds, width, stops_early)
         (trace,) = record([dict(zip(bounds, best, strict=True))], copies)
         if trace.since == scores[best].since:
@@ -257,18 +265,33 @@ def _describe_local_smoothness(cell: SweepRun) -> str:
     return text if has_smoothness and cell.settings.models == CONVEX_LOSS else ""
 
 
+def _describe_inferred_broadcasts(experiment: Experiment) -> str:
+    """Return a note if the costs of a method include broadcasts that it does not call, or may lack some."""
+    outline = find_outline(experiment.simulation.algorithm, experiment.problem)
+    if outline is None:
+        return ""
+    notes = [f"inferred broadcast to all devices: {broadcast.describe()}" for broadcast in outline.inferred]
+    if not outline.is_certain:
+        notes.append("the bytes from the server are uncertain without net.broadcast")
+    return "; ".join(notes)
+
+
 def _describe_miss(trace: _Trace, study: StudySettings) -> str:
     if not study.target_error or math.isfinite(trace.since):
         return ""
     error = trace.errors[study.error][-1]
-    return "this step size does not reach the target" + f"; it ends at {error:.3g}" * math.isfinite(error)
+    text = "this step size does not reach the target"
+    if math.isfinite(error):
+        text += f"; it ends at {error:.3g}"
+    return text
 
 
 def _compare_with_devices(trace: _Trace, study: StudySettings, measure: Callable) -> str:
     """Return a note if the mean model has met the target, but the devices' own models end above it."""
     if math.isinf(trace.since) or study.measure_at != "mean" or not trace.errors["consensus_error"][-1]:
         return ""
-    size, stacked = trace.quantities.consensus_error.shape[1], {*map(id, jax.tree.leaves(trace.state.devices))}
+    size = trace.quantities.consensus_error.shape[1]
+    stacked = {*map(id, jax.tree.leaves(trace.state.devices))}
 
     def copy_row(device: int, leaf: jax.Array) -> jax.Array:  # so that the compiled measure serves
         return jax.device_put(np.asarray(leaf)[[device] * size], leaf.sharding) if id(leaf) in stacked else leaf
@@ -309,7 +332,8 @@ def _collect_measurements(
         "distance_to_solution": np.full(len(points), np.nan),
         "distance_to_centralized": np.full(len(points), np.nan),
     }
-    facts["solved"], facts["consensus_step_size"] = coefficients is not None, experiment.consensus_step_size
+    facts["solved"] = coefficients is not None
+    facts["consensus_step_size"] = experiment.consensus_step_size
     facts["loses_messages"] = experiment.topology.network.loses_messages
     if facts["solved"]:
         totals["distance_to_solution"], predictions = compare_with_solution(cell, experiment, np.asarray(coefficients))
@@ -361,10 +385,8 @@ def _compile_measure(
     def measure(width: int, state: Any, problem: Problem, values: Any, objective: Objective | None) -> tuple:
         population = open_core(simulation).make(values).extras["population"]
         models = view_as_devices(state, population.size) if kind is measure_averaging else state
-        quantities, errors = (
-            kind(population, models, problem._replace(private_indices=problem.private_indices[:, :width])),
-            {},
-        )
+        quantities = kind(population, models, problem._replace(private_indices=problem.private_indices[:, :width]))
+        errors = {}
         if solved and objective:
             errors = measure_errors(solved.learner, measure_at, objective, state)
         if objective and kind in (measure_averaging, measure_local_training):  # which know no shares
@@ -372,15 +394,15 @@ def _compile_measure(
             quantities = quantities._replace(objective=errors["objective"], gradient_norm_sq=norms)
         return errors, quantities, linear_coefficients(models.devices) if is_exact else None
 
-    operations, width = (
-        operation_count(simulation.traced.jaxpr.jaxpr),
-        np.asarray(simulation.problem.private_counts).max(),
-    )
+    operations = operation_count(simulation.traced.jaxpr.jaxpr)
+    width = np.asarray(simulation.problem.private_counts).max()
     options = strategies.quick_compiler_options(sharding.mesh_platform(simulation.mesh), operations)
     program = open_core(simulation).derived.setdefault(
         (_compile_measure, measure_at, is_exact), Program(measure, simulation.mesh, (0,), compiler_options=options)
     )
-    problem, values, objective = simulation.problem, simulation.hyperparameters, solved and solved.objective
+    problem = simulation.problem
+    values = simulation.hyperparameters
+    objective = solved.objective if solved else None
     return lambda state, changes: jax.tree.map(
         np.asarray, program(int(width), state, problem, values | changes, objective)
     )
@@ -408,7 +430,8 @@ def compare_with_solution(
     """
     if convergence_measure(cell) is measure_averaging or cell.settings.algorithm == "centralized":
         return _distance_to_centralized(experiment.problem, coefficients), {}
-    settings, rho = experiment.settings, effective_distillation_weight(cell)
+    settings = experiment.settings
+    rho = effective_distillation_weight(cell)
     equations = least_squares.normal_equations(experiment.problem, coefficients.shape[-1])
     directions = least_squares.identifiable_directions(equations, rho)
     solution = least_squares.co_regularized(equations, rho)

@@ -119,7 +119,8 @@ def is_convex(model: str) -> bool:
 
 
 def _explain_missing_optimum(experiment: Experiment) -> str:
-    settings, name = experiment.resolved.settings, _find_model(experiment)
+    settings = experiment.resolved.settings
+    name = _find_model(experiment)
     if name == LOSS:
         return "the loss was not declared with convex=True"
     if not is_convex(name):
@@ -137,7 +138,9 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     Raises:
       InputError: the study asks for an error that this run lacks, or cannot resolve.
     """
-    settings, simulation, name = experiment.resolved.settings, experiment.simulation, _find_model(experiment)
+    settings = experiment.resolved.settings
+    simulation = experiment.simulation
+    name = _find_model(experiment)
     if name in (LOSS, CONVEX_LOSS) and learns_from_reference(experiment.resolved.entry):
         raise InputError(f"{settings.algorithm} needs predictions, but a DeviceLoss makes none")
     if reason := _explain_missing_objective(experiment):
@@ -160,18 +163,20 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     place = jax.default_device("cpu") if jax.default_backend() == "tpu" else contextlib.nullcontext()  # for float64
     with place, _use_one_blas_thread():
         optimum, constants, scales = compute_once(key, lambda: _solve(experiment, learner, *arrays))
-    relative, minimum = relative_resolution(settings.precision), constants.get("minimum", math.nan)
+    relative = relative_resolution(settings.precision)
+    minimum = constants.get("minimum", math.nan)
     resolution = {error: scale * relative ** (1 if "distance" in error else 2) for error, scale in scales.items()}
     if not reason:
         resolution["suboptimality"] += 8 * float(np.finfo(working_dtype()).eps) * abs(minimum)
     if constants.get("heterogeneity", math.inf) < resolution["gradient_norm_sq"]:
         constants = constants | {"heterogeneity": 0.0}
     if 0 < study.target_error < resolution.get(study.error, 0):
+        remedy = "raise the target"
+        if settings.precision != "float64":
+            remedy += ", or use --precision=float64"
         raise InputError(
             f"--target_error={study.target_error:g} lies below {resolution[study.error]:.1e}, where rounding in "
-            f"{working_dtype()} decides the {study.error} of this problem; raise the target"
-            + ", or use --precision=float64"
-            * (settings.precision != "float64")
+            f"{working_dtype()} decides the {study.error} of this problem; {remedy}"
         )
     objective = jax.device_put(objective._replace(optimum=optimum, minimum=minimum))
     return SolvedObjective(objective, learner, constants, resolution)
@@ -200,10 +205,12 @@ def _solve(
     experiment: Experiment, learner: Learner, params: PyTree, objective: Objective
 ) -> tuple[Any, dict[str, float], dict[str, float]]:
     """Return the optimum, the constants, and for each error the size of the numbers from which it is computed."""
-    options, shares = strategies.quick_compiler_options(sharding.mesh_platform(), 0), objective.shares
+    options = strategies.quick_compiler_options(sharding.mesh_platform(), 0)
+    shares = objective.shares
     key = query_devices, _identify_model(experiment)
     program = compute_once(key, lambda: jax.jit(partial(query_devices, learner), compiler_options=options))
-    arrays, start = jax.device_put((params, objective)), np.concatenate([*map(np.ravel, jax.tree.leaves(params))])
+    arrays = jax.device_put((params, objective))
+    start = np.concatenate([*map(np.ravel, jax.tree.leaves(params))])
 
     def oracle(point: np.ndarray, direction: np.ndarray) -> Any:
         return tuple(map(np.asarray, program(*arrays, point, np.broadcast_to(direction, (len(shares), len(start))))))
@@ -228,7 +235,8 @@ def _solve(
 
 def _bound_curvatures(experiment: Experiment, oracle: Any, objective: Objective, point: np.ndarray) -> dict[str, float]:
     """Return `L` and `μ` of the devices' losses and of `F`; for a `DeviceLoss`, they hold only at `point`."""
-    (decay, nonconvex), classifies = objective.penalties, experiment.facts["task"] != "regression"
+    decay, nonconvex = objective.penalties
+    classifies = experiment.facts["task"] != "regression"
     least, most = find_curvatures(oracle, objective.shares, 0 * point if classifies else point).T
     if classifies:  # the curvature of a softmax is 1/K at zero, and between 0 and ½ anywhere
         of_penalties = decay + 2 * (nonconvex or 0)
@@ -250,7 +258,8 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
     """Return lines with the formula and the constants of a run's objective."""
     if not solved:
         return []
-    settings, counts = experiment.resolved.settings, np.asarray(experiment.problem.private_counts)
+    settings = experiment.resolved.settings
+    counts = np.asarray(experiment.problem.private_counts)
     mean = "weighted by their examples" if study.weigh_by_examples else "with equal weights"
     terms = {"weight_decay": "/2 ‖θ‖²", "nonconvex_penalty": " Σ θ_i²/(1 + θ_i²)", "l1_penalty": " ‖θ‖₁"}
     penalty = "".join(
@@ -261,11 +270,15 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
         f"{CONSTANTS[name]} = {value:{',' if name == 'dimension' else '.4g'}}"
         for name, value in solved.constants.items()
     ]
-    numbers += [f"σ² = {noise:g}"] if (noise := settings.gradient_noise) else []
+    if settings.gradient_noise:
+        numbers.append(f"σ² = {settings.gradient_noise:g}")
     if reason := _explain_missing_optimum(experiment):
         lines.append(f"optimum    unknown, because {reason}; only gradient norms and the consensus error are measured")
     if solved.constants:
-        local = f"; L and μ are those at {'0' if reason else 'θ*'}" * (_find_model(experiment) == CONVEX_LOSS)
+        local = ""
+        if _find_model(experiment) == CONVEX_LOSS:
+            point = "0" if reason else "θ*"
+            local = f"; L and μ are those at {point}"
         lines.append(f"constants  {', '.join(numbers)} (seed {settings.seed}{local})")
     if solved.constants.get("smoothness", 0) > _STEEP and experiment.facts["columns"] and not settings.standardize:
         lines.append("note       L is large, because the data are not scaled; --standardize=columns scales them")
@@ -277,12 +290,18 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
 
 
 def _format_loss(experiment: Experiment) -> str:
-    name, settings = _find_model(experiment), experiment.settings
+    name = _find_model(experiment)
+    settings = experiment.settings
     if name in (LOSS, CONVEX_LOSS):
         return "function(θ, data[n])"
     if (settings.dataset.partition(":")[0], name) == ("quadratic", "least_squares"):
         return "½ ‖A_n θ − b_n‖²"
-    output = "Wx + b" if name == "linear" else "θᵀx" if name in LINEAR_MODELS else f"{name}(θ, x)"
+    if name == "linear":
+        output = "Wx + b"
+    elif name in LINEAR_MODELS:
+        output = "θᵀx"
+    else:
+        output = f"{name}(θ, x)"
     if experiment.facts["task"] == "regression":
         return f"mean ‖{output} − y‖²"
     is_binary = name == "logistic" and experiment.facts["outputs"] == 2

@@ -130,7 +130,8 @@ def _format_number(value: float | None, number_format: str = ".2e") -> str:
 
 
 def _format_final(curve: dict[str, Any], name: str) -> str:
-    value, floor = _mean(curve["final"][name]), curve.get("floors", {}).get(name, 0)
+    value = _mean(curve["final"][name])
+    floor = curve.get("floors", {}).get(name, 0)
     return f"below {floor:.0e}" if value < floor else _format_number(value)
 
 
@@ -138,7 +139,8 @@ def _describe_outcome(curve: dict[str, Any]) -> str:
     """Say in a few words how the runs of one configuration ended, such as `diverged` or `distance still falling`."""
     if not np.isfinite(curve["final"]["objective"]).all():
         return "diverged"
-    distance, quantity = _mean(curve["final"]["distance_to_solution"]), "distance" if curve["solved"] else "gradients"
+    distance = _mean(curve["final"]["distance_to_solution"])
+    quantity = "distance" if curve["solved"] else "gradients"
     if curve["reached"]:
         return f"reaches the solution (to {curve['flags']['precision']})"
     if _mean(curve["final"]["distance_to_optimum"]) < 1e-8 * curve["results"][0].get("initial_distance", 0):
@@ -172,11 +174,11 @@ def write_page(folder: Path, summary: dict[str, Any], images: dict[str, str], re
         *_rates_section(curves),
     ]
     objectives = {curve["objective"]: curve["label"] for curve in curves[::-1] if curve.get("objective")}
-    lines += ["## Objectives", ""] * bool(objectives)
-    lines += [
-        textwrap.indent(f"{label}\n" * (len(objectives) > 1) + f"{text}\n", "    ")
-        for text, label in reversed(objectives.items())
-    ]
+    if objectives:
+        lines += ["## Objectives", ""]
+    for text, label in reversed(objectives.items()):
+        heading = f"{label}\n" if len(objectives) > 1 else ""
+        lines.append(textwrap.indent(f"{heading}{text}\n", "    "))
     if any(curve["endpoints"] for curve in curves):
         lines += ["## Classification of the final points", ""]
         head = ["curve", "verdicts", "smallest curvature of all points (± uncertainty)", "largest curvature"]
@@ -215,7 +217,8 @@ def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
     rows = []
     for curve in curves:
         steep = sorted((value for seed in curve["slopes"]["of_devices"] for value in seed if value), reverse=True)
-        gaps, decay = curve["spectral_gap"], curve["mixing_decay"]
+        gaps = curve["spectral_gap"]
+        decay = curve["mixing_decay"]
         mixing = f"{decay:.4f} / {1 - gaps[0]:.4f}" if gaps and decay is not None else ""
         rows.append([
             curve["label"],
@@ -226,8 +229,11 @@ def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
             _format_number(_mean(gaps), ".4f") if gaps else "",
             mixing,
         ])  # fmt: skip
-    notes = [_ABOUT_RATES, ""] + [_ABOUT_THEORY, ""] * any(curve["theory"] for curve in curves)
-    notes += [_ABOUT_OWN_MODELS, ""] * (not all(curve.get("objective") for curve in curves))
+    notes = [_ABOUT_RATES, ""]
+    if any(curve["theory"] for curve in curves):
+        notes += [_ABOUT_THEORY, ""]
+    if not all(curve.get("objective") for curve in curves):
+        notes += [_ABOUT_OWN_MODELS, ""]
     return ["## Rates", "", *_markdown_table(head, rows), *notes]
 
 

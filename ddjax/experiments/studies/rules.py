@@ -35,8 +35,8 @@ SYMBOLS = {
 _NEEDS = {
     "gap": "an algorithm with a graph",
     "P": "devices with one architecture",
-    "omega": "an algorithm that sends parameters or gradients uncompressed, or with an unbiased compressor such as "
-    "unbiased_random_k",
+    "omega": "an algorithm that sends parameters or gradients uncompressed, or with a single unbiased compressor such "
+    "as unbiased_random_k",
 }
 _KEEP_DEFAULTS = ("P", "omega")  # programs for commit ca758137 may give a function their own values of these
 _FUNCTIONS = {"sqrt": math.sqrt, "log": math.log, "min": min, "max": max}
@@ -58,24 +58,33 @@ class Rule(Deferred):
     function: Callable[..., Any] | None = None
     digest = ""
 
-    def evaluate(self, constants: Mapping[str, Any]) -> float:
-        """Compute a formula; raise `InputError` if a constant is unknown, or the result is not a positive number."""
-        if unknown := [name for name in self.symbols if constants.get(SYMBOLS[name]) is None]:
-            need = _NEEDS.get(unknown[0], "a linear model or a convex DeviceLoss")
-            raise InputError(f"the formula {self} has {unknown[0]}, which is known only for {need}")
-        values, result = {name: float(constants[SYMBOLS[name]]) for name in self.symbols}, math.nan
+    def evaluate(self, constants: Mapping[str, Any], positive: bool = True) -> float:
+        """Compute a formula; raise `InputError` if a constant is unknown, or the result is not finite or `positive`."""
+        for name in self.symbols:
+            if constants.get(SYMBOLS[name]) is None:
+                need = _NEEDS.get(name, "a linear model or a convex DeviceLoss")
+                raise InputError(f"the formula {self} has {name}, which is known only for {need}")
+        values = {name: float(constants[SYMBOLS[name]]) for name in self.symbols}
+        result = math.nan
         with explain_mistakes(), contextlib.suppress(ArithmeticError, ValueError, TypeError):
-            code = None if self.function else compile(_parse_formula(self), "<formula>", "eval")
-            result = float(eval(code, {"__builtins__": _FUNCTIONS}, values) if code else self.function(**values))  # type: ignore[misc]
-        if not 0 < result < math.inf:
+            result = float(self._compute(values))
+        if not math.isfinite(result) or (positive and result <= 0):
+            kind = "positive" if positive else "finite"
             listed = "".join(f", {name} = {value:.4g}" for name, value in values.items())
-            raise InputError(f"the formula {self} must give a positive number, but it gives {result:g}{listed}")
+            raise InputError(f"the formula {self} must give a {kind} number, but it gives {result:g}{listed}")
         return result
+
+    def _compute(self, values: dict[str, float]) -> Any:
+        if self.function:
+            return self.function(**values)
+        code = compile(_parse_formula(self), "<formula>", "eval")
+        return eval(code, {"__builtins__": _FUNCTIONS}, values)
 
 
 def _parse_formula(text: str) -> ast.Expression:
     """Parse arithmetic on floats, `SYMBOLS` and `_FUNCTIONS`; raise `SyntaxError` for anything else."""
-    for node in ast.walk(tree := ast.parse(text.strip(), mode="eval")):
+    tree = ast.parse(text.strip(), mode="eval")
+    for node in ast.walk(tree):
         if isinstance(node, ast.Constant) and isinstance(node.value, int | float):
             node.value = float(node.value)  # a power of integers could take for ever
         elif not (isinstance(node, (*_ARITHMETIC, ast.USub)) or getattr(node, "id", "") in (*SYMBOLS, *_FUNCTIONS)):
@@ -98,7 +107,8 @@ def read_rule(name: str, value: Any) -> Any:
     if LISTED[name].kind is not object:
         return _read_rule(name, value)
     with contextlib.suppress(InputError):  # other algorithms may take a text or a function under this name
-        if isinstance(rule := _read_rule(name, value), Rule) and (rule.symbols or not rule.function):
+        rule = _read_rule(name, value)
+        if isinstance(rule, Rule) and (rule.symbols or not rule.function):
             return rule
     return value
 
@@ -112,7 +122,9 @@ def _read_rule(name: str, value: Any) -> Any:
             symbols = [item.name for item in parameters if item.name in SYMBOLS]
             symbols = [name for name in symbols if name in required or name not in _KEEP_DEFAULTS]
             rule = Rule(_describe_function(value, symbols))
-            rule.symbols, rule.function, rule.digest = symbols, value, fingerprint_contents(value)
+            rule.symbols = symbols
+            rule.function = value
+            rule.digest = fingerprint_contents(value)
             return rule
         if len(required) > 1 or required[0].startswith(("L", "mu", "kappa")) or f"{name}_schedule" not in LISTED:
             raise InputError(f"a function for {name} takes some of {', '.join(SYMBOLS)}, but got {', '.join(required)}")
@@ -138,7 +150,8 @@ def _read_rule(name: str, value: Any) -> Any:
 
 def _describe_function(formula: Any, symbols: Sequence[str]) -> str:
     """Return the name of a function or the body of a lambda, with the numbers that it has captured or bound."""
-    function, arguments = getattr(formula, "func", formula), getattr(formula, "args", ())
+    function = getattr(formula, "func", formula)
+    arguments = getattr(formula, "args", ())
     code, text = function.__code__, function.__name__
     spans = [span for span in code.co_positions() if span[3]]
     if text == "<lambda>" and len({line for span in spans for line in span[:2]}) == 1:

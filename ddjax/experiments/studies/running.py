@@ -85,10 +85,12 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     of_datasets = _choose_defaults(DEFAULTS | {"algorithm": Settings.algorithm} | lists, request.grids, study)
     first, *further = of_datasets.values()
     defaults = DEFAULTS | {name: x for name, x in first.items() if all(values.get(name) == x for values in further)}
-    common, optional = shared_settings(request.values), request.inherited | defaults.keys() - lists.keys()
+    common = shared_settings(request.values)
+    optional = request.inherited | defaults.keys() - lists.keys()
     if study.target_error and lists.get("rounds") in ("0", ["0"]):
         del lists["rounds"]
-    shared, sweep = read_rules(defaults | lists), request.take(plan.SweepSettings)
+    shared = read_rules(defaults | lists)
+    sweep = request.take(plan.SweepSettings)
     grids = [grid._replace(lists=read_rules(grid.lists)) for grid in request.grids]
     check_distinct([shared, *(grid.lists for grid in grids)])
     with pin_presets(request.presets):
@@ -110,7 +112,8 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
 
 
 def _check_run(run: SweepRun, lists: dict[str, Any], study: StudySettings) -> None:
-    check_algorithm(name := run.settings.algorithm)
+    name = run.settings.algorithm
+    check_algorithm(name)
     if "l1_penalty" in _find_ignored(run, lists):
         raise InputError(f"{name} has no proximal step for --l1_penalty; use {describe_setting_users('l1_penalty')}")
     if (ranges := [*find_ranges(run, study)]) and not study.target_error:
@@ -142,7 +145,8 @@ def _describe_unused(runs: list[SweepRun], lists: dict[str, Any], optional: Coll
 
 def _apply_defaults(run: SweepRun, of_datasets: dict[str, dict[str, str]], lists: dict[str, Any]) -> Settings:
     """Give a run the defaults of its own dataset, if these differ between the datasets of a study."""
-    defaults, names = of_datasets.get(run.settings.dataset, {}), {*lists, *run.grid.lists}
+    defaults = of_datasets.get(run.settings.dataset, {})
+    names = {*lists, *run.grid.lists}
     values = {name: plan.LISTED[name].parse(text) for name, text in defaults.items() if name not in names}
     return drop_unused_settings(dataclasses.replace(run.settings, **values), names)
 
@@ -159,7 +163,8 @@ def _choose_defaults(lists: dict[str, Any], grids: Sequence[Grid], study: StudyS
                 check_algorithm(spec)
     defaults = {"rounds": "10000"} if study.target_error else {}
     is_precise = study.target_error or any(all(map(is_convex, spec.split("+"))) for spec in models)
-    defaults |= {"precision": "float64"} if is_precise else {}
+    if is_precise:
+        defaults["precision"] = "float64"
     one_model = all(has_one_model(ALGORITHMS.parse(spec).entry) for spec in algorithms)
 
     def choose(dataset: str) -> dict[str, str]:
@@ -182,7 +187,8 @@ def _read_stored_runs(folder: Path) -> list[dict[str, Any]]:
 
 def _call_with_jax(request: GivenSettings, reporter: Reporter, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a function that needs JAX where the runs are executed; a client must not take its workers' accelerators."""
-    scheduler, threads = request.take(plan.SweepSettings).scheduler, request.values["host_devices"]
+    scheduler = request.take(plan.SweepSettings).scheduler
+    threads = request.values["host_devices"]
     if not scheduler:
         execution.configure_jax(Settings(host_devices=threads), own_process=False, shares_run=False)
         return function(*arguments)
@@ -219,7 +225,9 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     Raises:
       InputError: a setting or the folder is unsuitable, or all runs have failed.
     """
-    study, sweep, reporter = request.take(StudySettings), request.take(plan.SweepSettings), context.reporter
+    study = request.take(StudySettings)
+    sweep = request.take(plan.SweepSettings)
+    reporter = context.reporter
     runs = plan_study(request, reporter.warn)
     context = context.place_shard(folder)
     for note in describe_grids(request.grids, request.present - request.inherited):
@@ -239,7 +247,8 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
                 execution.configure_jax(process, own_process=reporter.own_process, shares_run=False)
             drafts = plan_curves(runs, study)
         planned = [_name_runs(_keep_derived(curve, stored), study) for curve in drafts]
-    runs, job = [run for curve in planned for run in curve.cells], StudyJob(study, sweep.runs_at_once)
+    runs = [run for curve in planned for run in curve.cells]
+    job = StudyJob(study, sweep.runs_at_once)
     try:
         code, store = course.execute(runs, folder, request, sweep, context, job=job)
     except InputError as error:
@@ -282,8 +291,10 @@ def _is_finished(runs: Sequence[SweepRun], stored: list[dict[str, Any]], invento
 
 def _keep_derived(curve: PlannedCurve, stored: list[dict[str, Any]]) -> PlannedCurve:
     """Give further seeds of a stored curve the step size and the rounds that were derived for its first seeds."""
+    if not curve.derived:
+        return curve
     names = {plan.split_copy(run.name)[0] for run in curve.cells}
-    for values in stored if curve.derived else ():
+    for values in stored:
         texts = dict(part.partition("=")[::2] for part in values.get("study_settings", "").split())
         if _name_before_study(values) in names and curve.derived.keys() <= texts.keys():
             derived = {name: plan.LISTED[name].parse(texts[name]) for name in curve.derived}

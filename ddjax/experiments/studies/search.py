@@ -36,9 +36,10 @@ def choose_width(experiment: Experiment, requested: int) -> int:
     """Return how many trials to train at a time: `requested`, or as many as pay and take a few gigabytes."""
     fitting = max(1, _BATCH_BYTES // estimate_run_memory(experiment.simulation)[1])
     is_cached = experiment.population.size * max(experiment.population.parameter_counts()) <= _CACHED_PARAMETERS
-    useful = (
-        (_CPU_WIDTH if is_cached else 1) if sharding.mesh_platform(experiment.simulation.mesh) == "cpu" else _FIRST_GRID
-    )
+    if sharding.mesh_platform(experiment.simulation.mesh) == "cpu":
+        useful = _CPU_WIDTH if is_cached else 1
+    else:
+        useful = _FIRST_GRID
     return min(requested or min(fitting, useful), _FIRST_GRID)
 
 
@@ -95,7 +96,9 @@ def _score_trials(trials: Trials, rounds: int, record: tuple[float, ...], stops_
 
     A cost is interpolated between the rounds at which the training pauses.
     """
-    pauses, spent, scores = [0], [trials.read_costs()], list[Score]()
+    pauses = [0]
+    spent = [trials.read_costs()]
+    scores = list[Score]()
     while trials.round < rounds:
         before = [error for _, error in trials.read_scores()]
         trials.advance(min(rounds, trials.round + 10 + trials.round // 20))

@@ -30,15 +30,25 @@ def format_fit(fit: dict[str, Any], number_format: str = ".2f") -> str:
 
 def format_slope(facts: dict[str, Any], name: str) -> str:
     """Format the fitted convergence rate of the quantity `name`, followed by the theoretical rate if there is one."""
-    law, fits = facts["theory"].get(name), facts["slopes"][name]
-    scale, late = fits.get("scale", law["scale"] if law else "log-log"), fits["log-log, late"]
+    law = facts["theory"].get(name)
+    fits = facts["slopes"][name]
+    scale = fits.get("scale", law["scale"] if law else "log-log")
+    late = fits["log-log, late"]
     if not (fit := fits.get(scale)):
         return ""
     if not law and late and abs(late["value"]) < 0.02:
         return "at rest"
     formats = {"semi-log": (".2e", "per round"), "log-log": (".2f", "as a power")}
-    text = f"{format_fit(fit, formats[scale][0])} {formats[scale][1]}" + ", law unclear" * (not fits.get("clear", True))
+    number_format, unit = formats[scale]
+    text = f"{format_fit(fit, number_format)} {unit}"
+    if not fits.get("clear", True):
+        text += ", law unclear"
     if not law:
         return text
-    unit = f" {formats[law['scale']][1]}" * (law["scale"] != scale)
-    return f"{text} (theory {'at most ' if law['bound'] else ''}{law['value']:{formats[law['scale']][0]}}{unit})"
+    law_format, law_unit = formats[law["scale"]]
+    prediction = f"{law['value']:{law_format}}"
+    if law["bound"]:
+        prediction = f"at most {prediction}"
+    if law["scale"] != scale:
+        prediction += f" {law_unit}"
+    return f"{text} (theory {prediction})"
