@@ -9,6 +9,7 @@ import pytest
 from commands import sweep as call
 from released_files import copied, unpacked
 
+import ddjax
 from ddjax.experiments.reports import curves, read
 
 SMALL = ["--devices=4", "--models=linear", "--rounds=20", "--eval_every=10", "--host_devices=1"]
@@ -32,7 +33,7 @@ def grown(request, tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["0fe83f4", "ca758137"])
+@pytest.mark.parametrize("commit", ["0fe83f4", "ca758137", "294d11f4"])
 def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     out = copied(commit, "sweeps/systems", tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -42,6 +43,20 @@ def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     )
     columns, then = ["cell", "round", "disagreement"], unpacked(commit) / "undisturbed/sweeps/systems.csv"
     pd.testing.assert_frame_equal(pd.read_csv(out / "results.csv")[columns], pd.read_csv(then)[columns], rtol=1e-3)
+
+
+def test_an_unfinished_sweep_continues_from_its_checkpoint(tmp_path, monkeypatch):
+    out = copied("294d11f4", "sweeps/unfinished", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    settings = {"devices": 4, "models": "linear", "rounds": 20, "eval_every": 10, "host_devices": 1, "seeds": 3}
+    settings |= {"dataset": "iris.csv", "target_column": "species", "private_test": 0.3, "runs_at_once": 1}
+    settings |= {"reference_size": 24, "reference_batch_size": 8}
+    rows = []
+    now = ddjax.sweep(**settings, output_dir=out, callbacks=[rows.append])
+    assert {row["seed"] for row in rows if row["round"] == 0} == {2}
+    then = pd.read_csv(unpacked("294d11f4") / "undisturbed/sweeps/systems.csv").query("algorithm == 'distillation'")
+    assert now["cell"].tolist() == then["cell"].tolist()
+    np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3)
 
 
 @pytest.mark.slow
