@@ -68,9 +68,13 @@ def train_cnns(**settings: Any) -> pd.DataFrame:
 
 def defaults_on_cnns() -> None:
     """Compare the defaults of the paper's distillation and of dual distillation with local training on small CNNs."""
-    names = "local", "distillation", "dual_distillation"
-    cells = format_cells(pd.concat(train_cnns(**IID, algorithm=name) for name in names), names, "local")
-    write_table("default cnns", ["algorithm", "IID"], zip(map(algorithm_title, names), cells, strict=True))
+    names = "local", "distillation"
+    columns = {
+        title: format_cells(pd.concat(train_cnns(**split, algorithm=name) for name in names), names, "local")
+        for title, split in {"IID": IID, "α = 0.5": {}, "α = 0.1": SKEWED}.items()
+    }
+    rows = zip(map(algorithm_title, names), *columns.values(), strict=True)
+    write_table("default cnns", ["algorithm", *columns], rows)
 
 
 def without_reference() -> None:

@@ -193,6 +193,7 @@ class Learner(NamedTuple):
       has_own_loss: whether the private loss is a user's function in place of `task.loss`.
       num_outputs: number `K` of values in a soft decision, if it is known without tracing the model; otherwise `None`.
       scores: names of the user's loss and metrics that each evaluation measures.
+      augment: `(key, x [B, …]) → [B, …]`, the learner's data augmentation; it returns `x` if there is none.
     """
 
     init: Callable[[jax.Array], Device]
@@ -225,6 +226,7 @@ class Learner(NamedTuple):
     has_own_loss: bool = False
     num_outputs: int | None = None
     scores: tuple[str, ...] = ()
+    augment: Callable[[jax.Array, jax.Array], jax.Array] = lambda key, x: x
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.

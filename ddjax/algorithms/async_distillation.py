@@ -79,7 +79,8 @@ def async_distillation(
 
     def with_own_rows(learner: Learner) -> Learner:
         def gradient(key: jax.Array, params: PyTree, batch: Any, reference: Any, targets: Any, rows: Any) -> tuple:
-            return learner.gradient(key, params, batch, reference[rows], targets)
+            x = learner.augment(round_keys(key).reference, reference[rows])
+            return learner.gradient(key, params, batch, x, targets)
 
         return learner._replace(gradient=gradient)
 

@@ -13,9 +13,9 @@ import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_convolutions
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population, round_keys
+from ddjax.learning.augmentation import augment_reference
 from ddjax.learning.projection import (
     LinearMaps,
     add_input_noise,
@@ -83,8 +83,9 @@ def dual_distillation(
     """Distributed distillation with dual variables, in which a projection step makes neighbours' logits agree.
 
     Devices of one architecture start from common parameters. In a round, all devices use a shared random key to draw
-    the same `b` inputs. Each input is a mixture of two reference examples, similar to mixup. Device `n` takes its local
-    steps on private examples alone. It then updates its parameters `θ_n` and its dual variables `μ_n`:
+    the same `b` inputs. Each input is a mixture of two reference examples, similar to mixup, and is augmented if the
+    private images are. Device `n` takes its local steps on private examples alone. It then updates its parameters `θ_n`
+    and its dual variables `μ_n`:
 
         θ_n ← θ_n − μ_n                     f_n = centred logits of θ_n on the mixtures, the only message
         d_n = f_n − Σ_m W[n, m] f_m         g_n = J_nᵀ P d_n
@@ -174,11 +175,13 @@ def dual_distillation(
 
     def draw_inputs(key: jax.Array, problem: Problem) -> tuple[jax.Array, jax.Array]:
         x = (draw_reference if "mixup" in omitted else draw_mixtures)(key, problem, reference_batch_size)
+        x = augment_reference(population, key, x)
         x = add_input_noise(key, x) if sends_differences else x
         return x, jnp.eye(len(x)) if "whitening" in omitted else whitening_matrix(x)
 
     def init(key: jax.Array, problem: Problem) -> State:
-        devices, inputs = population.init(key, common="common_start" not in omitted), draw_inputs(key, problem)
+        devices = population.init(key, common="common_start" not in omitted)
+        inputs = draw_inputs(key, problem)
         duals, curvature = [], []
         for (learner, *_), (params, _) in zip(population.groups, devices, strict=True):
             duals.append(None if "duals" in omitted else jax.tree.map(jnp.zeros_like, learner.trained(params)))
@@ -202,7 +205,8 @@ def dual_distillation(
         return mixed, (maps.fit_change(x, state.rows - expected), state.rest), sent
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys, groups = round_keys(key), population.members()
+        keys = round_keys(key)
+        groups = population.members()
         network = problem.network.at_round(keys.graph, state.round)
         x, whitening = draw_inputs(keys.reference, problem)
         devices, phase = population.train(keys.train, state.round, state.devices, problem)
@@ -347,6 +351,6 @@ ALGORITHMS.add(
         title="Dual distillation",
         # More devices hold more data, and need closer agreement to learn as much from it as D-SGD does.
         recommended={"reference_batch_size": lambda settings: 128 if settings.devices > 32 else 64},
-        warnings=(warn_of_convolutions("divergence"), _warn_of_adam),
+        warnings=(_warn_of_adam,),
     )
 )

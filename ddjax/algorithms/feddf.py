@@ -13,6 +13,7 @@ from ddjax.algorithms.parameter_exchange import group_by_architecture
 from ddjax.algorithms.per_architecture import average_per_architecture
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.learning import Group, Population
+from ddjax.learning.augmentation import augment_reference
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.learning.reference_phase import (
     check_logit_training,
@@ -44,7 +45,8 @@ def feddf(
 
     The authors take up to 10,000 distillation steps per round, with early stopping based on the accuracy on labelled
     validation data. Here, the server has no labels, and distills for a fixed number of epochs. As in their code,
-    teachers are in evaluation mode and the student is in training mode.
+    teachers are in evaluation mode and the student is in training mode, and if private images are augmented, teachers
+    and student see the same augmented reference images.
 
     Args:
       population: the devices; their architectures may differ. The server uses their `batch_size`.
@@ -75,6 +77,7 @@ def feddf(
     def fuse(turn: Turn, devices: Devices, models: list[PyTree]) -> list[PyTree]:
         keys, _, problem, reached = turn
         reference = draw_reference(keys.reference, problem, reference_batch_size)
+        reference = augment_reference(population, keys.reference, reference)
         targets = map_positions(task, jax.nn.softmax, server_mean(population.outputs(devices, reference), reached))
         averages = tuple(
             jax.vmap(group.learner.restart)(replicate_tree(model, 1))

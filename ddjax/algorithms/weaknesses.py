@@ -3,12 +3,11 @@
 from collections.abc import Callable
 from typing import Any
 
-from ddjax.models import MODELS, parse_models
-
 
 def count_local_steps(run: Any) -> tuple[int, int]:
     """Return the fewest and the most steps that a device takes in a round."""
-    steps, counts = run.population.steps_per_round, run.facts["examples"]
+    steps = run.population.steps_per_round
+    counts = run.facts["examples"]
     return steps(counts["private_least"]), steps(counts["private_most"])
 
 
@@ -27,20 +26,3 @@ def warn_of_common_test_set(run: Any) -> str:
         return ""
     name = run.resolved.entry.name
     return f"{name} is meant for each device's own classes; add --private_test=0.25 to test it on these"
-
-
-def warn_of_convolutions(*names: str) -> Callable[[Any], str]:
-    """Make the warning for an algorithm that harms convolutional models while the settings `names` have defaults."""
-
-    def warn(run: Any) -> str:
-        entry, settings, _ = run.resolved
-        unchanged = all(getattr(settings, name) == getattr(type(settings), name) for name in names)
-        convolutional = (MODELS[model].convolutional for model, _ in parse_models(settings.models, settings.devices))
-        if not (unchanged and run.facts["task"] == "classification" and any(convolutional)):
-            return ""
-        return (
-            f"with its defaults, {entry.name} leaves convolutional models less accurate than local training; use "
-            "--algorithm=augmented_distillation"
-        )
-
-    return warn

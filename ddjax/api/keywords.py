@@ -119,7 +119,6 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     confidence_threshold: Numbers
     reference_batch_size: Integers
     loss: Any
-    loss_function: Any
     optimizer: Any
     learning_rate: Numbers
     learning_rate_schedule: Texts

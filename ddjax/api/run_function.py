@@ -18,6 +18,7 @@ from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.construction.factory import OPTIONAL
 from ddjax.experiments.construction.recommended import apply_recommended
+from ddjax.experiments.options.distillation_weight import apply_default_weight
 from ddjax.experiments.options.fields import Role, Sweep
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.parameters import setting_fields
@@ -68,7 +69,9 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
     """
     with errors_in_keywords(settings), jax.core.eval_context():  # the caller may be tracing
         request = read_keywords(settings, sweeping=False)
-        chosen = drop_unused_settings(apply_recommended(request.take(Settings), request.present), request.inherited)
+        chosen = apply_recommended(request.take(Settings), request.present)
+        chosen = apply_default_weight(chosen, request.present)
+        chosen = drop_unused_settings(chosen, request.inherited)
         experiment = build(chosen, sharding.make_device_mesh(jax.local_devices()[:1]))
         chosen = experiment.settings  # with the presets of the algorithm
         _check_purity(experiment, request)

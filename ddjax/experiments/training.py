@@ -23,6 +23,7 @@ from ddjax.experiments.construction.recommended import apply_recommended, list_r
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
 from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.migration.runs import find_stored_array, is_optional_array, upgrade_state
+from ddjax.experiments.options.distillation_weight import apply_default_weight, describe_default_weight
 from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.resolution import (
@@ -150,6 +151,7 @@ def _open_and_train(
         values = ", ".join(f"--{name}={value}" for name, value in list_recommended(settings, request.present).items())
         caller.say(f"--recommended sets {values or 'nothing'} for {settings.algorithm}")
         settings = apply_recommended(settings, request.present)
+    settings = apply_default_weight(settings, request.present)
     idle = unused_settings(settings, request.inherited)
     settings = drop_unused_settings(settings, idle)
     unmet = unmet_conditions(settings)
@@ -157,6 +159,8 @@ def _open_and_train(
         for name in unmet:
             if not getattr(settings, name):  # the stored run, which takes precedence over a flag file, lacks it
                 caller.warn(f"{settings.algorithm} cannot apply --{name}; the run continues without it, as it began")
+        if note := describe_default_weight(settings, request.present):
+            caller.say(note)
         settings.check()
         settings = pin_parameters(settings)
         settings = apply_entry_presets(settings)

@@ -64,6 +64,7 @@ class PureModel:
     Attributes:
       definition: the module as DP-SGD differentiates it.
       has_statistics: whether training changes running statistics.
+      pools_examples: whether these statistics depend on the examples of a minibatch, as those of BatchNorm do.
       is_random: whether the module draws random numbers in training.
       frozen: hash of the module's frozen parameters, which are not part of `params`; empty if there are none.
       loss: the module's replacement for `Task.loss`; usually `None`.
@@ -84,6 +85,7 @@ class PureModel:
         self._split = SplitModule(module)
         self._behavior = self._model.behavior
         self.has_statistics = self._behavior.has_statistics if self._behavior else bool(self._split.statistics)
+        self.pools_examples = self._behavior.pools_examples if self._behavior else self.has_statistics
         self.is_random = (self._behavior or self._split).is_random
         self._classifies = classifies
         self._probabilities: dict[bool, bool] = {}  # training mode or not → whether the module returns probabilities
@@ -287,8 +289,7 @@ class PureModel:
                 "without running statistics, BatchNorm would let predictions depend on other examples; leave out "
                 "track_running_stats=False"
             )
-        pools_examples = self._behavior.pools_examples if self._behavior else self.has_statistics
-        if pools_examples and weight is not None and not readers:
+        if self.pools_examples and weight is not None and not readers:
             raise InputError(
                 "padding would count as examples in running statistics of the model; use Flax's BatchNorm for them, "
                 "or set batch_size, and local_steps instead of local_epochs"

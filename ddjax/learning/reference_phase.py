@@ -198,7 +198,8 @@ def train_on_union(
       targets: `[N, R, K]` soft labels of the reference examples.
       mask: `[N, R]` bool, the reference examples from which each device learns.
     """
-    n_max, size = problem.private_indices.shape[1], problem.reference.shape[0]
+    n_max = problem.private_indices.shape[1]
+    size = problem.reference.shape[0]
     steps = population.steps_per_round(n_max + size)
     first_step = round * population.steps_per_round(n_max)
 
@@ -212,8 +213,10 @@ def train_on_union(
         )
 
         def examples(positions: jax.Array) -> tuple[jax.Array, jax.Array]:
-            rows, public = indices[jnp.minimum(positions, n_max - 1)], order[jnp.clip(positions - count, 0, size - 1)]
-            private, reference_inputs = x[rows], reference[public]
+            rows = indices[jnp.minimum(positions, n_max - 1)]
+            public = order[jnp.clip(positions - count, 0, size - 1)]
+            private = x[rows]
+            reference_inputs = reference[public]
             is_private = positions < count
             inputs = jnp.where(expand_like(is_private, reference_inputs), private, reference_inputs)
             return inputs, jnp.where(is_private[:, None], jax.nn.one_hot(y[rows], target.shape[-1]), target[public])

@@ -2,8 +2,9 @@
 
 import dataclasses
 
+import pandas as pd
 import pytest
-from commands import sweep
+from commands import call, sweep
 from released_files import copied
 from variations import base_settings, find_difference
 
@@ -13,6 +14,37 @@ from ddjax.experiments import build
 from ddjax.experiments.options import flag_files
 
 IRIS = "--devices=4 --eval_every=10 --models=linear --dataset=iris.csv --target_column=species --reference_size=24"
+AUGMENTED = (
+    "--devices=4 --host_devices=1 --eval_every=10 --models=linear --examples_per_device=16 --eval_examples=64 "
+    "--reference_size=32 --reference_batch_size=8 --augment=crop:1 --rounds=20"
+)
+
+
+def test_the_default_weight_depends_on_augmentation_unless_it_is_given(tmp_path, capsys):
+    settings = base_settings("distillation", dataset="digits", augment="crop:1", rounds=1)
+    assert build(**settings).settings.distillation_weight == 6
+    assert build(**settings, distillation_weight=10.0).settings.distillation_weight == 10
+    assert build(**settings | {"algorithm": "augmented_distillation"}).settings.distillation_weight == 10
+    assert ddjax.train(**settings | {"verbose": True}).settings.distillation_weight == 6
+    assert "the default --distillation_weight is 6" in capsys.readouterr().out
+    results = ddjax.sweep(**settings | {"augment": ["", "crop:1"]})
+    assert results.groupby("augment")["distillation_weight"].max().to_dict() == {"": 10, "crop:1": 6}
+
+
+def test_a_released_run_and_sweep_with_augmentation_keep_their_weight(tmp_path, capsys):
+    run = copied("294d11f4", "train/augmented", tmp_path)
+    assert call(*AUGMENTED.split(), "--resume", "--rounds=30", f"--output_dir={run}") == 0
+    said = "".join(capsys.readouterr())
+    assert "left the reference images as they were" in said
+    assert "the default --distillation_weight" not in said
+    assert ddjax.load_run(run).settings.distillation_weight == 10
+
+    folder = copied("294d11f4", "sweeps/augmented", tmp_path)
+    for done in (1, 2):  # the first call records the weight
+        assert sweep(*AUGMENTED.split(), "--seeds=2", f"--sweep_dir={folder}") == 0
+        assert f"2 runs; {done} done already" in capsys.readouterr().out
+    assert pd.read_csv(folder / "results.csv")["distillation_weight"].eq(10).all()
+    assert sweep(*AUGMENTED.split(), "--seeds=2", "--distillation_weight=6", f"--sweep_dir={folder}") == 2
 
 
 @pytest.mark.parametrize("commit", ["9ea86058", "ff833ea3"])

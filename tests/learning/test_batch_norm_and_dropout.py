@@ -62,17 +62,34 @@ def test_two_steps_move_the_statistics_as_a_loop_does_and_padding_does_not_count
     np.testing.assert_allclose(student.predict(device, x), expected, atol=1e-5)
 
 
-def test_the_reference_minibatch_follows_the_private_one():
-    student, rng = learner(norm, distillation_weight=1.0), np.random.default_rng(0)
+@pytest.mark.parametrize("is_masked", [False, True])
+def test_private_and_reference_examples_share_their_batch_statistics(is_masked):
+    """Padding and unknown reference examples count neither in the statistics nor in the loss."""
+    student = learner(norm, distillation_weight=3.0)
     params = student.init(jax.random.key(0)).params
-    x, reference = rng.normal(1, 2, (2, 4, 2)).astype(np.float32)
-    mean = np.zeros(3)
-    for part in (x, reference):
-        mean = 0.75 * mean + 0.25 * np.mean(part @ np.array(params["linear"]["kernel"]), 0)
-    gradient, _ = student.gradient(
-        jax.random.key(1), params, (x, jnp.array([0, 1, 2, 0]), None), reference, jnp.full((4, 3), 1 / 3)
-    )
-    np.testing.assert_allclose(params["layers"][0]["mean"] - gradient["layers"][0]["mean"], mean, rtol=1e-5)
+    x, reference = np.random.default_rng(0).normal(1, 2, (2, 4, 2)).astype(np.float32)
+    y = np.array([0, 1, 2, 0])
+    targets = np.full((4, 3), 1 / 3, np.float32)
+    is_example = np.array([True, not is_masked, True, True])
+    is_known = np.array([not is_masked, True, not is_masked, True])
+    inputs = np.concatenate([x[is_example], reference[is_known]])
+
+    def loss_by_hand(kernel):
+        hidden = inputs @ kernel
+        s = jax.nn.softmax((hidden - hidden.mean(0)) / jnp.sqrt(hidden.var(0) + 1e-5))
+        count = is_example.sum()
+        private = -jnp.log(s[np.arange(count), y[is_example]]).mean()
+        return private + 3 * jnp.square(s[count:] - 1 / 3).sum(1).mean()
+
+    batch = x, y, is_example.astype(np.float32) if is_masked else None
+    mask = is_known if is_masked else None
+    gradient, info = student.gradient(jax.random.key(1), params, batch, reference, targets, mask)
+    kernel = params["linear"]["kernel"]
+    assert info.loss + 3 * info.distillation_loss == pytest.approx(loss_by_hand(kernel), rel=1e-5)
+    np.testing.assert_allclose(gradient["linear"]["kernel"], jax.grad(loss_by_hand)(kernel), atol=1e-5)
+    np.testing.assert_allclose(-gradient["layers"][0]["mean"], 0.25 * np.mean(inputs @ kernel, 0), rtol=1e-5)
+    if not is_masked:
+        assert student.objective(params, batch, reference, targets) == pytest.approx(loss_by_hand(kernel), rel=1e-5)
 
 
 def test_other_statistics_refuse_padding():

@@ -8,9 +8,11 @@ import pytest
 from commands import FAST, call, one_line
 from small import make_learners, small_problem
 
+import ddjax
 from ddjax import InputError
-from ddjax.learning import with_augmentation
+from ddjax.learning import AUGMENTATIONS, with_augmentation
 from ddjax.learning.optimizers import build_optimizer, default_weight_decay
+from ddjax.registry import Entry
 from ddjax.schedules import build_schedule
 
 (GROUP,) = make_learners().groups
@@ -60,6 +62,24 @@ def test_images_are_cropped_from_a_black_margin_and_flipped(shape):
     )
     assert {np.asarray(part).tobytes() for part in x} == possible
     np.testing.assert_array_equal(y, np.arange(400))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["distillation", "async_distillation", "dual_distillation", "feddf"])
+def test_reference_images_are_augmented_like_private_ones(algorithm):
+    """If every training image is mirrored, the run equals a run without augmentation on mirrored images."""
+    AUGMENTATIONS.add(Entry("mirror", lambda: lambda key, image, black: image[:, ::-1]))
+    rng = np.random.default_rng(0)
+    x = rng.integers(0, 256, (120, 4, 4), dtype=np.uint8)
+    y = x[:, :, 0].sum(1).argsort().argsort() // 40
+    settings = {"algorithm": algorithm, "models": "linear", "devices": 3, "partition": "iid", "rounds": 5}
+    settings |= {"reference_size": 30, "reference_batch_size": 8, "host_devices": 1, "verbose": False}
+    if algorithm.startswith(("distillation", "async")):
+        settings["distillation_weight"] = 3.0
+    augmented = ddjax.train(dataset={"train": (x, y), "test": (x, y)}, augment="mirror", **settings).summary
+    mirrored = ddjax.train(dataset={"train": (x[:, :, ::-1], y), "test": (x, y)}, **settings).summary
+    for column in ("loss", "disagreement", "accuracy_mean"):
+        assert augmented[column] == pytest.approx(mirrored[column], rel=1e-4)
 
 
 def test_what_cannot_be_augmented_is_refused():

@@ -37,6 +37,7 @@ from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.options import resolution
+from ddjax.experiments.options.distillation_weight import apply_default_weight
 from ddjax.experiments.options.fields import builtin_fields
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import bind_components
@@ -171,9 +172,14 @@ def build(
       >>> [evaluation.round for evaluation in build(settings).run()]
       [0, 5, 10]
     """
-    settings = replace_settings(settings, keywords) if settings and keywords else settings or Settings(**keywords)
-    settings.check()
-    settings = apply_recommended(settings)
+    if settings is None:
+        settings = Settings(**keywords)
+        settings.check()
+        settings = apply_default_weight(apply_recommended(settings), keywords)
+    else:  # `Settings` cannot tell a given weight from the default, so its weight counts as given
+        settings = replace_settings(settings, keywords) if keywords else settings
+        settings.check()
+        settings = apply_recommended(settings)
     settings = resolution.drop_unused_settings(bind_components(settings), settings._inherited)
     resolution.check_entries()
     settings = resolution.apply_entry_presets(settings)

@@ -46,6 +46,14 @@ def _uses_own_code(runs: Runs, setting: str, registry: Registry) -> bool:
     return any(re.sub(r"(_\d+)+$", "", name) not in registry.own for name in names)  # mlp_64_32 is built in
 
 
+def _may_have_batch_norm(run: Mapping[str, Any]) -> bool:
+    return "batch_norm" in run["models"] or _uses_own_code([run], "models", MODELS)
+
+
+def _with_revisions(runs: Runs, *revisions: int) -> Runs:
+    return [run for run in runs if run["revision"] in revisions]
+
+
 # For each revision, the faults that it corrected: whether one affects the earlier runs of a sweep, and the warning.
 _CORRECTIONS: dict[int, list[tuple[Callable[[Runs], bool], str]]] = {}
 _CORRECTIONS[1] = [
@@ -166,6 +174,36 @@ _CORRECTIONS[3] += [
         "marina counted two full gradients for a difference instead of one",
     ),
 ]
+_DISTILLS_IN_STEPS = ("distillation", "server_distillation", "async_distillation")
+_AUGMENTS_REFERENCE = (*_DISTILLS_IN_STEPS, "dual_distillation", "feddf", "compressed_feddf")
+_CORRECTIONS[4] = [
+    (
+        lambda runs: any(run["augment"] and run["algorithm"] in _AUGMENTS_REFERENCE for run in runs),
+        "--augment left the reference images as they were, which harms convolutional models",
+    ),
+    (
+        lambda runs: any(run["algorithm"] in _DISTILLS_IN_STEPS and _may_have_batch_norm(run) for run in runs),
+        "if its models have BatchNorm, private and reference examples were normalized by different statistics",
+    ),
+    (
+        lambda runs: _uses_own_code(_with_revisions(runs, 3), "models", MODELS),
+        "if its models are NNX modules with their own train() or eval(), these methods were overridden",
+    ),
+    (
+        lambda runs: _uses_own_code(_with_revisions(runs, 3), "optimizer", OPTIMIZERS),
+        "if its model is a pair (init, apply) with a state, a label function of Optax could select the wrong layers",
+    ),
+    (
+        lambda runs: _uses_own_code(_with_revisions(runs, 3), "algorithm", ALGORITHMS),
+        "if its algorithm is a ddjax.method, its bytes from the server were too few with a masked or rare "
+        "net.broadcast, and too many if it returned a model that it had broadcast as [N, P]",
+    ),
+    (
+        lambda runs: _uses_own_code(_with_revisions(runs, 2, 3), "algorithm", ALGORITHMS),
+        "if its algorithm is a ddjax.method, omega was 0 for a compressor that the method names, and net.repeat took "
+        "a step too many if a formula exceeded an integer by a rounding error",
+    ),
+]
 
 
 def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -186,8 +224,10 @@ def describe_resumed_run(config: Mapping[str, Any]) -> list[str]:
     """Return a warning for each corrected fault that affects a run with the result `config` of `upgrade_config`."""
     start = "this run began with an earlier version of ddjax"
     texts = [f"{start}: {text}; the remaining rounds are corrected" for text in _list_faults([config])]
-    unchecked = f"{start}, which did not check that {config['flags']['mixing']} gets enough messages to be robust"
-    return texts + [unchecked] * may_lack_messages(config)
+    if may_lack_messages(config):
+        mixing = config["flags"]["mixing"]
+        texts.append(f"{start}, which did not check that {mixing} gets enough messages to be robust")
+    return texts
 
 
 def _list_faults(configs: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -211,7 +251,8 @@ def _list_faults(configs: Iterable[Mapping[str, Any]]) -> list[str]:
 
 def has_wrong_objective(config: dict[str, Any]) -> bool:
     """Return whether one of the corrections to studies in revision 2 may concern a stored run."""
-    flags, task = config.get("flags", {}), config.get("data", {}).get("task")
+    flags = config.get("flags", {})
+    task = config.get("data", {}).get("task")
     is_misread = LINEAR_MODELS.get(flags.get("models"), "") not in ("", task)
     return config.get("revision", 0) < 2 and bool(
         is_misread or flags.get("weight_decay") or flags.get("algorithm") == "centralized"

@@ -605,7 +605,8 @@ class Settings:
     )
     distillation_weight: float = _strength(
         10.0,
-        "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data).",
+        "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data). With "
+        "--augment, the default of distillation and server_distillation is 6.",
         shared=True,
     )
     divergence: str = _distillation(
@@ -773,8 +774,9 @@ class Settings:
     )
     augment: str = _training(
         "",
-        "Data augmentation of private images in each step, joined by +, as in crop:4+flip; reference and test images "
-        "stay as they are. Default: none.",
+        "Data augmentation of private images in each step, joined by +, as in crop:4+flip. The paper's "
+        "distillation, its server, asynchronous and dual variants and FedDF also augment their reference minibatch. "
+        "Test images stay as they are. Default: none.",
         kw_only=True,
         registry=AUGMENTATIONS,
     )

@@ -24,6 +24,7 @@ from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.migration.presets import restore_presets
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.conditions import BINDING
+from ddjax.experiments.options.distillation_weight import describe_default_weight
 from ddjax.experiments.options.grids import blaming, describe_grids
 from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.request import GivenSettings
@@ -240,6 +241,9 @@ def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporte
     """Report the given settings that have no effect, or another effect than a user may expect."""
     if any(run.settings.algorithm == "fedmd" for run in runs):
         reporter.say(f"note: {FEDMD}")
+    weights = {describe_default_weight(run.settings, {*command_line.present, *run.grid.lists}) for run in runs}
+    for note in weights - {""}:
+        reporter.say(note)
     names = [name for name in LISTED if name in command_line.present and name not in BINDING]
     unused = [name for name in names if all(run.values[name] is None for run in runs)]
     if "reference_dataset" in unused:

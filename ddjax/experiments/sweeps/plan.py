@@ -14,6 +14,7 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.formatting.titles import format_value
+from ddjax.experiments.options.distillation_weight import apply_default_weight
 from ddjax.experiments.options.fields import Deferred, Field, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.functions import find_metrics
 from ddjax.experiments.options.grids import LABEL, Grid, blaming, is_excluded, split_formulas, split_list
@@ -284,6 +285,7 @@ def _expand_grids(
                 values = _parse_point(texts, fields, claimed - grid.lists.keys())
                 with share_results(tasks):
                     settings = apply_recommended(bind_components(Settings(**common, **values)), values)
+                settings = apply_default_weight(settings, values)
                 settings = drop_unused_settings(settings, values)
                 if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
                     settings = dataclasses.replace(settings, **{name: LISTED[name].default for name in conditions})
