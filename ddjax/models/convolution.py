@@ -20,7 +20,8 @@ from jax import lax
 from ddjax.backend.derivatives import allow_forward_mode
 from ddjax.errors import InputError
 
-_LAYOUT, TORCH_LAYOUT = ("NHWC", "HWIO", "NHWC"), ("NHWC", "OIHW", "NHWC")
+_LAYOUT = ("NHWC", "HWIO", "NHWC")
+TORCH_LAYOUT = ("NHWC", "OIHW", "NHWC")
 
 
 def conv_general_dilated(
@@ -52,10 +53,12 @@ def convolve_any_layout(
     """
     default = _LAYOUT if lhs.ndim == 4 else None
     layout = lax.conv_dimension_numbers(lhs.shape, rhs.shape, options.get("dimension_numbers") or default)
-    ones, groups = (1,) * (lhs.ndim - 2), options.get("feature_group_count", 1)
+    ones = (1,) * (lhs.ndim - 2)
+    groups = options.get("feature_group_count", 1)
     options = {**options, "dimension_numbers": layout, "feature_group_count": groups}
     options |= {name: tuple(options.get(name) or ones) for name in ("lhs_dilation", "rhs_dilation")}
-    channels, (outputs, inputs, *sizes) = lhs.shape[layout.lhs_spec[1]], (rhs.shape[axis] for axis in layout.rhs_spec)
+    channels = lhs.shape[layout.lhs_spec[1]]
+    (outputs, inputs, *sizes) = (rhs.shape[axis] for axis in layout.rhs_spec)
     if channels != inputs * groups:
         raise InputError(f"a convolution of the model expects {inputs * groups} channels, but its input has {channels}")
     native = functools.partial(lax.conv_general_dilated, lhs, rhs, strides, padding, **options)
@@ -173,7 +176,8 @@ def _convolve_forward(x, kernel, spread, fold):
 def _convolve_backward(spread, fold, residuals, g):
     x, kernel = residuals
     # Spread again: a saved copy would leave the cache before it is needed.
-    x, g = functools.reduce(_unfold_windows, spread, x), functools.reduce(_unfold_windows, fold, g)
+    x = functools.reduce(_unfold_windows, spread, x)
+    g = functools.reduce(_unfold_windows, fold, g)
     # With JAX's own derivative, XLA first transposes `g`, which takes longer than the matrix multiplication itself.
     kernel_gradient = x.reshape(-1, x.shape[-1]).T @ g.reshape(-1, g.shape[-1])
     return functools.reduce(_fold_windows, reversed(spread), g @ kernel.T), kernel_gradient

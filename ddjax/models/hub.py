@@ -21,7 +21,8 @@ _KINDS = {"input_ids": "texts", "pixel_values": "images", "input_features": "sou
 _POOLING = {"pooling_mode_cls_token": "cls", "pooling_mode_mean_tokens": "mean", "pooling_mode_lasttoken": "lasttoken"}
 _SHORTEST = 0.1  # seconds; shorter audio clips are padded with silence
 # The cards of the E5 models ask for this prefix if embeddings serve as features, but their files do not state it.
-_E5, _E5_PREFIX = re.compile(r"(multilingual-)?e5-(small|base|large)(-v2|-unsupervised)?"), "query: "
+_E5 = re.compile(r"(multilingual-)?e5-(small|base|large)(-v2|-unsupervised)?")
+_E5_PREFIX = "query: "
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json")
 _PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
 
@@ -115,7 +116,9 @@ class Pretrained:
 
     def __init__(self, name: str, kind: str = ""):
         origin = find_origin(name)
-        self.name, self.prefix, self._unit = str(Path(name).expanduser()), "", False
+        self.name = str(Path(name).expanduser())
+        self.prefix = ""
+        self._unit = False
         with _report_load_errors(name):
             import torch
             import transformers
@@ -256,7 +259,8 @@ class Pretrained:
         if self.kind == "images":
             vectors = outputs.get("pooler_output") if self._pools else None
             return outputs.last_hidden_state[:, 0] if vectors is None else vectors.flatten(1)
-        hidden, mask = outputs.last_hidden_state, inputs["attention_mask"]
+        hidden = outputs.last_hidden_state
+        mask = inputs["attention_mask"]
         if self._pooling == "cls":
             return hidden[:, 0]
         if self._pooling == "lasttoken":

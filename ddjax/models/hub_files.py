@@ -75,7 +75,8 @@ class ModelFiles:
 
     def __init__(self, name: str, origin: Origin):
         self._name, self._origin, self.revision = name, origin, origin.revision
-        self._folder, self._names = Path(origin.place), {"config.json"}
+        self._folder = Path(origin.place)
+        self._names = {"config.json"}
         if not self._folder.is_absolute():
             if not (config := self._download("config.json") or self._download("adapter_config.json")):
                 raise InputError(f"model {name!r} cannot be loaded: neither a folder nor the hub has its config.json")
@@ -111,7 +112,8 @@ class ModelFiles:
           InputError: the file is not in the cache, and the hub cannot be reached to find out whether the file exists.
         """
         self._names.add(file)
-        path, recorded = self._folder / file, dict(self._origin.digests)
+        path = self._folder / file
+        recorded = dict(self._origin.digests)
         known_absent = bool(self._origin.revision and recorded) and file not in recorded
         if self.revision and not known_absent and not path.is_file():
             self._download(file)
@@ -143,7 +145,8 @@ class ModelFiles:
         import huggingface_hub
         from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
 
-        repository, revision = self._origin.place, self.revision or None
+        repository = self._origin.place
+        revision = self.revision or None
         try:
             return Path(huggingface_hub.hf_hub_download(repository, file, revision=revision))
         except LocalEntryNotFoundError as error:

@@ -141,7 +141,8 @@ def normalize_groups(
         means = jnp.repeat(channels.reshape(len(x), groups, -1).mean(-1), x.shape[-1] // groups, 1)
         return jnp.expand_dims(means, axes)
 
-    gain, offset = 1.0 if scale is None else scale, 0.0 if bias is None else bias
+    gain = 1.0 if scale is None else scale
+    offset = 0.0 if bias is None else bias
     if kernels.kernels_accept(x):
         means, variances = kernels.image_moments(x)
         center = mean(means)

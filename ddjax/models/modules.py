@@ -128,7 +128,8 @@ class _Layout(NamedTuple):
 
 def _candidate_layouts(input_shape: tuple[int, ...], tokens: bool = False) -> list[_Layout]:
     """List the input layouts that a PyTorch model might expect; the first layout that works is used."""
-    stored, one_channel = _Layout(input_shape, tokens=tokens), _Layout((1, *input_shape))
+    stored = _Layout(input_shape, tokens=tokens)
+    one_channel = _Layout((1, *input_shape))
     if tokens:
         return [stored]
     if len(input_shape) == 2:
@@ -191,7 +192,8 @@ class Source:
         unknown = [
             name for name in (*_CHANNELS, *_CLASSES) if self._requires(name) and name not in {*channels, *classes}
         ]
-        function, flags = _without_arguments(self.source), self._list_flags()
+        function = _without_arguments(self.source)
+        flags = self._list_flags()
         hint = "" if find_library(function) else f"; {_OTHER_LIBRARIES}"
         if missing := [name for name in (*required_arguments(self.parameters), *unknown) if name not in flags]:
             raise InputError(

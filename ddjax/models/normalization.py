@@ -195,7 +195,8 @@ def _normalize_as_flax(
     layer: Any, x: jax.Array, variables: Any, frozen: bool | None, mask: jax.Array | None
 ) -> tuple[jax.Array, list[jax.Array]]:
     """Return the outputs of a BatchNorm layer of NNX or Linen, and its new mean and variance unless they are frozen."""
-    x, statistics = x.astype(jnp.promote_types(x.dtype, variables[-1].dtype)), list[jax.Array]()
+    x = x.astype(jnp.promote_types(x.dtype, variables[-1].dtype))
+    statistics = list[jax.Array]()
     options: dict[str, Any] = {"axis": layer.axis, "epsilon": layer.epsilon}
     if frozen:
         y = normalize_channels(x, *variables, **options)

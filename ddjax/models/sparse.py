@@ -18,7 +18,8 @@ class SparseMatrix:
     """A SciPy CSR matrix `X`, as constants of compiled programs."""
 
     def __init__(self, matrix: Any):
-        self.shape, self._longest = matrix.shape, int(np.diff(matrix.indptr).max())
+        self.shape = matrix.shape
+        self._longest = int(np.diff(matrix.indptr).max())
         self._structure = matrix.indptr.astype(np.int32), matrix.indices.astype(np.int32)
         self._values = functools.cache(matrix.data.astype(working_dtype()).astype)  # optima are found in float64
 
@@ -33,7 +34,8 @@ class SparseMatrix:
                 starts, columns, values, rows[None], vectors
             )
         places = starts[rows, None] + jnp.arange(self._longest)
-        columns, values = columns[places], jnp.where(places < starts[rows + 1, None], values[places], 0)
+        columns = columns[places]
+        values = jnp.where(places < starts[rows + 1, None], values[places], 0)
         if transposed:
             return jnp.zeros_like(result).at[:, columns].add(vectors[..., None] * values)
         return (vectors[:, columns] * values).sum(-1)

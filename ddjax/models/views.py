@@ -15,7 +15,9 @@ class OnView(nnx.Module):
     applies_dense_once = True  # see `Dense`
 
     def __init__(self, make: Callable[[nnx.Rngs], nnx.Module], begin: int, end: int, rngs: nnx.Rngs):
-        self.model, self.begin, self.end = make(rngs), begin, end
+        self.model = make(rngs)
+        self.begin = begin
+        self.end = end
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Map inputs `[B, …]` with all columns to outputs `[B, K]`."""

@@ -73,7 +73,8 @@ def read_convention(function: Callable, skipped: int = 0) -> Convention:
         for name, parameter in declared
         if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     }
-    flags, keys = tuple(name for name in parameters if name in FLAGS), tuple(filter(_KEY.fullmatch, parameters))
+    flags = tuple(name for name in parameters if name in FLAGS)
+    keys = tuple(filter(_KEY.fullmatch, parameters))
     inputs, *further = [name for name in parameters if name not in (*flags, *keys)] or [""]
     if required := [name for name in further if parameters[name].default is _EMPTY]:
         raise InputError(

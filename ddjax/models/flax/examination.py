@@ -215,7 +215,8 @@ def _trace(split: SplitModule, params: Any, x: Any, expected: Expectation, train
         if not (expected.keeps_outputs or isinstance(results, jax.Array)):
             prediction = find_prediction(results, TRACED_BATCH, expected.outputs)
             results = by_name(results)[prediction]
-        before, after = by_name(params), by_name(nnx.to_pure_dict(nnx.state(module, nnx.Param)))
+        before = by_name(params)
+        after = by_name(nnx.to_pure_dict(nnx.state(module, nnx.Param)))
         details.extend((prediction, module, [name for name in after if after[name] is not before.get(name)]))
         for path, leaf in leaves_by_path(statistics).items():
             if leaf.shape != split.statistics[path].shape:

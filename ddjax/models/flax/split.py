@@ -115,7 +115,8 @@ class SplitModule:
 
         Each `stream` has its own random numbers for one `key`. `method` replaces `call_module`.
         """
-        params, states = self.restore_types(params), []
+        params = self.restore_types(params)
+        states = []
         if self.is_random:
             key = jax.random.fold_in(jax.random.key(0) if key is None else key, _RNG_STREAM - stream)
             leaves, structure = jax.tree.flatten(self._chance)
@@ -125,7 +126,8 @@ class SplitModule:
                 else jnp.zeros(leaf.shape, leaf.dtype)
                 for number, leaf in enumerate(leaves)
             ]
-            states, key = [jax.tree.unflatten(structure, drawn)], jax.random.fold_in(key, len(leaves))
+            states = [jax.tree.unflatten(structure, drawn)]
+            key = jax.random.fold_in(key, len(leaves))
         module = nnx.merge(self._definitions[training], *states, nnx.State(params))
         with linen.intercept_methods(intercept_batch_norm):
             outputs = (method or call_module)(module, x, training, key)

@@ -66,7 +66,8 @@ def _rewrite_equation(equation: JaxprEqn, substitutes: dict[str, Callable]) -> J
 def _convolve(convolve: Callable, lhs: jax.Array, rhs: jax.Array, **options: Any) -> jax.Array:
     """Convolve with the channels on the last axis."""
     (batch, channels, *axes), (outputs, inputs, *window), result = options["dimension_numbers"]
-    last, inner = lhs.ndim - 1, range(1, lhs.ndim - 1)
+    last = lhs.ndim - 1
+    inner = range(1, lhs.ndim - 1)
     layout = lax.ConvDimensionNumbers((0, last, *inner), (last, last - 1, *range(last - 1)), (0, last, *inner))
     names = "lhs_dilation", "rhs_dilation", "feature_group_count", "batch_group_count", "precision"
     y = convolve(

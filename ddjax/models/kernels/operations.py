@@ -108,10 +108,12 @@ def conv_general_dilated(
 def _convolve_images(lhs: jax.Array, rhs: jax.Array, strides: Sequence[int], pads: Any, **options: Any) -> jax.Array:
     layout = products.check_layout(lhs, rhs, options)
     outputs, inputs, *sizes = (rhs.shape[axis] for axis in layout.rhs_spec)
-    groups, dilations = options["feature_group_count"], options["rhs_dilation"]
+    groups = options["feature_group_count"]
+    dilations = options["rhs_dilation"]
     if options["lhs_dilation"] != (1, 1) or min(map(min, pads)) < 0:
         widths = [(*pad, gap - 1) for pad, gap in zip(pads, options["lhs_dilation"], strict=True)]
-        lhs, pads = lax.pad(lhs, jnp.zeros((), lhs.dtype), [(0, 0, 0), *widths, (0, 0, 0)]), ((0, 0), (0, 0))
+        lhs = lax.pad(lhs, jnp.zeros((), lhs.dtype), [(0, 0, 0), *widths, (0, 0, 0)])
+        pads = ((0, 0), (0, 0))
         options["lhs_dilation"] = (1, 1)
     geometry = _slide_windows(lhs, sizes, strides, dilations, pads)._replace(outputs=outputs, weights=rhs.shape)
     if not (geometry.is_supported and rhs.dtype == jnp.float32 and kernels_accept(lhs)):

@@ -74,7 +74,8 @@ class Geometry(NamedTuple):
     def is_supported(self) -> bool:
         """Whether no size is zero, no padding is negative, and all offsets fit in 32 bits."""
         down, across = self.down, self.across
-        pixels, places = down.reach * across.reach, self.batch * down.output * across.output
+        pixels = down.reach * across.reach
+        places = self.batch * down.output * across.output
         small = max(pixels * max(self.inputs, self.outputs), places, math.prod(self.weights)) < 2**30
         return small and min(*down[:5], *across[:5], *self[2:5]) > 0 and min(down.padding, across.padding) >= 0
 
@@ -137,7 +138,8 @@ def _differentiate(primals: Any, tangents: Any, *, name: str, geometry: Geometry
     """Apply the rule for forward mode. Given one operand, a kernel uses it as both of its operands."""
     from jax.interpreters import ad
 
-    call, (a, b) = functools.partial(call_kernel, name, geometry), (primals[0], primals[-1])
+    call = functools.partial(call_kernel, name, geometry)
+    (a, b) = (primals[0], primals[-1])
 
     def along(position: int, tangent: jax.Array) -> jax.Array:
         if name == "channel_moments" and (position or len(primals) == 1):

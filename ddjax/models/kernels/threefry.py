@@ -56,7 +56,8 @@ def _is_supported(equation: Any, sharded: bool) -> bool:
         return False
     with equation.ctx.manager:
         is_partitionable = jax.threefry_partitionable.value
-    size, is_single = equation.outvars[0].aval.size, all(operand.aval.size == 1 for operand in equation.invars)
+    size = equation.outvars[0].aval.size
+    is_single = all(operand.aval.size == 1 for operand in equation.invars)
     return (
         str(equation.invars[0].aval.dtype) == "key<fry>"
         and is_partitionable

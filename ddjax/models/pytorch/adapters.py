@@ -160,14 +160,16 @@ def merge_lora(module: nn.Module, trained: Mapping[str, torch.Tensor]) -> dict[s
       InputError: an adapted weight is computed instead of being stored as a parameter, or an adapter of `peft` belongs
         to a grouped convolution or to a tied weight.
     """
-    parameters, merged = dict(module.named_parameters(remove_duplicate=False)), dict(trained)
+    parameters = dict(module.named_parameters(remove_duplicate=False))
+    merged = dict(trained)
     holders = _find_holders(module)
     for name in trained:
         if name in parameters or not (match := _IN_LAYER.fullmatch(name) or _IN_UPDATE.fullmatch(name)):
             continue
         in_layer = match.re is _IN_LAYER
         target = match[1] + ("weight" if in_layer else match[2])
-        a, b = merged.pop(name), merged.pop("lora_B".join(name.rsplit("lora_A", 1)))
+        a = merged.pop(name)
+        b = merged.pop("lora_B".join(name.rsplit("lora_A", 1)))
         weight = parameters.get(target)
         if weight is None or (in_layer and (b.shape[1] != len(a) or len(holders[id(weight)]) > 1)):
             raise InputError(

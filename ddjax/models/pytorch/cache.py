@@ -64,7 +64,8 @@ def load_programs(path: Path) -> tuple[Graph, Graph] | None:
         content = path.read_bytes()
     except OSError:
         return None
-    checksum, data = content[:32], content[32:]
+    checksum = content[:32]
+    data = content[32:]
     return _Reader(io.BytesIO(data)).load() if hashlib.sha256(data).digest() == checksum else None
 
 

@@ -80,7 +80,8 @@ def convert_module(
       InputError: an operation has no JAX implementation, or the result differs from PyTorch's.
     """
     dtype = torch.int64 if tokens else torch.float32
-    recorder, example = Recorder(), torch.ones((TRACED_BATCH, *shape), dtype=dtype)
+    recorder = Recorder()
+    example = torch.ones((TRACED_BATCH, *shape), dtype=dtype)
     with torch.random.fork_rng(devices=[]), recorder:
         torch.manual_seed(0)
         module = make()
@@ -102,9 +103,11 @@ def convert_module(
     training, evaluation = stored or _export_graphs(module, example, name, outputs, causal, one_mode)
     parameters = dict(module.named_parameters())
     statistics = {n: tensor for n, tensor in module.named_buffers() if n in training.updates}
-    state, aliases = {**parameters, **statistics}, _find_aliases(module, statistics)
+    state = {**parameters, **statistics}
+    aliases = _find_aliases(module, statistics)
     evaluated = {*evaluation.names.values()} & parameters.keys()
-    start, untrained = recorder.start(state), {name for name, tensor in parameters.items() if not tensor.requires_grad}
+    start = recorder.start(state)
+    untrained = {name for name, tensor in parameters.items() if not tensor.requires_grad}
     frozen = {
         name: value for name, value in start.tensors.items() if name in untrained and isinstance(value, np.ndarray)
     }
@@ -178,7 +181,8 @@ class _Diagnosis(TorchFunctionMode):
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run a PyTorch function, validate its ids if it is an embedding lookup, and count it if it is a layer."""
         if function is torch.nn.functional.embedding:
-            ids, rows = args[0], len(args[1])
+            ids = args[0]
+            rows = len(args[1])
             advice = "if the integers of a .npz are token ids, add the array vocabulary_size to it"
             if ids.is_floating_point():
                 raise InputError(f"an embedding needs token ids, but the inputs are numbers; {advice}")
@@ -275,7 +279,8 @@ def _select_output(shapes: list[Any], name: str, outputs: int, causal: bool) -> 
 
 def _find_ancestors(nodes: Iterable[torch.fx.Node]) -> set[torch.fx.Node]:
     """Return `nodes` together with all nodes on which they depend."""
-    reached, waiting = set(), [*nodes]
+    reached = set()
+    waiting = [*nodes]
     while waiting:
         if (node := waiting.pop()) not in reached:
             reached.add(node)
@@ -305,7 +310,8 @@ def _translate_program(
     Several outputs may have the shape of the logits, as in a model with auxiliary heads. `evaluated` names the
     parameters used in evaluation mode, and the graph keeps the output that depends on exactly these parameters.
     """
-    signature, nodes = program.graph_signature, list(program.graph.nodes)
+    signature = program.graph_signature
+    nodes = list(program.graph.nodes)
     numbers = {node: Value(number) for number, node in enumerate(nodes)}
     targets = signature.inputs_to_parameters | signature.inputs_to_buffers | signature.inputs_to_lifted_tensor_constants
     tensors = dict(program.state_dict) | program.constants
@@ -332,7 +338,8 @@ def _translate_program(
         raise InputError(
             f"model {name!r} gives several outputs of size {outputs} in {mode} mode; return only the logits"
         )
-    output, examples = results[fitting[0]], next(node for node in nodes if node.name in signature.user_inputs)
+    output = results[fitting[0]]
+    examples = next(node for node in nodes if node.name in signature.user_inputs)
     updates = {spec.target: node for spec, node in specs if spec.kind.name == "BUFFER_MUTATION"}
     updates = {target: node for target, node in updates.items() if target in aliases}
     live = _find_ancestors([output, *updates.values()])
@@ -391,7 +398,8 @@ def _translate_nodes(
 
 
 def _translate_node(node: torch.fx.Node, numbers: dict[torch.fx.Node, Value], batched: bool) -> Step:
-    line, name = _find_source_line(node), name_of(node.target)
+    line = _find_source_line(node)
+    name = name_of(node.target)
     function: Any = OPERATIONS.get(name)
     if function is None and getattr(node.target, "__module__", "") in ("_operator", "math"):
         function = node.target
@@ -406,7 +414,8 @@ def _translate_node(node: torch.fx.Node, numbers: dict[torch.fx.Node, Value], ba
         )
     arguments = [translate_argument(argument, numbers.__getitem__) for argument in node.args]
     if name in ("squeeze.dim", "squeeze.dims"):
-        shape, axes = node.all_input_nodes[0].meta["val"].shape, arguments[1]
+        shape = node.all_input_nodes[0].meta["val"].shape
+        axes = arguments[1]
         axes = [axes] if isinstance(axes, int) else axes
         arguments[1] = [axis for axis in axes if str(shape[axis]) == "1"]  # never the batch axis, even of size 1
     return Step(function, arguments, options_of(node.kwargs, numbers.__getitem__), numbers[node], line)

@@ -73,7 +73,8 @@ def _measure_processor(processor: Any, stated_colors: bool) -> tuple[list[int], 
         return [0, 1, 2], stated, edges
     outputs = pixels[..., pixels.shape[-2] // 2, pixels.shape[-1] // 2].float()
     slopes = outputs[1:4] - outputs[0]
-    order, deviation = slopes.abs().argmax(0), 1 / slopes.sum(0)
+    order = slopes.abs().argmax(0)
+    deviation = 1 / slopes.sum(0)
     measured = torch.stack([-outputs[0] * deviation, deviation])
     if outputs.shape[1:] == (3,):
         for scaling in (stated, measured):  # the stated numbers are free of rounding errors

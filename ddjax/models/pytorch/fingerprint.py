@@ -70,9 +70,11 @@ class _CallLog(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self.digest, self.opaque = hashlib.sha256(), False
+        self.digest = hashlib.sha256()
+        self.opaque = False
         self._tensors: dict[int, tuple[int, torch.Tensor]] = {}  # kept, so that no other tensor gets the same id
-        self._sizes, self._codes = 0, set[types.CodeType]()
+        self._sizes = 0
+        self._codes = set[types.CodeType]()
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Add a call of a PyTorch function to the hash, and run the function."""
@@ -166,7 +168,8 @@ def fingerprint_module(module: torch.nn.Module, training: bool, example: torch.T
       The hash, or `None` if the computation cannot be hashed. That is the case if the forward pass fails, if it reads
         the values of a tensor in Python, or if it uses a custom backward pass, a gradient hook or a custom operator.
     """
-    log, parameters = _CallLog(), dict(module.named_parameters())
+    log = _CallLog()
+    parameters = dict(module.named_parameters())
     tables = [(table, dict(table)) for part in module.modules() for table in (part._parameters, part._buffers)]
     try:
         tensors = {name: tensor.detach().clone() for name, tensor in [*parameters.items(), *module.named_buffers()]}

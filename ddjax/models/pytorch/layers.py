@@ -108,7 +108,8 @@ def _convolution(
     output_padding: Sequence[int] = (0,),
     groups: int = 1,
 ) -> Any:
-    x, count = channels_last(value), weight.ndim - 2
+    x = channels_last(value)
+    count = weight.ndim - 2
     stride, padding, dilation, extra = (per_axis(v, count) for v in (stride, padding, dilation, output_padding))
     options: dict[str, Any] = {"rhs_dilation": dilation, "feature_group_count": groups}
     pads = [(pad, pad) for pad in padding]
@@ -152,9 +153,11 @@ def _interpolation_weights(kind: str, old: int, new: int, scale: float, aligned:
     """Return the weights `[new, old]` that interpolate the new pixels along an axis from the old ones."""
     positions = np.arange(new)
     if kind == "nearest":
-        at, taps = np.floor(positions * scale), {0: np.ones(new)}
+        at = np.floor(positions * scale)
+        taps = {0: np.ones(new)}
     elif kind == "exact":
-        at, taps = np.floor((positions + 0.5) * scale), {0: np.ones(new)}
+        at = np.floor((positions + 0.5) * scale)
+        taps = {0: np.ones(new)}
     else:
         at = positions * ((old - 1) / max(new - 1, 1)) if aligned else (positions + 0.5) * scale - 0.5
         at = np.maximum(at, 0) if kind == "linear" else at

@@ -274,7 +274,8 @@ def _embedding_bag(
     """Sum or average the embeddings in each bag, as `nn.EmbeddingBag` does; bag `i` starts at `ids[offsets[i]]`."""
     if mode == 2 or closed:
         raise NotImplementedError("an EmbeddingBag with mode='max' or include_last_offset; use nn.Embedding")
-    bags, present = jnp.searchsorted(offsets, jnp.arange(len(ids)), "right") - 1, (ids != padding)[:, None]
+    bags = jnp.searchsorted(offsets, jnp.arange(len(ids)), "right") - 1
+    present = (ids != padding)[:, None]
     rows = _embedding(table, ids) * (present if weights is None else present * weights[:, None])
     sums, counts = (jax.ops.segment_sum(part, bags, len(offsets)) for part in (rows, present.astype(rows.dtype)))
     return sums / jnp.maximum(counts, 1) if mode == 1 else sums, None, None, None

@@ -57,10 +57,8 @@ class Recorder(TorchDispatchMode):
             for tensor in written:
                 if self._storage(tensor) not in self.drawn and tensor.numel() < self.sizes[self._storage(tensor)]:
                     self._remember(tensor)
-            arguments, options = (
-                [translate_argument(argument, self._place) for argument in args],
-                options_of(kwargs, self._place),
-            )
+            arguments = [translate_argument(argument, self._place) for argument in args]
+            options = options_of(kwargs, self._place)
             if name_of(function) in _OVERWRITING:
                 arguments[0] = self._region(args[0])
         result = function(*args, **kwargs)

@@ -48,10 +48,12 @@ def _run_layers(
     """
     x = jnp.swapaxes(to_torch_order(x), 0, 1) if batch_first else to_torch_order(x)
     starts = to_torch_order(start if isinstance(start, list) else [start])
-    directions, size = 1 + bidirectional, 4 if biased else 2
+    directions = 1 + bidirectional
+    size = 4 if biased else 2
     if len(weights) != layers * directions * size:
         raise NotImplementedError("a recurrent layer with a projection (proj_size)")
-    parts, ends = iter([weights[at : at + size] for at in range(0, len(weights), size)]), []
+    parts = iter([weights[at : at + size] for at in range(0, len(weights), size)])
+    ends = []
     for layer in range(layers):
         results: list[jax.Array] = []
         for direction in range(directions):

@@ -43,7 +43,8 @@ class Start:
     def _run_steps(self, key: jax.Array) -> dict[str, jax.Array]:
         memory = {storage: jnp.zeros(size) for storage, size in self.sizes.items()}
         # Each call of `fold_in` is a loop to compile, so one call makes the keys of all steps that may need one.
-        keys, count = jax.vmap(jax.random.fold_in, (None, 0))(key, jnp.arange(len(self.steps))), itertools.count()
+        keys = jax.vmap(jax.random.fold_in, (None, 0))(key, jnp.arange(len(self.steps)))
+        count = itertools.count()
         tools = Tools(lax.conv_general_dilated, lambda: keys[next(count)])
 
         def find(region: Region) -> jax.Array:

@@ -6,7 +6,8 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-_LOCK, _THREAD = threading.RLock(), threading.local()
+_LOCK = threading.RLock()
+_THREAD = threading.local()
 
 
 @contextlib.contextmanager

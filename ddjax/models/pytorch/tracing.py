@@ -236,7 +236,8 @@ def _recurrent_forward(layer: Any, input: Any, hx: Any = None) -> tuple:
     x, present, order, inverse = input if packed else (input, None, None, None)
     if x.ndim != 3 or layer.proj_size:
         return type(layer).forward(layer, input, hx)
-    kind, batch_first = layer.mode.lower(), layer.batch_first and not packed
+    kind = layer.mode.lower()
+    batch_first = layer.batch_first and not packed
     if hx is None:
         shape = layer.num_layers * (1 + layer.bidirectional), x.shape[0 if batch_first else 1], layer.hidden_size
         start = [x.new_zeros(shape)] * (1 + (kind == "lstm"))

@@ -145,7 +145,8 @@ class _Comparison:
 
     def _call_module(self, training: bool, dtype: torch.dtype) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """Return the module's output, and the tensors that replaced its parameters and buffers in the call."""
-        precision, default_dtype = _Precision(dtype), torch.get_default_dtype()
+        precision = _Precision(dtype)
+        default_dtype = torch.get_default_dtype()
         tensors = {name: precision.cast(tensor.detach().clone()) for name, tensor in self.module.named_buffers()}
         for name, value in self.state.items():
             tensor = torch.from_numpy(value).to(dtype, copy=name in tensors)
@@ -171,7 +172,8 @@ class _Comparison:
 
     def run_pytorch(self, dtype: torch.dtype) -> _Results:
         """Compute the outputs, running statistics and gradients with the original PyTorch module."""
-        evaluation, (training, tensors) = self._call_module(False, dtype)[0], self._call_module(True, dtype)
+        evaluation = self._call_module(False, dtype)[0]
+        (training, tensors) = self._call_module(True, dtype)
         if training.requires_grad:
             training.backward(torch.from_numpy(self._loss_weights(training.shape)).to(training.dtype))
         statistics = {name: tensors[name] for name in self.graphs[True].updates}
@@ -203,7 +205,8 @@ class _Comparison:
 
         That is the first submodule whose input or output in PyTorch matches no intermediate value in JAX.
         """
-        graph, seen = self.graphs[training], []
+        graph = self.graphs[training]
+        seen = []
 
         def record(place: str) -> Callable:
             def hook(part: torch.nn.Module, *values: Any) -> None:
@@ -319,7 +322,8 @@ def _verify_against_torch(
     network: Network, module: torch.nn.Module, name: str, shape: tuple[int, ...], tokens: bool
 ) -> None:
     comparison, expected = _run_reference(network, module, name, shape, tokens)
-    got, tolerance = comparison.run_jax(expected.training.shape), _TOLERANCES[comparison.dtype]
+    got = comparison.run_jax(expected.training.shape)
+    tolerance = _TOLERANCES[comparison.dtype]
     if not any(_find_differences(got, expected, tolerance)):
         return
     differences = [*_find_differences(got, expected, tolerance, comparison.run_pytorch(torch.float32))]
@@ -344,7 +348,8 @@ def _verify_against_torch(
 
 def _order_of_use(comparison: _Comparison) -> dict[str, int]:
     """Map each parameter's name to the index of the last operation that reads it in the training-mode forward pass."""
-    graph, order = comparison.graphs[True], {}
+    graph = comparison.graphs[True]
+    order = {}
     for position, step in enumerate(graph.steps):
         for place in jax.tree.leaves(step.arguments, is_leaf=lambda part: isinstance(part, Value)):
             if isinstance(place, Value) and place.number in graph.names:
