@@ -245,7 +245,8 @@ def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:
     for part in spec.split("+"):
         name, _, count = part.partition(":")
         MODELS[name]  # raises for an unknown name
-        if (count or "+" in spec) and (not count.isdecimal() or int(count) < 1):
+        needs_count = bool(count) or "+" in spec
+        if needs_count and (not count.isdecimal() or int(count) < 1):
             raise InputError(f"models {spec!r}: {part!r} needs a number of devices, as in 'linear:8+mlp:4'")
         groups.append((name, int(count or devices)))
     total = sum(count for _, count in groups)

@@ -58,7 +58,7 @@ def convolve_any_layout(
     options = {**options, "dimension_numbers": layout, "feature_group_count": groups}
     options |= {name: tuple(options.get(name) or ones) for name in ("lhs_dilation", "rhs_dilation")}
     channels = lhs.shape[layout.lhs_spec[1]]
-    (outputs, inputs, *sizes) = (rhs.shape[axis] for axis in layout.rhs_spec)
+    outputs, inputs, *sizes = (rhs.shape[axis] for axis in layout.rhs_spec)
     if channels != inputs * groups:
         raise InputError(f"a convolution of the model expects {inputs * groups} channels, but its input has {channels}")
     native = functools.partial(lax.conv_general_dilated, lhs, rhs, strides, padding, **options)
@@ -88,7 +88,8 @@ def convolve_any_layout(
 def _multiply_patches(
     lhs: jax.Array, rhs: jax.Array, window_strides: Sequence[int], padding: Sequence[tuple[int, int]], **kwargs: Any
 ) -> jax.Array:
-    rhs, steps = to_standard_kernel(rhs, check_layout(lhs, rhs, kwargs)), kwargs["rhs_dilation"]
+    rhs = to_standard_kernel(rhs, check_layout(lhs, rhs, kwargs))
+    steps = kwargs["rhs_dilation"]
     for axis, gap in enumerate(kwargs["lhs_dilation"], 1):
         lhs = _pad_axis(lhs, axis, 0, 0, gap - 1) if gap > 1 else lhs
     kh, kw, c, o = rhs.shape

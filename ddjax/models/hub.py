@@ -165,7 +165,8 @@ class Pretrained:
         self.longest = min(filter(None, limits))
         prompts = files.read_json("config_sentence_transformers.json", {}) if modules and origin.prefix is None else {}
         prefix = prompts.get("prompts", {}).get(prompts.get("default_prompt_name"), "")
-        prefix = prefix or _E5_PREFIX * bool(_E5.fullmatch(Path(self.name).name))
+        if not prefix:
+            prefix = _E5_PREFIX if _E5.fullmatch(Path(self.name).name) else ""
         self.prefix = prefix if origin.prefix is None else origin.prefix
         self._pooling = "mean"
         for module in modules:

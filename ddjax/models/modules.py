@@ -59,8 +59,13 @@ def is_pair(model: Any) -> bool:
 def find_library(model: Any) -> str:
     """Return `torch`, `nnx` or `linen` for a module or its class, `pair` for `(init, apply)`, and else nothing."""
     kind = model if isinstance(model, type) else type(model)
-    tests = {"torch": is_torch(model), "nnx": issubclass(kind, nnx.Module), "linen": issubclass(kind, linen.Module)}
-    return next(filter(tests.get, tests), "pair" * is_pair(model))
+    if is_torch(model):
+        return "torch"
+    if issubclass(kind, nnx.Module):
+        return "nnx"
+    if issubclass(kind, linen.Module):
+        return "linen"
+    return "pair" if is_pair(model) else ""
 
 
 def is_model(value: Any) -> bool:
@@ -156,7 +161,9 @@ class Source:
         self.parameters = _signature_parameters(source) if self.constructs else {}
         self._layouts: dict[tuple[int, ...], _Layout] = {}  # for each shape of inputs, as its conversion has found
         self._tensor_counts: dict[str, int] = {}  # for the arguments of each construction so far
-        self._library = find_library(_without_arguments(source)) or "nnx" * ("rngs" in self.parameters)
+        self._library = find_library(_without_arguments(source))
+        if not self._library and "rngs" in self.parameters:
+            self._library = "nnx"
 
     @property
     def library(self) -> str:
@@ -289,7 +296,8 @@ def _signature_parameters(source: Any) -> dict[str, inspect.Parameter]:
 
     `__init__` is inspected directly, because the signature of a Flax class does not show its parameters.
     """
-    if isinstance(kind := _without_arguments(source), type):
+    kind = _without_arguments(source)
+    if isinstance(kind, type):
         bound = functools.partial(source)
         source = functools.partial(kind.__init__, None, *bound.args, **bound.keywords)  # type: ignore[misc]
     return dict(inspect.signature(source).parameters)
@@ -518,13 +526,16 @@ def examine_entry(
     if not is_users_jax_model(entry):
         return None
     layouts = [input_shape]
-    if source and not (tokens or interface):
-        layouts += [(*input_shape, 1)] * (len(input_shape) < 3) + [(math.prod(input_shape),)]
+    has_plain_inputs = not (tokens or interface)
+    if source and has_plain_inputs:
+        if len(input_shape) < 3:
+            layouts.append((*input_shape, 1))
+        layouts.append((math.prod(input_shape),))
     examine = functools.partial(_examine_once, entry.name, make, outputs, ACTIVATIONS.parse(activation), causal)
     try:
         behavior = examine(tuple(layouts), tokens, interface, working_dtype())
     except InputError:
-        if not (tokens or interface) and (not source or source.library == "nnx"):
+        if has_plain_inputs and (not source or source.library == "nnx"):
             with contextlib.suppress(InputError):  # NNX needs no example, so callers may leave token ids undeclared
                 return examine((input_shape,), True, None, working_dtype())
         raise
@@ -609,7 +620,13 @@ def inspect_model(
     if not isinstance(entry, NetworkEntry) or is_pretrained(name):
         return ModelTraits()
     if input_shape:
-        make: Any = entry.causal if causal else entry.on_tokens if tokens else entry.build
+        make: Any
+        if causal:
+            make = entry.causal
+        elif tokens:
+            make = entry.on_tokens
+        else:
+            make = entry.build
         with contextlib.suppress(InputError):  # `build_model` raises it again if the model gets such inputs
             examine_entry(entry, make, input_shape, outputs, "gelu", tokens, causal)
     return _find_traits(entry.source)
@@ -639,15 +656,20 @@ def _inspect_source(source: Source) -> ModelTraits:
 
         rows = max(getattr(layer, "num_embeddings", 0) for layer in model.modules())
         sliding = [layer for layer in model.modules() if hasattr(layer, "kernel_size")]
-        # A pooling stores a square kernel as one number.
         kernels = [
-            (layer.kernel_size,) * (1 if type(layer).__name__.endswith("1d") else 2)
-            if isinstance(layer.kernel_size, int)
-            else layer.kernel_size
+            _read_kernel_shape(layer)
             for layer in sliding
             if type(layer).__module__.startswith("torch.") or hasattr(layer, "weight")
         ]
         return ModelTraits(bool(sliding), rows, has_trained_weights(first, model), _slide_along_one_axis(kernels))
+
+
+def _read_kernel_shape(layer: Any) -> Any:
+    """Return the window of a PyTorch convolution or pooling; a pooling stores a square window as one number."""
+    if not isinstance(layer.kernel_size, int):
+        return layer.kernel_size
+    num_axes = 1 if type(layer).__name__.endswith("1d") else 2
+    return (layer.kernel_size,) * num_axes
 
 
 def _slide_along_one_axis(kernels: Sequence[Any]) -> bool:

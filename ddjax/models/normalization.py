@@ -176,7 +176,10 @@ def intercept_batch_norm(call: Callable, arguments: Any, keywords: Any, context:
     """Make Linen's BatchNorm weight the examples as `BatchNorm` does; pass this to `linen.intercept_methods`."""
     layer = context.module
     is_plain = context.method_name == "__call__" and type(layer).__call__ is linen.BatchNorm.__call__
-    if not is_plain or layer.is_initializing() or not isinstance(layer.axis, int) or _spans_mapped_axis(layer):
+    if not is_plain or layer.is_initializing():
+        return call(*arguments, **keywords)
+    has_usual_axes = isinstance(layer.axis, int) and not _spans_mapped_axis(layer)
+    if not has_usual_axes:
         return call(*arguments, **keywords)
 
     def normalize(x: jax.Array, use_running_average: bool | None = None, *, mask: jax.Array | None = None) -> jax.Array:

@@ -39,26 +39,46 @@ class Convention(NamedTuple):
 
     def bind(self, x: jax.Array, training: bool, key: jax.Array | None) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and the keyword arguments of a call; optional keys are given only in training."""
-        values: dict[str, Any] = {self.inputs: x} | {name: FLAGS[name] == training for name in self.flags}
+        values: dict[str, Any] = {self.inputs: x}
+        for name in self.flags:
+            values[name] = FLAGS[name] == training
         for number, name in enumerate(self.keys):
-            if training or self.parameters[name].default is _EMPTY:
-                drawn = jax.random.fold_in(jax.random.key(0) if key is None else key, number)
-                is_array = _ARRAY.search(str(self.parameters[name].annotation))
-                values[name] = nnx.Rngs(drawn) if name == "rngs" and not is_array else drawn
+            is_required = self.parameters[name].default is _EMPTY
+            if training or is_required:
+                values[name] = self._derive_key(name, key, number)
+        return self._split_arguments(values)
+
+    def _derive_key(self, name: str, key: jax.Array | None, number: int) -> jax.Array | nnx.Rngs:
+        """Return the value of the parameter `name`; `rngs` gets an `nnx.Rngs` unless its annotation asks for a key."""
+        if key is None:
+            key = jax.random.key(0)
+        key = jax.random.fold_in(key, number)
+        is_array = _ARRAY.search(str(self.parameters[name].annotation))
+        if name == "rngs" and not is_array:
+            return nnx.Rngs(key)
+        return key
+
+    def _split_arguments(self, values: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Pass the arguments up to the inputs by position, because a decorator may not pass on the inputs' name."""
         positional = []
-        for name, parameter in self.parameters.items():  # up to the inputs, whose name a decorator may not pass on
-            if self.inputs not in values or name not in values or parameter.kind is parameter.KEYWORD_ONLY:
+        keywords = dict(values)
+        for name, parameter in self.parameters.items():
+            has_passed_inputs = self.inputs not in keywords
+            if has_passed_inputs or name not in keywords or parameter.kind is parameter.KEYWORD_ONLY:
                 break
-            positional.append(values.pop(name))
-        return [*positional, *([values.pop("")] if "" in values else [])], values
+            positional.append(keywords.pop(name))
+        if "" in keywords:  # the inputs go into `*args`
+            positional.append(keywords.pop(""))
+        return positional, keywords
 
     def list_other_switches(self) -> list[str]:
         """List the Boolean arguments that keep their defaults, as in `decode=False`."""
-        return [
-            f"{name}={parameter.default}"
-            for name, parameter in self.parameters.items()
-            if name not in FLAGS and (isinstance(parameter.default, bool) or "bool" in str(parameter.annotation))
-        ]
+        switches = []
+        for name, parameter in self.parameters.items():
+            is_boolean = isinstance(parameter.default, bool) or "bool" in str(parameter.annotation)
+            if is_boolean and name not in FLAGS:
+                switches.append(f"{name}={parameter.default}")
+        return switches
 
 
 def read_convention(function: Callable, skipped: int = 0) -> Convention:
@@ -75,8 +95,10 @@ def read_convention(function: Callable, skipped: int = 0) -> Convention:
     }
     flags = tuple(name for name in parameters if name in FLAGS)
     keys = tuple(filter(_KEY.fullmatch, parameters))
-    inputs, *further = [name for name in parameters if name not in (*flags, *keys)] or [""]
-    if required := [name for name in further if parameters[name].default is _EMPTY]:
+    others = [name for name in parameters if name not in (*flags, *keys)]
+    inputs = others[0] if others else ""
+    required = [name for name in others[1:] if parameters[name].default is _EMPTY]
+    if required:
         raise InputError(
             f"the model is called with its inputs, but it also needs the argument {required[0]!r}; wrap it in a model "
             "that supplies this argument"
@@ -89,11 +111,12 @@ def read_convention(function: Callable, skipped: int = 0) -> Convention:
 def read_linen_convention(module: linen.Module) -> Convention:
     """Read the convention of a Linen module; of a field and an optional argument for one flag, Flax allows only one."""
     convention = read_convention(module.__call__)
-    flags = [
-        name
-        for name in convention.flags
-        if convention.parameters[name].default is not None or not isinstance(getattr(module, name, None), bool)
-    ]
+    flags = []
+    for name in convention.flags:
+        is_optional = convention.parameters[name].default is None
+        is_decided_by_field = is_optional and isinstance(getattr(module, name, None), bool)
+        if not is_decided_by_field:
+            flags.append(name)
     return convention._replace(flags=tuple(flags))
 
 
@@ -104,9 +127,14 @@ def find_flag_fields(record: Any) -> list[str]:
     is_module = isinstance(record, linen.Module) and callable(record)
     arguments = inspect.signature(record.__call__).parameters if is_module else {}  # type: ignore[operator]
     names = []
-    for name in (field.name for field in dataclasses.fields(record) if field.init and field.name != "parent"):
+    for field in dataclasses.fields(record):
+        if not field.init or field.name == "parent":
+            continue
+        name = field.name
         value = getattr(record, name)
-        if name in FLAGS and (isinstance(value, bool) or (value is None and name not in arguments)):
+        # A field that is `None` leaves the mode to the argument of the same name, if the call has one.
+        selects_mode = isinstance(value, bool) or (value is None and name not in arguments)
+        if name in FLAGS and selects_mode:
             names.append(name)
         elif not isinstance(value, linen.Module):  # a submodule's mode is its owner's decision
             names += [f"{name}.{inner}" for inner in find_flag_fields(value)]
@@ -115,13 +143,18 @@ def find_flag_fields(record: Any) -> list[str]:
 
 def set_flag_fields(record: Any, training: bool) -> Any:
     """Return a copy of a dataclass in which the fields that `find_flag_fields` names are set for one mode."""
-    changes: dict[str, Any] = {
-        name: set_flag_fields(getattr(record, name), training) if inner else FLAGS[name] == training
-        for name, _, inner in (path.partition(".") for path in find_flag_fields(record))
-    }
+    changes: dict[str, Any] = {}
+    for path in find_flag_fields(record):
+        name, _, inner_path = path.partition(".")
+        if inner_path:
+            changes[name] = set_flag_fields(getattr(record, name), training)
+        else:
+            changes[name] = FLAGS[name] == training
     if not changes:
         return record
-    return record.clone(**changes) if isinstance(record, linen.Module) else dataclasses.replace(record, **changes)
+    if isinstance(record, linen.Module):
+        return record.clone(**changes)
+    return dataclasses.replace(record, **changes)
 
 
 def find_prediction(outputs: Any, examples: int, width: int | None) -> str:
@@ -138,7 +171,9 @@ def find_prediction(outputs: Any, examples: int, width: int | None) -> str:
     names = [name for name, leaf in arrays.items() if leaf.ndim > 1 and width in (None, leaf.shape[-1])]
     if not names and width in (1, 2):  # one number, or one logit for two classes
         names = [name for name, leaf in arrays.items() if leaf.shape[1:] in ((), (1,))]
-    if not names or (len(names) > 1 and isinstance(outputs, Mapping)):
+    # In a tuple, the first array is the main one. The order of a dictionary's entries says nothing.
+    is_ambiguous = len(names) > 1 and isinstance(outputs, Mapping)
+    if not names or is_ambiguous:
         shapes = ", ".join(f"{name} {[*getattr(leaf, 'shape', ())]}" for name, leaf in by_name(outputs).items())
         raise InputError(
             f"it is unclear which output the loss takes; for {examples} examples, the model returns "

@@ -76,6 +76,15 @@ class _Trace(NamedTuple):
 
     Its inputs end with those of `x` and a key. Its results are the arrays of `returned`, and then the changed
     statistics.
+
+    Attributes:
+      program: the traced program.
+      returned: shapes and dtypes of what the loss gets.
+      prediction: name of the output that the loss takes; empty if it gets all that the model returns.
+      module: the module after the call.
+      overwritten: names of the parameters to which the call assigns.
+      layers: path → names of the classes, for each Linen layer that was called.
+      uses_batch_statistics: whether a layer asked for the weights of the examples, as BatchNorm does.
     """
 
     program: Jaxpr
@@ -114,20 +123,24 @@ def examine_model(
     for layout in layouts:
         x = describe_batch(TRACED_BATCH, layout)
         try:
-            behavior = _examine(functools.partial(make, layout), x, layout, expected, len(layouts) > 1)
-            note = f"gets the inputs in the shape {_format_shape(layout)}"
-            return behavior._replace(notes=(*[note] * bool(failures), *behavior.notes))
+            behavior = _examine(functools.partial(make, layout), x, layout, expected, checks_layout=len(layouts) > 1)
+            if failures:
+                note = f"gets the inputs in the shape {_format_shape(layout)}"
+                behavior = behavior._replace(notes=(note, *behavior.notes))
+            return behavior
         except InputError as error:
             failures.append((f"model {name!r}: {error}", error))
         except Exception as error:  # of any type, from the user's code
             inputs = format_arrays(x) if expected.keeps_outputs or isinstance(x, dict) else _format_shape(layout)
             failures.append((f"model {name!r} fails for inputs {inputs}: {_explain(error)}", error))
     # A wrong layout causes errors of its own, which would hide the real one.
-    message, cause = next((failure for failure in failures if not isinstance(failure[1], _LayoutError)), failures[0])
+    real_failures = [(message, cause) for message, cause in failures if not isinstance(cause, _LayoutError)]
+    message, cause = (real_failures or failures)[0]
     raise InputError(message) from cause
 
 
 def _explain(error: Exception) -> str:
+    """Describe an error of the user's model in one line; JAX's text for wrong channels does not mention channels."""
     if sizes := re.search(r"lhs feature dimension size divided .* but (\d+) // (\d+) != (\d+)", str(error)):
         return f"a convolution expects {int(sizes[2]) * int(sizes[3])} channels, but its input has {sizes[1]}"
     return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
@@ -156,54 +169,69 @@ def format_arrays(tree: PyTree) -> str:
 def _examine(
     make: Callable[[nnx.Rngs], nnx.Module], x: Any, layout: tuple[int, ...], expected: Expectation, checks_layout: bool
 ) -> Behavior:
-    outputs = expected.outputs
+    """Trace a model in both modes with the abstract inputs `x`, whose examples have the shape `layout`."""
     module = make_abstract_module(make)
     split = SplitModule(module)
     params = jax.eval_shape(widen_types, nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState))))
     if len(jax.tree.leaves(params)) == len(split.statistics):
         raise InputError("it has no parameters to train")
     causal = expected.causal and not hasattr(module, "at_each_token")
-    evaluation = _trace(split, params, x, expected, False)
+
+    evaluation = _trace(split, params, x, expected, training=False)
     if not evaluation.program.outvars:
         raise InputError("it returns no array")
     shape = evaluation.program.outvars[0].aval.shape  # type: ignore[attr-defined]
     equations = [*_list_equations(evaluation.program)]
     convolutions = [step for step in equations if step.primitive.name == "conv_general_dilated"]
+    has_pooling = any(step.primitive.name.startswith("reduce_window") for step in equations)
     if causal and shape[:-1] != x.shape:
         raise InputError(f"to predict next tokens, it must map token ids [B, L] to logits [B, L, K], not {[*shape]}")
     if checks_layout and not causal:
-        if shape[:1] != (TRACED_BATCH,) or len(shape) > 2:
-            raise _LayoutError(f"it maps inputs {[*x.shape]} to {[*shape]}, but {[TRACED_BATCH, outputs]} is needed")
-        if any(_slides_over_examples(step) for step in convolutions):
-            raise _LayoutError(f"its convolutions take the inputs {[*x.shape]} for a single image")
-    training = _trace(split, params, x, expected, True)
-    inputs = training.program.invars[-1 - len(jax.tree.leaves(x)) : -1]
+        _check_layout(x.shape, shape, expected.outputs, convolutions)
+
+    training = _trace(split, params, x, expected, training=True)
+    num_inputs = len(jax.tree.leaves(x))
+    inputs = training.program.invars[-1 - num_inputs : -1]  # only the key follows them
     return Behavior(
         layout,
-        outputs,
+        expected.outputs,
         causal,
         has_statistics=bool(training.changes),
         pools_examples=_depends(training.program, inputs, training.changes),
         ignores_padding=training.uses_batch_statistics,
         is_random=_is_random(training.program),
-        kernels=tuple(
-            tuple(step.invars[1].aval.shape[axis] for axis in step.params["dimension_numbers"].rhs_spec[2:])  # type: ignore[attr-defined]
-            for step in convolutions
-        ),
-        slides=bool(convolutions) or any(step.primitive.name.startswith("reduce_window") for step in equations),
+        kernels=tuple(map(_read_window_shape, convolutions)),
+        slides=bool(convolutions) or has_pooling,
         embedding_rows=max(map(_count_embedding_rows, equations), default=0),
         layers=None if _is_pair(module) else _name_layers(training.layers, [*by_name(params)]),
-        notes=tuple(_describe(module, split, evaluation, training)),
+        notes=(
+            *_describe_flags(module, split),
+            *_describe_computation(split, evaluation, training),
+            *_describe_variables(module, split, training),
+        ),
         returned=(evaluation.returned, training.returned),
         programs=(evaluation.program, training.program),
     )
 
 
+def _check_layout(
+    input_shape: tuple[int, ...], output_shape: tuple[int, ...], outputs: int, convolutions: Sequence[JaxprEqn]
+) -> None:
+    """Refuse a layout that the model misreads; Flax's layers accept further or missing batch axes without an error."""
+    if output_shape[:1] != (TRACED_BATCH,) or len(output_shape) > 2:
+        raise _LayoutError(
+            f"it maps inputs {[*input_shape]} to {[*output_shape]}, but {[TRACED_BATCH, outputs]} is needed"
+        )
+    if any(_slides_over_examples(step) for step in convolutions):
+        raise _LayoutError(f"its convolutions take the inputs {[*input_shape]} for a single image")
+
+
 def _trace(split: SplitModule, params: Any, x: Any, expected: Expectation, training: bool) -> _Trace:
-    details: list[Any] = []
+    """Trace one call of a model, and record what its program does not show."""
+    details: dict[str, Any] = {}  # a traced function can return only arrays
     layers = {}
 
-    def record(call: Callable, arguments: Any, keywords: Any, context: Any) -> Any:
+    def record_layer(call: Callable, arguments: Any, keywords: Any, context: Any) -> Any:
         if context.module.scope is not None:
             layers[context.module.path] = tuple(kind.__name__ for kind in type(context.module).__mro__)
         return call(*arguments, **keywords)
@@ -215,30 +243,47 @@ def _trace(split: SplitModule, params: Any, x: Any, expected: Expectation, train
         if not (expected.keeps_outputs or isinstance(results, jax.Array)):
             prediction = find_prediction(results, TRACED_BATCH, expected.outputs)
             results = by_name(results)[prediction]
-        before = by_name(params)
-        after = by_name(nnx.to_pure_dict(nnx.state(module, nnx.Param)))
-        details.extend((prediction, module, [name for name in after if after[name] is not before.get(name)]))
-        for path, leaf in leaves_by_path(statistics).items():
-            if leaf.shape != split.statistics[path].shape:
-                raise InputError(
-                    f"training changes the shape of {jax.tree_util.keystr(path, simple=True, separator='.')}"
-                )
+        details.update(prediction=prediction, module=module, overwritten=_list_overwritten(params, module))
+        _check_shapes_of_statistics(split, statistics)
         return results, jax.tree.leaves(statistics)
 
-    with weighted_examples(None) as readers, allow_kernels(False), linen.intercept_methods(record):
-        traced, (returned, _) = jax.make_jaxpr(forward, return_shape=True)(params, x, jax.eval_shape(jax.random.key, 0))
-    return _Trace(traced.jaxpr, returned, *details, layers, bool(readers))  # type: ignore[call-arg]
+    key = jax.eval_shape(jax.random.key, 0)
+    with weighted_examples(None) as readers, allow_kernels(False), linen.intercept_methods(record_layer):
+        traced, (returned, _) = jax.make_jaxpr(forward, return_shape=True)(params, x, key)
+    return _Trace(traced.jaxpr, returned, **details, layers=layers, uses_batch_statistics=bool(readers))
 
 
-def _describe(module: nnx.Module, split: SplitModule, evaluation: _Trace, training: _Trace) -> Iterator[str]:
-    if flags := ", ".join(f"{name}={FLAGS[name.rpartition('.')[2]]}" for name in sorted(split.flags)):
+def _list_overwritten(params: PyTree, module: nnx.Module) -> list[str]:
+    """Name the parameters of a module that no longer hold the arrays in `params`."""
+    before = by_name(params)
+    after = by_name(nnx.to_pure_dict(nnx.state(module, nnx.Param)))
+    return [name for name in after if after[name] is not before.get(name)]
+
+
+def _check_shapes_of_statistics(split: SplitModule, statistics: PyTree) -> None:
+    """Refuse a variable that grows or shrinks, because the compiled loop over rounds needs fixed shapes."""
+    for path, leaf in leaves_by_path(statistics).items():
+        if leaf.shape != split.statistics[path].shape:
+            raise InputError(f"training changes the shape of {jax.tree_util.keystr(path, simple=True, separator='.')}")
+
+
+def _describe_flags(module: nnx.Module, split: SplitModule) -> Iterator[str]:
+    """Yield notes on how the model learns whether it is being trained or evaluated."""
+    conventions = [*list_conventions(module)]
+    if split.flags:
+        flags = ", ".join(f"{name}={FLAGS[name.rpartition('.')[2]]}" for name in sorted(split.flags))
         yield f"gets {flags} in training, and the opposite in evaluation"
-    if switches := [text for convention in list_conventions(module) for text in convention.list_other_switches()]:
+    switches = [text for convention in conventions for text in convention.list_other_switches()]
+    if switches:
         yield f"keeps {', '.join(dict.fromkeys(switches))} in both modes, because ddjax knows no such flag"
-    if _is_pair(module) and not any(convention.inputs for convention in list_conventions(module)):
+    if _is_pair(module) and not any(convention.inputs for convention in conventions):
         yield "gets no flag for its mode, because apply hides its arguments in *args"
-    elif not split.flags and any(convention.has_more_keywords for convention in list_conventions(module)):
+    elif not split.flags and any(convention.has_more_keywords for convention in conventions):
         yield "gets no flag for its mode through **kwargs; if it has one, give it an argument such as train"
+
+
+def _describe_computation(split: SplitModule, evaluation: _Trace, training: _Trace) -> Iterator[str]:
+    """Yield notes on precision, outputs and evaluation, wherever they may surprise the model's author."""
     if split.narrow_types:
         narrow = next(iter(split.narrow_types.values()))
         yield f"gets its variables in {narrow}, but devices update and send copies of them in {working_dtype()}"
@@ -249,15 +294,26 @@ def _describe(module: nnx.Module, split: SplitModule, evaluation: _Trace, traini
         yield "draws random numbers in evaluation, too, where it always gets the same key"
     if evaluation.uses_batch_statistics:
         yield "uses the statistics of the batch in evaluation, too, so a prediction depends on the other examples"
+
+
+def _describe_variables(module: nnx.Module, split: SplitModule, training: _Trace) -> Iterator[str]:
+    """Yield notes on variables that training never changes, and on values that it discards."""
     if split.statistics and not training.changes:
         first = jax.tree_util.keystr(next(iter(split.statistics)), simple=True, separator=".")
         yield f"has variables that are no parameters and that training never changes, such as {first}"
     if training.overwritten:
         yield f"overwrites the parameter {training.overwritten[0]} in its call, which holds only for that call"
+    created = _name_variables(training.module) - _name_variables(module)
+    if created:
+        # `FunctionalModule` adds the prefix, and `sow` stores its values in a tuple.
+        first = min(name.removeprefix("sown_").removesuffix(".0") for name in created)
+        yield f"sows {first}, which is not added to the loss"
+
+
+def _name_variables(module: nnx.Module) -> set[str]:
+    """Name the variables of a module, apart from random keys and those that only serve diagnostics."""
     kinds = nnx.All(nnx.Variable, nnx.Not(nnx.Any(nnx.Intermediate, nnx.Perturbation, nnx.RngState)))
-    before, after = ({*by_name(nnx.to_pure_dict(nnx.state(state, kinds)))} for state in (module, training.module))
-    if sown := sorted(name.removeprefix("sown_").removesuffix(".0") for name in after - before):
-        yield f"sows {sown[0]}, which is not added to the loss"
+    return set(by_name(nnx.to_pure_dict(nnx.state(module, kinds))))
 
 
 def _is_pair(module: nnx.Module) -> bool:
@@ -273,7 +329,7 @@ def _list_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
 
 def _depends(program: Jaxpr, inputs: Sequence[Any], results: Sequence[Any]) -> bool:
     """Return whether any of the `results` is computed from any of the `inputs`."""
-    reached = {*map(id, inputs)}
+    reached = {*map(id, inputs)}  # by identity, because the literals of a program cannot be hashed
     for step in program.eqns:
         if not reached.isdisjoint(map(id, step.invars)):
             reached.update(map(id, step.outvars))
@@ -281,24 +337,44 @@ def _depends(program: Jaxpr, inputs: Sequence[Any], results: Sequence[Any]) -> b
 
 
 def _is_random(program: Jaxpr) -> bool:
+    """Return whether a program draws random numbers, and its results depend on its key, which is its last input."""
     draws = any(step.primitive.name.startswith(("random_bits", "random_gamma")) for step in _list_equations(program))
     return draws and _depends(program, program.invars[-1:], program.outvars)
 
 
+def _read_window_shape(convolution: Any) -> tuple[int, ...]:
+    kernel_shape = convolution.invars[1].aval.shape
+    _, _, *spatial_axes = convolution.params["dimension_numbers"].rhs_spec
+    return tuple(kernel_shape[axis] for axis in spatial_axes)
+
+
 def _slides_over_examples(convolution: Any) -> bool:
     """Return whether Flax has taken a batch `[B, H, W]` for one image with `B` rows."""
-    shape, (batch, _, *axes) = convolution.invars[0].aval.shape, convolution.params["dimension_numbers"].lhs_spec
-    return shape[batch] == 1 and shape[axes[0]] == TRACED_BATCH
+    shape = convolution.invars[0].aval.shape
+    batch_axis, _, *spatial_axes = convolution.params["dimension_numbers"].lhs_spec
+    return shape[batch_axis] == 1 and shape[spatial_axes[0]] == TRACED_BATCH
 
 
 def _count_embedding_rows(step: Any) -> int:
-    shape: Any = step.invars[0].aval.shape if step.primitive.name == "gather" else ()
-    looks_up = len(shape) == 2 and shape[0] != TRACED_BATCH and step.params["slice_sizes"] == (1, shape[1])
-    return shape[0] if looks_up and step.invars[1].aval.size % TRACED_BATCH == 0 else 0
+    """Return the number of rows of the table in which an operation looks up vectors for each example, or else 0."""
+    if step.primitive.name != "gather":
+        return 0
+    shape = step.invars[0].aval.shape
+    is_table = len(shape) == 2 and shape[0] != TRACED_BATCH  # a matrix with a row per example is no table
+    if not is_table:
+        return 0
+    takes_whole_rows = step.params["slice_sizes"] == (1, shape[1])
+    has_ids_per_example = step.invars[1].aval.size % TRACED_BATCH == 0
+    return shape[0] if takes_whole_rows and has_ids_per_example else 0
 
 
 def _name_layers(layers: dict[tuple[str, ...], tuple[str, ...]], names: list[str]) -> tuple:
     """Pair the names of Linen's layers with their classes; inside NNX, a name has more parts than Linen's path."""
     owners = sorted({name.rpartition(".")[0] for name in names})
-    paths = sorted(filter(None, layers), key=len)
-    return tuple({o: layers[path] for path in paths for o in owners if f".{o}".endswith(f".{'.'.join(path)}")}.items())
+    classes = {}
+    for path in sorted(filter(None, layers), key=len):  # so that the longest matching path wins
+        suffix = "." + ".".join(path)
+        for owner in owners:
+            if f".{owner}".endswith(suffix):
+                classes[owner] = layers[path]
+    return tuple(classes.items())

@@ -49,7 +49,9 @@ class Functions(NamedTuple):
 
     def shorten(self, name: str) -> str:
         """Return ddjax's name of a variable; as in NNX, a layer has its parameters and its statistics side by side."""
-        return name.partition(".")[2] if self.is_linen else name or "params"
+        if self.is_linen:
+            return name.partition(".")[2]  # without the collection
+        return name or "params"  # a single array has no name
 
 
 def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
@@ -63,9 +65,11 @@ def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
 
     def prepare(x: jax.Array, training: bool, key: jax.Array) -> tuple[dict[str, jax.Array], Callable]:
         # Flax draws from `params` for any stream that is not given.
-        *streams, key = jax.random.split(key, 3)
-        positional, keywords = convention.bind(x, training, key)
-        rngs = dict(zip(("params", "dropout")[: 1 + training], streams, strict=False))
+        params_key, dropout_key, argument_key = jax.random.split(key, 3)
+        rngs = {"params": params_key}
+        if training:
+            rngs["dropout"] = dropout_key
+        positional, keywords = convention.bind(x, training, argument_key)
         return rngs, lambda module: module(*positional, **keywords)
 
     def init(key: jax.Array, x: jax.Array) -> PyTree:
@@ -76,14 +80,19 @@ def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
 
     def apply(variables: PyTree, x: jax.Array, training: bool, key: jax.Array) -> tuple[Any, PyTree]:
         rngs, call = prepare(x, training, key)
-        results = modules[training].apply(variables, rngs=rngs, method=call, mutable=training and MUTABLE)
-        return results if training else (results, {})
+        if training:
+            return modules[True].apply(variables, rngs=rngs, method=call, mutable=MUTABLE)
+        return modules[False].apply(variables, rngs=rngs, method=call, mutable=False), {}
+
+    def is_trained(name: str) -> bool:
+        return name.startswith("params.")
 
     fields = tuple(find_flag_fields(trained))
-    return Functions(_trace_once(init), apply, lambda name: name.startswith("params."), convention, fields, True)
+    return Functions(_trace_once(init), apply, is_trained, convention, fields, is_linen=True)
 
 
 def _unbox(leaf: Any) -> Any:
+    """Remove an annotation; `Partitioned.unbox` would apply it as a constraint on the sharding."""
     return linen.meta.unbox(leaf.value if isinstance(leaf, linen.Partitioned) else leaf)
 
 
@@ -94,6 +103,7 @@ def _trace_once(init: Callable[[jax.Array, PyTree], PyTree]) -> Callable[[jax.Ar
     forward pass, which only determines the shapes of the variables, is removed from the traced program.
     """
 
+    # `is_double` only separates the entries of the cache, because a traced program has fixed dtypes.
     @functools.cache
     def trace(structure: Any, shapes: tuple, is_double: bool) -> tuple[Callable, Any]:
         with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
@@ -123,11 +133,11 @@ def wrap_pair(init: Callable, apply: Callable) -> Functions:
     `apply(params, state, x) → (outputs, state)`.
     """
     has_state = [*inspect.signature(apply).parameters][1] == "state"
-    convention = read_convention(apply, 1 + has_state)
+    convention = read_convention(apply, skipped=2 if has_state else 1)
 
     def initialize(key: jax.Array, x: jax.Array) -> PyTree:
         variables = init(key, x)
-        if has_state and not (isinstance(variables, tuple) and len(variables) == 2):
+        if has_state and not _is_tuple_of_two(variables):
             raise InputError("apply takes a state, so init must return the pair (params, state)")
         if isinstance(variables, Mapping) and "batch_stats" in variables:
             raise InputError("init returns batch_stats, which would be trained; pass the Linen module itself")
@@ -138,13 +148,19 @@ def wrap_pair(init: Callable, apply: Callable) -> Functions:
         if not has_state:
             return apply(variables, *positional, **keywords), {}
         results = apply(*variables, *positional, **keywords)
-        if not (isinstance(results, tuple) and len(results) == 2):
+        if not _is_tuple_of_two(results):
             raise InputError("apply takes a state, so it must return the pair (outputs, state)")
-        return results[0], (None, results[1])
+        outputs, state = results
+        return outputs, (None, state)  # in the structure of the variables, whose parameters a call never changes
 
-    return Functions(
-        initialize, call, lambda name: not has_state or name.startswith("0"), convention, has_state=has_state
-    )
+    def is_trained(name: str) -> bool:
+        return not has_state or name.startswith("0")  # the first part of `(params, state)`
+
+    return Functions(initialize, call, is_trained, convention, has_state=has_state)
+
+
+def _is_tuple_of_two(value: Any) -> bool:
+    return isinstance(value, tuple) and len(value) == 2
 
 
 class _Part(nnx.Module):
@@ -156,7 +172,8 @@ class FunctionalModule(nnx.Module):
 
     def __init__(self, functions: Functions, example: PyTree, rngs: nnx.Rngs):
         variables = functions.init(rngs.params(), jax.tree.map(jnp.ones_like, example))
-        self._functions, self.deterministic = lambda: functions, False  # Flax would look for arrays in a tuple
+        self._functions = lambda: functions  # Flax would look for arrays in a tuple
+        self.deterministic = False  # one of `FLAGS`, so `SplitModule` sets it for each mode
         self._structure: Any = jax.tree.structure(variables)
         for name, value in by_name(variables).items():
             if not hasattr(value, "dtype") and not isinstance(value, float):
@@ -164,7 +181,8 @@ class FunctionalModule(nnx.Module):
             part, last = self._locate(name)
             if last in vars(part):
                 raise InputError(f"two variables of the model are named {functions.shorten(name)}; rename one of them")
-            setattr(part, last, (nnx.Param if functions.is_trained(name) else nnx.BatchStat)(jnp.asarray(value)))
+            kind = nnx.Param if functions.is_trained(name) else nnx.BatchStat
+            setattr(part, last, kind(jnp.asarray(value)))
 
     def __call__(self, x: jax.Array, key: jax.Array | None = None) -> Any:
         """Return the outputs for inputs `[B, …]`; in training, also update the variables that are no parameters."""
@@ -173,13 +191,15 @@ class FunctionalModule(nnx.Module):
         outputs, updates = self._functions().apply(variables, x, not self.deterministic, key)
         before = by_name(variables)
         for name, value in by_name(updates).items():
-            if name not in before:
-                setattr(self, f"sown_{name.partition('.')[0]}", nnx.Variable(value))
+            if name not in before:  # kept only so that the examination can tell the user about it
+                collection = name.partition(".")[0]
+                setattr(self, f"sown_{collection}", nnx.Variable(value))
             elif value is not before[name] and not self.deterministic:
                 setattr(*self._locate(name), nnx.BatchStat(value))
         return outputs
 
     def _locate(self, name: str) -> tuple[nnx.Module, str]:
+        """Return the submodule that holds a variable, creating it if necessary, and the variable's name in it."""
         *path, last = self._functions().shorten(name).split(".")
         part: nnx.Module = self
         for step in path:
@@ -189,6 +209,7 @@ class FunctionalModule(nnx.Module):
         return part, last
 
     def _arrange(self, look_up: Callable[[str], Any]) -> PyTree:
+        """Return a tree in the form of the user's variables, in which each leaf is `look_up(name)`."""
         like = self._structure.unflatten(range(self._structure.num_leaves))
         return from_names({name: look_up(name) for name in by_name(like)}, like)
 
@@ -201,7 +222,9 @@ def name_trained_variables(module: FunctionalModule, omitted: Collection[str]) -
         names = names["params"]
     elif functions.has_state:
         names = names[0]
-    return drop_empty_entries(jax.tree.map(lambda name: None if name in omitted else name, names)) if omitted else names
+    if not omitted:
+        return names
+    return drop_empty_entries(jax.tree.map(lambda name: None if name in omitted else name, names))
 
 
 def arrange_variables(module: FunctionalModule, arrays: Mapping[str, Any]) -> PyTree:

@@ -61,14 +61,14 @@ class SplitModule:
     """
 
     def __init__(self, module: nnx.Module):
-        self._chance: Any = nnx.state(module, nnx.RngState)
+        self._rng_state: Any = nnx.state(module, nnx.RngState)
         self.statistics = leaves_by_path(nnx.to_pure_dict(nnx.state(module, _STATISTICS)))
         variables = leaves_by_path(nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState))))
         _check_types(variables, self.statistics)
         self.narrow_types = {path: leaf.dtype for path, leaf in variables.items() if is_narrow_float(leaf)}
         conventions = [*list_conventions(module)]
         takes_keys = any(convention.keys for convention in conventions)
-        self.is_random = takes_keys or bool(jax.tree.leaves(self._chance))
+        self.is_random = takes_keys or bool(jax.tree.leaves(self._rng_state))
         self.flags = {flag for convention in conventions for flag in convention.flags}
         for _, layer in nnx.iter_modules(module):
             if _needs_key(layer) and not self.is_random:
@@ -76,19 +76,16 @@ class SplitModule:
                     "a Dropout layer of the model has no key; construct it with nnx.Dropout(…, rngs=rngs), or give "
                     "__call__ the argument rngs"
                 )
-            if isinstance(layer, nnx.BatchNorm) and type(layer).__call__ is nnx.BatchNorm.__call__:
+            is_plain_batch_norm = isinstance(layer, nnx.BatchNorm) and type(layer).__call__ is nnx.BatchNorm.__call__
+            if is_plain_batch_norm:
                 layer.__class__ = BatchNorm  # which leaves out padding
-        layers = [
-            layer
-            for _, layer in nnx.iter_modules(module)
-            if takes_keys or not (isinstance(layer, nnx.Dropout) and layer.rngs is None and layer.deterministic)
-        ]
+        # A disabled Dropout layer that can get no key must stay disabled in training.
+        layers = [layer for _, layer in nnx.iter_modules(module) if takes_keys or not _is_disabled_dropout(layer)]
         self._definitions = {}
         for training in (False, True):
             for layer in layers:
                 self.flags.update(_set_mode(layer, training))
-            if getattr(type(module), method := "train" if training else "eval") is not getattr(nnx.Module, method):
-                getattr(module, method)()  # last, because the user's method may exempt some layers
+            _call_own_mode_method(module, training)  # last, because the user's method may exempt some layers
             self._definitions[training] = nnx.split(module)[0]
 
     def restore_types(self, params: PyTree) -> PyTree:
@@ -98,7 +95,9 @@ class SplitModule:
         def restore(path: tuple, leaf: jax.Array) -> jax.Array:
             if path in discrete:
                 return leaf.round().astype(discrete[path])
-            return leaf.astype(self.narrow_types[path]) if path in self.narrow_types else leaf
+            if path in self.narrow_types:
+                return leaf.astype(self.narrow_types[path])
+            return leaf
 
         return jax.tree_util.tree_map_with_path(restore, params)
 
@@ -116,29 +115,46 @@ class SplitModule:
         Each `stream` has its own random numbers for one `key`. `method` replaces `call_module`.
         """
         params = self.restore_types(params)
-        states = []
+        rng_states = []
         if self.is_random:
-            key = jax.random.fold_in(jax.random.key(0) if key is None else key, _RNG_STREAM - stream)
-            leaves, structure = jax.tree.flatten(self._chance)
-            drawn = [
-                jax.random.split(jax.random.fold_in(key, number), leaf.shape)
-                if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
-                else jnp.zeros(leaf.shape, leaf.dtype)
-                for number, leaf in enumerate(leaves)
-            ]
-            states = [jax.tree.unflatten(structure, drawn)]
-            key = jax.random.fold_in(key, len(leaves))
-        module = nnx.merge(self._definitions[training], *states, nnx.State(params))
+            rng_state, key = self._draw_rng_state(key, stream)
+            rng_states.append(rng_state)
+        module = nnx.merge(self._definitions[training], *rng_states, nnx.State(params))
         with linen.intercept_methods(intercept_batch_norm):
             outputs = (method or call_module)(module, x, training, key)
         if not (training and self.statistics):
             return outputs, Effects({}, module)
-        before = leaves_by_path(params)
-        after = nnx.to_pure_dict(nnx.state(module, nnx.All(_STATISTICS, nnx.Not(nnx.Intermediate))))
-        changed = jax.tree_util.tree_map_with_path(
-            lambda path, leaf: None if leaf is before.get(path, leaf) else leaf.astype(float), after
-        )
-        return outputs, Effects(changed, module)
+        return outputs, Effects(_find_changed_statistics(params, module), module)
+
+    def _draw_rng_state(self, key: jax.Array | None, stream: int) -> tuple[PyTree, jax.Array]:
+        """Return new values for the `nnx.Rngs` inside the module, and a further key for the arguments of its call.
+
+        Deriving them from the key of each step keeps random state out of the parameters, which devices average.
+        """
+        if key is None:
+            key = jax.random.key(0)
+        key = jax.random.fold_in(key, _RNG_STREAM - stream)
+        leaves, structure = jax.tree.flatten(self._rng_state)
+        drawn = []
+        for number, leaf in enumerate(leaves):
+            if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+                drawn.append(jax.random.split(jax.random.fold_in(key, number), leaf.shape))
+            else:  # the counter of a stream
+                drawn.append(jnp.zeros(leaf.shape, leaf.dtype))
+        return jax.tree.unflatten(structure, drawn), jax.random.fold_in(key, len(leaves))
+
+
+def _find_changed_statistics(params: PyTree, module: nnx.Module) -> PyTree:
+    """Return the running statistics of a module after a call, with `None` for those that the call has left alone."""
+    before = leaves_by_path(params)
+    after = nnx.to_pure_dict(nnx.state(module, nnx.All(_STATISTICS, nnx.Not(nnx.Intermediate))))
+
+    def keep_if_changed(path: tuple, leaf: jax.Array) -> jax.Array | None:
+        # Traced values cannot be compared, but an assignment replaces the array. A new variable has been sown.
+        is_changed = path in before and leaf is not before[path]
+        return leaf.astype(float) if is_changed else None
+
+    return jax.tree_util.tree_map_with_path(keep_if_changed, after)
 
 
 def make_abstract_module(build: Callable[[nnx.Rngs], nnx.Module]) -> nnx.Module:
@@ -151,6 +167,7 @@ def make_abstract_module(build: Callable[[nnx.Rngs], nnx.Module]) -> nnx.Module:
         return state
 
     def fill(leaf: Any) -> Any:
+        # NNX must still recognize a plain attribute as an array. A broadcast zero takes no memory.
         is_plain = isinstance(leaf, jax.ShapeDtypeStruct) and isinstance(leaf.dtype, np.dtype)
         return np.broadcast_to(np.zeros((), leaf.dtype), leaf.shape) if is_plain else leaf
 
@@ -160,7 +177,8 @@ def make_abstract_module(build: Callable[[nnx.Rngs], nnx.Module]) -> nnx.Module:
 
 def extract_params(module: nnx.Module, constant: bool) -> PyTree:
     """Return the `params` of an initialized module; `constant` says that training changes no statistic."""
-    state, statistics = (nnx.to_pure_dict(nnx.state(module, kind)) for kind in (nnx.Not(nnx.RngState), _STATISTICS))
+    state = nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState)))
+    statistics = nnx.to_pure_dict(nnx.state(module, _STATISTICS))
     return widen_types(mark_statistics(state, statistics, constant))
 
 
@@ -194,7 +212,8 @@ def call_module(module: Any, x: jax.Array, training: bool, key: jax.Array | None
 def initialize_bridges(module: nnx.Module, example: PyTree) -> None:
     """Create the variables of the Linen modules inside an NNX module, unless its constructor has done so."""
     bridges = [layer for _, layer in nnx.iter_modules(module) if isinstance(layer, nnx.bridge.ToNNX)]
-    if bridges and not any(jax.tree.leaves(nnx.state(bridge, nnx.Not(nnx.RngState))) for bridge in bridges):
+    has_variables = any(jax.tree.leaves(nnx.state(bridge, nnx.Not(nnx.RngState))) for bridge in bridges)
+    if bridges and not has_variables:
         x = jax.tree.map(jnp.ones_like, example)
         positional, keywords = _read_module_convention(module).bind(x, False, None)
         nnx.bridge.lazy_init(module, *positional, **keywords)
@@ -209,7 +228,8 @@ def list_conventions(module: Any) -> Iterator[Convention]:
         yield functions.convention._replace(flags=(*functions.convention.flags, *functions.fields), keys=("key",))
     elif type(module).__call__ is nnx.Sequential.__call__:
         for layer in module.layers:
-            yield from list_conventions(layer) if isinstance(layer, nnx.Module) else ()
+            if isinstance(layer, nnx.Module):
+                yield from list_conventions(layer)
     else:
         yield _read_module_convention(module)
 
@@ -228,12 +248,25 @@ def _read_module_convention(module: Any) -> Convention:
     if isinstance(module, nnx.bridge.ToNNX):
         return read_linen_convention(module.to_nnx__module)
     if type(module).__call__.__module__.startswith(("flax.", "ddjax.")):  # these layers have their mode as attributes
-        return read_convention(lambda x, *, rngs=None: None) if _needs_key(module) else Convention({})
+        if _needs_key(module):
+            return read_convention(lambda x, *, rngs=None: None)  # Dropout's signature, without its flag
+        return Convention({})
     return read_convention(module.__call__)
 
 
 def _needs_key(layer: Any) -> bool:
     return isinstance(layer, nnx.Dropout) and layer.rngs is None and layer.rate > 0 and not layer.deterministic
+
+
+def _is_disabled_dropout(layer: Any) -> bool:
+    return isinstance(layer, nnx.Dropout) and layer.rngs is None and layer.deterministic
+
+
+def _call_own_mode_method(module: nnx.Module, training: bool) -> None:
+    """Call `train()` or `eval()` if the module's class overrides that method."""
+    name = "train" if training else "eval"
+    if getattr(type(module), name) is not getattr(nnx.Module, name):
+        getattr(module, name)()
 
 
 def _is_chain(module: Any) -> bool:
@@ -249,7 +282,8 @@ def _set_mode(layer: nnx.Module, training: bool) -> list[str]:
     for name, value in (inherited | vars(layer)).items():
         if name in FLAGS and (value is None or isinstance(value, bool)):
             setattr(layer, name, FLAGS[name] == training)
-            names += [name] * (not is_library_layer(layer))
+            if not is_library_layer(layer):
+                names.append(name)
         elif fields := find_flag_fields(value):
             setattr(layer, name, set_flag_fields(value, training))
             names += [f"{name}.{field}".removeprefix("to_nnx__module.") for field in fields]

@@ -48,19 +48,29 @@ def _rewrite(value: Any, substitutes: dict[str, Callable]) -> Any:
 
 
 def _rewrite_equation(equation: JaxprEqn, substitutes: dict[str, Callable]) -> JaxprEqn:
-    if (substitute := substitutes.get(equation.primitive.name)) is None:
-        params = {name: _rewrite(value, substitutes) for name, value in equation.params.items()}
-        changed = any(
-            new is not old and new != old for new, old in zip(params.values(), equation.params.values(), strict=True)
-        )
-        return equation.replace(params=params) if changed else equation
+    """Return the equation with its substitute, or the same object if nothing in it changes."""
+    substitute = substitutes.get(equation.primitive.name)
+    if substitute is None:
+        return _rewrite_inner_programs(equation, substitutes)
     operands: Any = [operand.aval for operand in equation.invars]
-    if max(equation.params.get("base_dilation", [1])) > 1 or not jnp.issubdtype(operands[0].dtype, jnp.floating):
+    dilates_inputs = max(equation.params.get("base_dilation", [1])) > 1
+    if dilates_inputs or not jnp.issubdtype(operands[0].dtype, jnp.floating):
         return equation
+    # Under `jit`, the whole substitute is one equation, which can take the place of the original one.
     (call,) = jax.make_jaxpr(jax.jit(functools.partial(substitute, **equation.params)))(*operands).eqns
-    if len(call.invars) != len(operands) or [v.aval for v in call.outvars] != [v.aval for v in equation.outvars]:
+    has_same_inputs = len(call.invars) == len(operands)
+    has_same_results = [v.aval for v in call.outvars] == [v.aval for v in equation.outvars]
+    if not (has_same_inputs and has_same_results):
         return equation
     return call.replace(invars=equation.invars, outvars=equation.outvars)
+
+
+def _rewrite_inner_programs(equation: JaxprEqn, substitutes: dict[str, Callable]) -> JaxprEqn:
+    """Exchange the operations inside an equation such as `scan` or `jit`."""
+    params = {name: _rewrite(value, substitutes) for name, value in equation.params.items()}
+    pairs = zip(params.values(), equation.params.values(), strict=True)
+    is_changed = any(new is not old and new != old for new, old in pairs)
+    return equation.replace(params=params) if is_changed else equation
 
 
 def _convolve(convolve: Callable, lhs: jax.Array, rhs: jax.Array, **options: Any) -> jax.Array:
@@ -82,9 +92,10 @@ def _convolve(convolve: Callable, lhs: jax.Array, rhs: jax.Array, **options: Any
 
 
 def _max_pool(x: jax.Array, **options: Any) -> jax.Array:
-    sizes, strides, padding, gaps = (
-        options[name] for name in ("window_dimensions", "window_strides", "padding", "window_dilation")
-    )
+    sizes = options["window_dimensions"]
+    strides = options["window_strides"]
+    padding = options["padding"]
+    gaps = options["window_dilation"]
 
     def plain(x: jax.Array) -> jax.Array:
         x = lax.pad(x, jnp.asarray(-jnp.inf, x.dtype), [(low, high, 0) for low, high in padding])
@@ -94,13 +105,16 @@ def _max_pool(x: jax.Array, **options: Any) -> jax.Array:
         return x
 
     is_image = x.ndim == 4 and all((sizes[axis], strides[axis], padding[axis]) == (1, 1, (0, 0)) for axis in (0, 3))
-    if not is_image or max(gaps) > 1 or min(map(min, padding)) < 0:
+    suits_kernel = is_image and max(gaps) <= 1 and min(map(min, padding)) >= 0
+    if not suits_kernel:
         return plain(x)
     return kernels.max_pool(plain, x, sizes[1:3], strides[1:3], padding[1:3])
 
 
 def _sum_pool(x: jax.Array, **options: Any) -> jax.Array:
-    sizes, strides, padding = (options[name] for name in ("window_dimensions", "window_strides", "padding"))
+    sizes = options["window_dimensions"]
+    strides = options["window_strides"]
+    padding = options["padding"]
     if max(options["window_dilation"]) > 1:
         return lax.reduce_window(x, 0.0, lax.add, sizes, strides, padding, window_dilation=options["window_dilation"])
     x = lax.pad(x, jnp.zeros((), x.dtype), [(low, high, 0) for low, high in padding])

@@ -114,7 +114,8 @@ def _infer_result(*operands: Any, name: str, geometry: Geometry, flops: int) -> 
 
 def _compute(*operands: jax.Array, name: str, geometry: Geometry, flops: int) -> jax.Array:
     if name == "moments_gradient":  # in plain JAX, so that XLA fuses it with its neighbours
-        (by_mean, by_covariance), v = jnp.split(operands[0] / _count_pixels(geometry), 2, -3), operands[1]
+        by_mean, by_covariance = jnp.split(operands[0] / _count_pixels(geometry), 2, -3)
+        v = operands[1]
         return by_mean + by_covariance * (v - _channel_means(geometry, v))  # XLA reuses those of the forward pass
     result = jax.ShapeDtypeStruct(_mapped_shape(operands) + geometry.result_shape(name), jnp.float32)
     cores = 1 if _ONE_CORE.get() else available_cores()
@@ -139,7 +140,8 @@ def _differentiate(primals: Any, tangents: Any, *, name: str, geometry: Geometry
     from jax.interpreters import ad
 
     call = functools.partial(call_kernel, name, geometry)
-    (a, b) = (primals[0], primals[-1])
+    a = primals[0]
+    b = primals[-1]
 
     def along(position: int, tangent: jax.Array) -> jax.Array:
         if name == "channel_moments" and (position or len(primals) == 1):

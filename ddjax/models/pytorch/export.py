@@ -86,7 +86,8 @@ def convert_module(
         torch.manual_seed(0)
         module = make()
         if not tokens and {parameter.dtype for parameter in module.parameters()} == {torch.float64}:
-            dtype, example = torch.float64, example.double()
+            dtype = torch.float64
+            example = example.double()
         if any(map(torch.nn.parameter.is_lazy, module.parameters())):
             _draw_lazy_parameters(module, example, name)
         if adapt:

@@ -180,7 +180,8 @@ def fingerprint_module(module: torch.nn.Module, training: bool, example: torch.T
         for name, part in module.named_modules():
             log.add(name, type(part).__name__, _plain_items(vars(part) | {"training": None}))
             log.opaque |= bool(part._backward_hooks or part._backward_pre_hooks)
-        log.declare(x := example.clone())
+        x = example.clone()
+        log.declare(x)
         with in_mode(module, training), torch.random.fork_rng(devices=[]), torch.enable_grad(), log:
             outputs = torch.func.functional_call(module, tensors, (x,))
         log.add(tree_leaves(outputs))

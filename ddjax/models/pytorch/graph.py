@@ -105,7 +105,9 @@ class Network:
         """Give inputs the axes that PyTorch expects: images `[B, H, W]` and `[B, H, W, C]` become `[B, C, H, W]`."""
         if self.shape:
             return x.reshape(len(x), *self.shape)
-        return x if x.ndim < 3 else ChannelsLast(x[..., None] if x.ndim == 3 else x)
+        if x.ndim < 3:
+            return x
+        return ChannelsLast(x[..., None] if x.ndim == 3 else x)
 
     def run(self, trains: bool, state: Mapping[str, jax.Array], x: jax.Array, tools: Tools) -> tuple:
         """Run the model, and return its output and the updated running statistics.

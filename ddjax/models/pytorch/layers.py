@@ -119,7 +119,8 @@ def _convolution(
         weight = jnp.moveaxis(weight, 0, 1).reshape(inputs // groups, groups * outputs, *sizes).swapaxes(0, 1)
         reach = [d * (size - 1) - pad for d, size, pad in zip(dilation, sizes, padding, strict=True)]
         pads = [(low, low + more) for low, more in zip(reach, extra, strict=True)]
-        options["lhs_dilation"], stride = stride, (1,) * count
+        options["lhs_dilation"] = stride
+        stride = (1,) * count
     if count == 1:  # audio or text is an image with one row
         options = {name: (1, *v) if isinstance(v, tuple) else v for name, v in options.items()}
         y = tools.convolve(x[:, None], weight[:, :, None], (1, *stride), [(0, 0), *pads], **options)[:, 0]
@@ -138,7 +139,8 @@ def resample_axis(x: jax.Array, axis: int, matrix: np.ndarray) -> jax.Array:
 
 def _make_interpolation(kind: str) -> Callable:
     def interpolate(value: Any, sizes: Any, *arguments: Any) -> Any:
-        (*corners, factors), x = arguments, channels_last(value)
+        *corners, factors = arguments
+        x = channels_last(value)
         for axis in range(1, x.ndim - 1):
             old = x.shape[axis]
             new = int(old * factors[axis - 1]) if sizes is None else sizes[axis - 1]
@@ -147,6 +149,18 @@ def _make_interpolation(kind: str) -> Callable:
         return ChannelsLast(x)
 
     return interpolate
+
+
+def _cubic_taps(part: np.ndarray) -> dict[int, np.ndarray]:
+    """Return the weights of the four nearest pixels in cubic convolution with a = −0.75 (Keys 1981)."""
+
+    def near(t: np.ndarray) -> np.ndarray:
+        return (1.25 * t - 2.25) * t * t + 1
+
+    def far(t: np.ndarray) -> np.ndarray:
+        return ((-0.75 * t + 3.75) * t - 6) * t + 3
+
+    return {-1: far(part + 1), 0: near(part), 1: near(1 - part), 2: far(2 - part)}
 
 
 def _interpolation_weights(kind: str, old: int, new: int, scale: float, aligned: bool = False) -> np.ndarray:
@@ -161,12 +175,9 @@ def _interpolation_weights(kind: str, old: int, new: int, scale: float, aligned:
     else:
         at = positions * ((old - 1) / max(new - 1, 1)) if aligned else (positions + 0.5) * scale - 0.5
         at = np.maximum(at, 0) if kind == "linear" else at
-        at, part = np.floor(at), at - np.floor(at)
-        if kind == "linear":
-            taps = {0: 1 - part, 1: part}
-        else:  # cubic convolution with a = −0.75 (Keys 1981)
-            near, far = lambda t: (1.25 * t - 2.25) * t * t + 1, lambda t: ((-0.75 * t + 3.75) * t - 6) * t + 3
-            taps = {-1: far(part + 1), 0: near(part), 1: near(1 - part), 2: far(2 - part)}
+        part = at - np.floor(at)
+        at = np.floor(at)
+        taps = {0: 1 - part, 1: part} if kind == "linear" else _cubic_taps(part)
     matrix = np.zeros((new, old))
     for tap, weight in taps.items():
         np.add.at(matrix, (positions, np.clip(at + tap, 0, old - 1).astype(int)), weight)
@@ -187,13 +198,15 @@ def _pad_constant(value: Any, pads: Sequence[int], fill: float = 0) -> Any:
 @register_operation("pad")
 def _pad_with_mode(value: Any, pads: Sequence[int], mode: str = "constant", fill: float | None = None) -> Any:
     pairs = [(0, 0)] * (value.ndim - len(pads) // 2) + [*zip(pads[::2], pads[1::2], strict=True)][::-1]
-    x, last = (value.array, True) if isinstance(value, ChannelsLast) else (value, False)
-    pairs = [pairs[0], *pairs[2:], pairs[1]] if last else pairs
+    has_channels_last = isinstance(value, ChannelsLast)
+    x = value.array if has_channels_last else value
+    if has_channels_last:
+        pairs = [pairs[0], *pairs[2:], pairs[1]]
     if mode == "constant":
         x = lax.pad(x, jnp.asarray(fill or 0, x.dtype), [(*pair, 0) for pair in pairs])
     else:
         x = jnp.pad(x, pairs, {"replicate": "edge", "circular": "wrap"}.get(mode, mode))
-    return ChannelsLast(x) if last else x
+    return ChannelsLast(x) if has_channels_last else x
 
 
 @register_operation("_native_batch_norm_legit_functional")
@@ -265,7 +278,9 @@ def _layer_norm(x, shape: Sequence[int], weight=None, bias=None, epsilon: float 
 def _attention(
     tools: Tools, query, key, value, mask=None, rate: float = 0, causal: bool = False, scale=None, enable_gqa=False
 ) -> jax.Array:
-    query, key, value = to_torch_order(query), to_torch_order(key), to_torch_order(value)
+    query = to_torch_order(query)
+    key = to_torch_order(key)
+    value = to_torch_order(value)
     if enable_gqa:
         key, value = (jnp.repeat(part, query.shape[-3] // part.shape[-3], -3) for part in (key, value))
     scores = query @ key.swapaxes(-1, -2) * (1 / math.sqrt(query.shape[-1]) if scale is None else scale)

@@ -117,7 +117,8 @@ def _adaptive_average_pool(x: jax.Array, sizes: Any) -> jax.Array:
         if x.shape[axis] % num_windows == 0:
             x = _split_axis(x, axis, num_windows).mean(axis + 1)
         else:
-            (starts, ends), indices = _adaptive_bounds(x.shape[axis], num_windows), np.arange(x.shape[axis])
+            starts, ends = _adaptive_bounds(x.shape[axis], num_windows)
+            indices = np.arange(x.shape[axis])
             x = resample_axis(x, axis, ((starts <= indices) & (indices < ends)) / (ends - starts))
     return x
 

@@ -65,7 +65,10 @@ class Recorder(TorchDispatchMode):
         results = written or [leaf for leaf in tree_leaves(result) if isinstance(leaf, torch.Tensor)]
         views = {self._storage(tensor) for tensor in inputs} if not written else set()
         moves = torch.Tag.inplace_view in function.tags  # such as `t_`, which changes no value
-        if not depends or moves or not results or any(self._storage(tensor) in views for tensor in results):
+        if not depends or moves or not results:
+            return result
+        returns_view = any(self._storage(tensor) in views for tensor in results)
+        if returns_view:
             return result
         name = name_of(function)
         step = OPERATIONS.get(name) or _unsupported_operation(name)

@@ -48,7 +48,7 @@ def _run_layers(
     """
     x = jnp.swapaxes(to_torch_order(x), 0, 1) if batch_first else to_torch_order(x)
     starts = to_torch_order(start if isinstance(start, list) else [start])
-    directions = 1 + bidirectional
+    directions = 2 if bidirectional else 1
     size = 4 if biased else 2
     if len(weights) != layers * directions * size:
         raise NotImplementedError("a recurrent layer with a projection (proj_size)")

@@ -98,7 +98,8 @@ def _trace_function(function: Any, *arguments: Any) -> Any:
         if setup_context is torch.autograd.Function.setup_context:
             result = function.forward(context, *arguments)
         else:
-            setup_context(context, arguments, result := function.forward(*arguments))
+            result = function.forward(*arguments)
+            setup_context(context, arguments, result)
     if not (torch.is_grad_enabled() and any(context.needs_input_grad)):
         return tree_map_only(torch.Tensor, torch.detach, result)
     results = [*result] if isinstance(result, tuple) else [result]
@@ -125,7 +126,8 @@ def _list_subclasses(kind: Any) -> set[Any]:
 
 def _redirect_forward(function: Any, forward: Callable, *arguments: Any) -> Any:
     """Stand in for `forward`, and trace the whole function if PyTorch's own `apply` is the caller."""
-    if not isinstance(context := arguments[0], torch.autograd.function.BackwardCFunction):
+    context = arguments[0]
+    if not isinstance(context, torch.autograd.function.BackwardCFunction):
         return forward(*arguments)
     with torch.set_grad_enabled(bool(context.next_functions)):
         return _trace_function(function, *arguments[1:])
@@ -239,8 +241,10 @@ def _recurrent_forward(layer: Any, input: Any, hx: Any = None) -> tuple:
     kind = layer.mode.lower()
     batch_first = layer.batch_first and not packed
     if hx is None:
-        shape = layer.num_layers * (1 + layer.bidirectional), x.shape[0 if batch_first else 1], layer.hidden_size
-        start = [x.new_zeros(shape)] * (1 + (kind == "lstm"))
+        directions = 2 if layer.bidirectional else 1
+        batch_size = x.shape[0 if batch_first else 1]
+        zeros = x.new_zeros((layer.num_layers * directions, batch_size, layer.hidden_size))
+        start = [zeros, zeros] if kind == "lstm" else [zeros]
     else:
         start = tree_leaves(layer.permute_hidden(hx, order))
     weights = [weight for part in layer.all_weights for weight in part]

@@ -25,7 +25,9 @@ def translate_argument(value: Any, place: Callable[[Any], Any]) -> Any:
     if isinstance(value, list | tuple):
         return [translate_argument(part, place) for part in value]
     if isinstance(value, torch.dtype):
-        return float if value.is_floating_point else bool if value == torch.bool else int
+        if value.is_floating_point:
+            return float
+        return bool if value == torch.bool else int
     return value
 
 

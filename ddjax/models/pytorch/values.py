@@ -99,7 +99,9 @@ def lift_elementwise(function: Callable) -> Callable:
 def axis_of(value: Any, axis: int) -> int:
     """Map an axis in PyTorch's order to the corresponding axis of the stored array."""
     axis %= max(value.ndim, 1)
-    return axis if not isinstance(value, ChannelsLast) or axis == 0 else value.ndim - 1 if axis == 1 else axis - 1
+    if not isinstance(value, ChannelsLast) or axis == 0:
+        return axis
+    return value.ndim - 1 if axis == 1 else axis - 1
 
 
 def lift_along_axis(function: Callable) -> Callable:

@@ -173,7 +173,7 @@ class _Comparison:
     def run_pytorch(self, dtype: torch.dtype) -> _Results:
         """Compute the outputs, running statistics and gradients with the original PyTorch module."""
         evaluation = self._call_module(False, dtype)[0]
-        (training, tensors) = self._call_module(True, dtype)
+        training, tensors = self._call_module(True, dtype)
         if training.requires_grad:
             training.backward(torch.from_numpy(self._loss_weights(training.shape)).to(training.dtype))
         statistics = {name: tensors[name] for name in self.graphs[True].updates}
@@ -288,7 +288,8 @@ def _candidate_inputs(module: torch.nn.Module, shape: tuple[int, ...], tokens: b
     for count in (50, 4, 2):
         ids = rng.integers(1, count, shape)
         # Texts of several lengths, in descending order. In the first batch, none fills its row.
-        lengths = np.linspace(shape[1] - (count == 50), shape[1] / 2, len(ids)).clip(1)
+        longest = shape[1] - 1 if count == 50 else shape[1]
+        lengths = np.linspace(longest, shape[1] / 2, len(ids)).clip(1)
         ids[np.arange(shape[1]) >= lengths[:, None]] = 0
         yield ids
     yield np.ones(shape, int)

@@ -44,8 +44,13 @@ def has_trained_weights(first: torch.nn.Module, second: torch.nn.Module) -> bool
     for layer, twin in zip(first.modules(), second.modules(), strict=False):
         weight = dict(layer.named_parameters(recurse=False)).get("weight")
         is_linear = isinstance(layer, torch.nn.Linear | torch.nn.Conv1d | torch.nn.Conv2d | torch.nn.Conv3d)
-        if is_linear and weight is not None and not torch.nn.parameter.is_lazy(weight) and weight.numel():
-            largest = float(weight.detach().abs().max()) * math.sqrt(weight[0].numel())
-            if largest > 1.01 and weight[0].detach().unique().numel() > 2 and torch.equal(weight, twin.weight):  # type: ignore[arg-type]
-                return True
+        if not is_linear or weight is None:
+            continue
+        if torch.nn.parameter.is_lazy(weight) or not weight.numel():
+            continue
+        largest = float(weight.detach().abs().max()) * math.sqrt(weight[0].numel())
+        exceeds_default_range = largest > 1.01
+        has_many_values = weight[0].detach().unique().numel() > 2  # unlike a constant or an identity matrix
+        if exceeds_default_range and has_many_values and torch.equal(weight, twin.weight):  # type: ignore[arg-type]
+            return True
     return False
