@@ -8,22 +8,30 @@ import jax
 import numpy as np
 import optax
 from loops import Drawn
-from manual import ROOT, blocks
+from manual import ROOT, blocks, steps
 from small import BATCH, REFERENCE_BATCH, close
 
 import ddjax
 
 PAGE = ROOT / "docs/how_it_works.md"
-(PROGRAM,) = blocks(PAGE, "python")
+PROGRAM = "".join(blocks(PAGE, "python"))  # the blocks of the language `py` only inspect this program
 
 
 def test_the_program_is_short():
     assert len(PROGRAM.splitlines()) <= 50
 
 
-def test_the_program_learns_and_gives_the_numbers_of_ddjax():
-    exec(PROGRAM, page := {})
+def read_decimals(text):
+    return [float(number) for number in re.findall(r"\d+\.\d+", text)]
+
+
+def test_the_program_prints_what_the_page_shows_and_gives_the_numbers_of_ddjax(capsys):
+    page = {}
+    for step in steps(PAGE):
+        exec(step.text, page)
     assert page["accuracy"].min() > 0.8
+    shown = read_decimals("".join(blocks(PAGE, "text")))
+    np.testing.assert_allclose(read_decimals(capsys.readouterr().out), shown, atol=0.011)  # the last digit may differ
 
     devices, private = page["N"], page["private"]
     ring = ddjax.networks.as_network(ddjax.build_topology("ring", devices).network)
