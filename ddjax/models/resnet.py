@@ -83,11 +83,11 @@ class ResNet(nnx.Module):
     ):
         self.stem = make_conv(count_channels("resnet", input_shape), widths[0], 3, rngs, use_bias=False)
         self.stem_norm = norm(widths[0], rngs)
-        shapes = []  # input channels, output channels and stride of each block
-        for inputs, features in zip((widths[0], *widths), widths, strict=False):
-            stride = 1 if inputs == features else 2
-            shapes.append((inputs, features, stride))
-            shapes += [(features, features, 1)] * (blocks - 1)
+        shapes = [
+            shape
+            for inputs, features in zip((widths[0], *widths), widths, strict=False)
+            for shape in [(inputs, features, 1 + (inputs != features)), *[(features, features, 1)] * (blocks - 1)]
+        ]
         self.blocks = nnx.List([_Block(*shape, activation, rngs, norm, normalized_shortcuts) for shape in shapes])
         self.out = Dense(widths[-1], outputs, rngs=rngs)
         self.activation = activation
