@@ -96,6 +96,7 @@ extra:
 nav:
   - Overview: index.md
   - Getting started: getting_started.md
+  - Flax tutorial: flax.md
   - Federated learning tutorial: federated_tutorial.md
   - Guides:
       - Algorithms: algorithms.md
@@ -104,7 +105,6 @@ nav:
       - Data: data.md
       - Non-IID partitions: partitions.md
       - Models and local training: models.md
-      - Flax models: flax.md
       - Your own loss: own_loss.md
       - PyTorch models: pytorch.md
       - Pretrained models: pretrained.md

@@ -6,6 +6,7 @@ Run it in the folder that holds the data files. Sweeps go to `runs/FLAGFILE`, an
 """
 
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -175,6 +176,22 @@ def tutorial() -> None:
     subprocess.run(["pdftoppm", "-png", "-singlefile", *crop, "article.pdf", DOCS / "tutorial"], check=True)
 
 
+def flax_tutorial() -> None:
+    """Run the blocks of the Flax tutorial, which print the outputs of that page, and copy its two figures."""
+    page = (DOCS / "flax.md").read_text("utf-8")
+    program = []
+    for block in re.findall(r"^```python\n(.*?)^```", page, re.M | re.S):
+        if name := re.match(r"# (\w+\.py)\n", block):
+            Path(name[1]).write_text(block, "utf-8")
+        else:
+            program.append(block)
+    subprocess.run([sys.executable, "sweep_devices.py"], check=True)
+    shutil.rmtree("runs/fedavg", ignore_errors=True)  # the page trains this run anew
+    subprocess.run([sys.executable, "-c", "\n".join(program)], check=True)
+    shutil.copy("devices.png", DOCS / "flax_devices.png")
+    shutil.copy("runs/fedavg/partition.png", DOCS / "flax_partition.png")
+
+
 RESULTS = {
     function.__name__: function
     for function in (
@@ -182,7 +199,7 @@ RESULTS = {
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_speech, students_varied),
         *(participation_mixed, defaults_on_cnns, without_reference),
         *(asynchronous_server, convergence_studies),
-        *(byzantine_devices, differential_privacy, simulated_time, tutorial),
+        *(byzantine_devices, differential_privacy, simulated_time, tutorial, flax_tutorial),
     )
 }
 

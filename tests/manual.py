@@ -31,6 +31,8 @@ SMALL = {
     "convergence": {"devices": 4, "points": 10},
     "benchmark": {"devices": 4, "repeats": 1, "seconds": 0.01, "host_devices": 1},
 }
+# A script of the manual → the flags that are added to its command.
+SMALL_SCRIPTS = {"sweep_devices.py": ["--devices=4,9", "--steps=4", "--seeds=2"]}
 MOST_DEVICES = 200
 # Names that need a download, and the generated files that stand in for them.
 STAND_INS = {"femnist:200": "writers.npz", "sentence-transformers/all-MiniLM-L6-v2": "./encoder"}
@@ -86,6 +88,14 @@ def split_command(text):
     return None
 
 
+def shrink_script(text):
+    """The arguments for Python with which a test runs a script of `SMALL_SCRIPTS`; `None` for other commands."""
+    program, *arguments = shlex.split(text)
+    if program == "python" and arguments[0] in SMALL_SCRIPTS:
+        return [*arguments, *SMALL_SCRIPTS[arguments[0]]]
+    return None
+
+
 def shrink(command, arguments):
     """The arguments with which a test runs a command: two rounds, one seed, and the last value of each list."""
     arguments = [re.sub("|".join(STAND_INS), lambda name: STAND_INS[name[0]], argument) for argument in arguments]
@@ -110,10 +120,11 @@ def shrink_keywords(keywords, sweeping):
     return last | SMALL["sweep"]
 
 
-def _write_images(name, shape, **arrays):
+def _write_images(name, shape, count=2000, **arrays):
     rng = np.random.default_rng(0)
-    x, y = rng.integers(0, 256, (2100, *shape), dtype=np.uint8), np.arange(2100) % 10
-    np.savez(name, x_train=x[:2000], y_train=y[:2000], x_test=x[2000:], y_test=y[2000:], **arrays)
+    x = rng.integers(0, 256, (count + 100, *shape), dtype=np.uint8)
+    y = np.arange(count + 100) % 10
+    np.savez(name, x_train=x[:count], y_train=y[:count], x_test=x[count:], y_test=y[count:], **arrays)
 
 
 def _write_patients():
@@ -147,7 +158,7 @@ def _write_encoder():
 # A name in a command → what writes its stand-in. ddjax reads `NAME.npz` in place of a standard dataset.
 _INPUTS = {
     "=mnist": lambda: _write_images("mnist", (28, 28)),
-    "fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28)),
+    "fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28), count=3000),
     "=cifar10": lambda: _write_images("cifar10", (32, 32, 3)),
     "=femnist": lambda: _write_images("writers", (28, 28), owner=np.arange(2000) % 200),
     "split.json": lambda: Path("split.json").write_text(json.dumps(np.arange(2000).reshape(20, -1).tolist())),

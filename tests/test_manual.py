@@ -12,7 +12,18 @@ from pathlib import Path
 import pandas as pd
 import pytest
 from commands import cells, settings
-from manual import MANUAL, NOT_RUN, ROOT, file_name, shrink, shrink_keywords, split_command, steps, write_inputs
+from manual import (
+    MANUAL,
+    NOT_RUN,
+    ROOT,
+    file_name,
+    shrink,
+    shrink_keywords,
+    shrink_script,
+    split_command,
+    steps,
+    write_inputs,
+)
 
 import ddjax
 from ddjax.cli import new
@@ -95,7 +106,7 @@ def test_the_settings_and_the_syntax_of_a_page_are_valid(page):
             compile(text, page.name, "exec")
         elif command := split_command(text):
             check_command(*command)
-        else:
+        elif not shrink_script(text):
             assert not runs, f"no test can run {text!r}; give the reason in NOT_RUN"
     for text in re.findall(r"`(ddjax \w+(?: --\w+=[^` …]+)+)`", page.read_text()):  # commands within sentences
         check_command(*split_command(text))
@@ -118,6 +129,10 @@ def test_a_page_runs(page, monkeypatch, launch):
             importlib.invalidate_caches()
         elif kind == "python":
             exec(text, names)
+        elif script := shrink_script(text):
+            process = launch([sys.executable, *script])
+            _, errors = process.communicate()
+            assert process.returncode == 0, errors
         else:
             command, arguments = split_command(text)
             arguments = shrink(command, arguments)
