@@ -120,10 +120,10 @@ def shrink_keywords(keywords, sweeping):
     return last | SMALL["sweep"]
 
 
-def _write_images(name, shape, count=2000, **arrays):
+def _write_images(name, shape, count=2000, tests=100, **arrays):
     rng = np.random.default_rng(0)
-    x = rng.integers(0, 256, (count + 100, *shape), dtype=np.uint8)
-    y = np.arange(count + 100) % 10
+    x = rng.integers(0, 256, (count + tests, *shape), dtype=np.uint8)
+    y = np.arange(count + tests) % 10
     np.savez(name, x_train=x[:count], y_train=y[:count], x_test=x[count:], y_test=y[count:], **arrays)
 
 
@@ -158,7 +158,9 @@ def _write_encoder():
 # A name in a command → what writes its stand-in. ddjax reads `NAME.npz` in place of a standard dataset.
 _INPUTS = {
     "=mnist": lambda: _write_images("mnist", (28, 28)),
-    "fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28), count=3000),
+    "fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28)),
+    # The Flax tutorial holds out more images than the file above has, so this entry replaces that file.
+    '"eval_examples": 2000': lambda: _write_images("fashion_mnist", (28, 28), count=3000, tests=2000),
     "=cifar10": lambda: _write_images("cifar10", (32, 32, 3)),
     "=femnist": lambda: _write_images("writers", (28, 28), owner=np.arange(2000) % 200),
     "split.json": lambda: Path("split.json").write_text(json.dumps(np.arange(2000).reshape(20, -1).tolist())),
