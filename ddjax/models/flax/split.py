@@ -259,7 +259,7 @@ def _needs_key(layer: Any) -> bool:
 
 
 def _is_disabled_dropout(layer: Any) -> bool:
-    return isinstance(layer, nnx.Dropout) and layer.rngs is None and layer.deterministic
+    return isinstance(layer, nnx.Dropout) and layer.rngs is None and bool(layer.deterministic)
 
 
 def _call_own_mode_method(module: nnx.Module, training: bool) -> None:
