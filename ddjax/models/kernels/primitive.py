@@ -74,7 +74,8 @@ class Geometry(NamedTuple):
     def is_supported(self) -> bool:
         """Whether no size is zero, no padding is negative, and all offsets fit in 32 bits."""
         down, across = self.down, self.across
-        pixels, places = down.reach * across.reach, self.batch * down.output * across.output
+        pixels = down.reach * across.reach
+        places = self.batch * down.output * across.output
         small = max(pixels * max(self.inputs, self.outputs), places, math.prod(self.weights)) < 2**30
         return small and min(*down[:5], *across[:5], *self[2:5]) > 0 and min(down.padding, across.padding) >= 0
 
@@ -113,7 +114,8 @@ def _infer_result(*operands: Any, name: str, geometry: Geometry, flops: int) -> 
 
 def _compute(*operands: jax.Array, name: str, geometry: Geometry, flops: int) -> jax.Array:
     if name == "moments_gradient":  # in plain JAX, so that XLA fuses it with its neighbours
-        (by_mean, by_covariance), v = jnp.split(operands[0] / _count_pixels(geometry), 2, -3), operands[1]
+        by_mean, by_covariance = jnp.split(operands[0] / _count_pixels(geometry), 2, -3)
+        v = operands[1]
         return by_mean + by_covariance * (v - _channel_means(geometry, v))  # XLA reuses those of the forward pass
     result = jax.ShapeDtypeStruct(_mapped_shape(operands) + geometry.result_shape(name), jnp.float32)
     cores = 1 if _ONE_CORE.get() else available_cores()
@@ -137,7 +139,9 @@ def _differentiate(primals: Any, tangents: Any, *, name: str, geometry: Geometry
     """Apply the rule for forward mode. Given one operand, a kernel uses it as both of its operands."""
     from jax.interpreters import ad
 
-    call, (a, b) = functools.partial(call_kernel, name, geometry), (primals[0], primals[-1])
+    call = functools.partial(call_kernel, name, geometry)
+    a = primals[0]
+    b = primals[-1]
 
     def along(position: int, tangent: jax.Array) -> jax.Array:
         if name == "channel_moments" and (position or len(primals) == 1):

@@ -57,17 +57,18 @@ class Recorder(TorchDispatchMode):
             for tensor in written:
                 if self._storage(tensor) not in self.drawn and tensor.numel() < self.sizes[self._storage(tensor)]:
                     self._remember(tensor)
-            arguments, options = (
-                [translate_argument(argument, self._place) for argument in args],
-                options_of(kwargs, self._place),
-            )
+            arguments = [translate_argument(argument, self._place) for argument in args]
+            options = options_of(kwargs, self._place)
             if name_of(function) in _OVERWRITING:
                 arguments[0] = self._region(args[0])
         result = function(*args, **kwargs)
         results = written or [leaf for leaf in tree_leaves(result) if isinstance(leaf, torch.Tensor)]
         views = {self._storage(tensor) for tensor in inputs} if not written else set()
         moves = torch.Tag.inplace_view in function.tags  # such as `t_`, which changes no value
-        if not depends or moves or not results or any(self._storage(tensor) in views for tensor in results):
+        if not depends or moves or not results:
+            return result
+        returns_view = any(self._storage(tensor) in views for tensor in results)
+        if returns_view:
             return result
         name = name_of(function)
         step = OPERATIONS.get(name) or _unsupported_operation(name)
