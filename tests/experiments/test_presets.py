@@ -1,6 +1,7 @@
 """Presets of algorithms have an effect, and a stored sweep keeps those with which it began."""
 
 import dataclasses
+import json
 
 import pandas as pd
 import pytest
@@ -20,13 +21,18 @@ AUGMENTED = (
 )
 
 
+def read_weight(folder):
+    return json.loads((folder / "config.json").read_text())["flags"]["distillation_weight"]
+
+
 def test_the_default_weight_depends_on_augmentation_unless_it_is_given(tmp_path, capsys):
     settings = base_settings("distillation", dataset="digits", augment="crop:1", rounds=1)
     assert build(**settings).settings.distillation_weight == 6
     assert build(**settings, distillation_weight=10.0).settings.distillation_weight == 10
     assert build(**settings | {"algorithm": "augmented_distillation"}).settings.distillation_weight == 10
-    assert ddjax.train(**settings | {"verbose": True}).settings.distillation_weight == 6
-    assert "the default --distillation_weight is 6" in capsys.readouterr().out
+    ddjax.train(**settings | {"verbose": True}, output_dir=tmp_path)
+    assert read_weight(tmp_path) == 6
+    assert "the default distillation_weight is 6" in capsys.readouterr().out
     results = ddjax.sweep(**settings | {"augment": ["", "crop:1"]})
     assert results.groupby("augment")["distillation_weight"].max().to_dict() == {"": 10, "crop:1": 6}
 
@@ -37,7 +43,7 @@ def test_a_released_run_and_sweep_with_augmentation_keep_their_weight(tmp_path, 
     said = "".join(capsys.readouterr())
     assert "left the reference images as they were" in said
     assert "the default --distillation_weight" not in said
-    assert ddjax.load_run(run).settings.distillation_weight == 10
+    assert read_weight(run) == 10
 
     folder = copied("294d11f4", "sweeps/augmented", tmp_path)
     for done in (1, 2):  # the first call records the weight

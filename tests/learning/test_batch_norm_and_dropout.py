@@ -85,11 +85,12 @@ def test_private_and_reference_examples_share_their_batch_statistics(is_masked):
     mask = is_known if is_masked else None
     gradient, info = student.gradient(jax.random.key(1), params, batch, reference, targets, mask)
     kernel = params["linear"]["kernel"]
-    assert info.loss + 3 * info.distillation_loss == pytest.approx(loss_by_hand(kernel), rel=1e-5)
+    np.testing.assert_allclose(info.loss + 3 * info.distillation_loss, loss_by_hand(kernel), rtol=1e-5)
     np.testing.assert_allclose(gradient["linear"]["kernel"], jax.grad(loss_by_hand)(kernel), atol=1e-5)
     np.testing.assert_allclose(-gradient["layers"][0]["mean"], 0.25 * np.mean(inputs @ kernel, 0), rtol=1e-5)
     if not is_masked:
-        assert student.objective(params, batch, reference, targets) == pytest.approx(loss_by_hand(kernel), rel=1e-5)
+        objective = student.objective(params, batch, reference, targets)
+        np.testing.assert_allclose(objective, loss_by_hand(kernel), rtol=1e-5)
 
 
 def test_other_statistics_refuse_padding():

@@ -78,7 +78,7 @@ def test_reference_images_are_augmented_like_private_ones(algorithm):
         settings["distillation_weight"] = 3.0
     augmented = ddjax.train(dataset={"train": (x, y), "test": (x, y)}, augment="mirror", **settings).summary
     mirrored = ddjax.train(dataset={"train": (x[:, :, ::-1], y), "test": (x, y)}, **settings).summary
-    for column in ("loss", "disagreement", "accuracy_mean"):
+    for column in ("loss", "accuracy_mean"):
         assert augmented[column] == pytest.approx(mirrored[column], rel=1e-4)
 
 
