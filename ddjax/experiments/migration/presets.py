@@ -42,8 +42,8 @@ def restore_presets(
 
     request = _restore_zipped_lists(request, say)
     current = request.presets
-    given = request.present.union(*(grid.lists for grid in request.grids))
-    may_use_presets = current or "recommended" in given or "augment" in given
+    names = request.present.union(*(grid.lists for grid in request.grids))
+    may_use_presets = current or "recommended" in names or "augment" in names
     if current is None or not request.reread or not may_use_presets:
         return request
     plans = [*filter(None, map(_read_plan, folders))]

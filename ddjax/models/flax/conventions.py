@@ -95,9 +95,9 @@ def read_convention(function: Callable, skipped: int = 0) -> Convention:
     }
     flags = tuple(name for name in parameters if name in FLAGS)
     keys = tuple(filter(_KEY.fullmatch, parameters))
-    others = [name for name in parameters if name not in (*flags, *keys)]
-    inputs = others[0] if others else ""
-    required = [name for name in others[1:] if parameters[name].default is _EMPTY]
+    data_names = [name for name in parameters if name not in (*flags, *keys)]
+    inputs = data_names[0] if data_names else ""
+    required = [name for name in data_names[1:] if parameters[name].default is _EMPTY]
     if required:
         raise InputError(
             f"the model is called with its inputs, but it also needs the argument {required[0]!r}; wrap it in a model "
