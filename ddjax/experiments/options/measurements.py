@@ -89,10 +89,23 @@ def enabled_measurements(settings: Any) -> Iterator[Choice[Measurement]]:
     specs = [spec for spec in settings.metrics.split("+") if spec and str(spec) not in functions]
     if usual := [spec for spec in specs if spec in ADDITIONAL_METRICS and spec not in MEASUREMENTS]:
         raise InputError(f"--metrics={usual[0]}: runs always report this metric; leave it out")
-    for choice in map(MEASUREMENTS.parse, specs):
+    for spec in specs:
+        choice = _parse_measurement(spec, has_includes=bool(settings.include))
         if hasattr(settings, choice.entry.name):
             raise InputError(f"--metrics={choice.spec}: a setting of its own, --{choice.entry.name}, switches it on")
         yield choice
+
+
+def _parse_measurement(spec: str, has_includes: bool) -> Choice:
+    """Parse one name in `--metrics`; the error for an unknown name says what else the setting takes."""
+    try:
+        return MEASUREMENTS.parse(spec)
+    except InputError as error:
+        if "," in spec:
+            raise InputError(f"--metrics joins names with +, as in {spec.replace(',', '+')}") from None
+        if has_includes and spec.partition(":")[0] not in MEASUREMENTS:
+            raise InputError(f"{error}, or the name of a function in --include") from None
+        raise
 
 
 def without_measurements(settings: Any) -> Any:
