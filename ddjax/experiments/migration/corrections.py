@@ -46,6 +46,10 @@ def _uses_own_code(runs: Runs, setting: str, registry: Registry) -> bool:
     return any(re.sub(r"(_\d+)+$", "", name) not in registry.own for name in names)  # mlp_64_32 is built in
 
 
+def _takes_one_pass(run: Mapping[str, Any]) -> bool:
+    return run["algorithm"] in ("distillation", "async_distillation") and run["consensus"] != "neighbors"
+
+
 def _may_have_batch_norm(run: Mapping[str, Any]) -> bool:
     return "batch_norm" in run["models"] or _uses_own_code([run], "models", MODELS)
 
@@ -182,7 +186,7 @@ _CORRECTIONS[4] = [
         "--augment left the reference images as they were, which harms convolutional models",
     ),
     (
-        lambda runs: any(run["algorithm"] in _DISTILLS_IN_STEPS and _may_have_batch_norm(run) for run in runs),
+        lambda runs: any(_takes_one_pass(run) and _may_have_batch_norm(run) for run in runs),
         "if its models have BatchNorm, private and reference examples were normalized by different statistics",
     ),
     (

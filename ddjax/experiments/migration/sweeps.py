@@ -17,6 +17,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
 from ddjax.registry import bound_objects
 
+_ADDED_AFTER_294D11F4 = {"loss_function", "frozen"}  # a stored run without these settings needs no translation
 FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
 
 
@@ -36,7 +37,7 @@ def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]
     values = {name: value for name, value in upgrade_flags(flags).items() if value is not None}
     has_parameters = values.keys() - Settings.__dataclass_fields__.keys() - {LABEL} and not _is_legacy_format(flags)
     may_need_user_code = "include" in flags or has_parameters  # without which the settings cannot be resolved again
-    is_up_to_date = flags.keys() >= BUILTIN_LISTED.keys()
+    is_up_to_date = flags.keys() >= BUILTIN_LISTED.keys() - _ADDED_AFTER_294D11F4
     if not flags["algorithm"] or may_need_user_code or is_up_to_date:
         return dict(flags)
     settings = {name: value for name, value in values.items() if name in BUILTIN_LISTED}
