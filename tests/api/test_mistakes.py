@@ -172,7 +172,7 @@ def test_debug_allows_python_numbers_and_names_the_first_nan():
     ({"algorithm": "fednova", "local_steps": 3}, "fednova equals fedavg"),
     ({"algorithm": "fed_distill"}, "private_test=0.25"),
     ({"algorithm": "ds_fl", "sharpening_temperature": 0.5}, "flattens the targets"),
-    ({"algorithm": "distillation", "models": "cnn"}, "augmented_distillation"),
+    ({"algorithm": "distillation", "models": "cnn"}, None),
     ({"algorithm": "dual_distillation", "models": "mlp", "optimizer": "adamw"}, "with Adam"),
     ({"algorithm": "dual_distillation", "models": "linear", "optimizer": "adam"}, None),
     ({"algorithm": "dual_distillation", "models": "mlp"}, None),
