@@ -84,6 +84,10 @@ def as_sweep_files(source: Any) -> tuple[Path, dict[str, str]]:
     return Path(texts.pop("folder", "") or "results"), texts
 
 
+def _has_results(run: Path) -> bool:
+    return (run / "summary.json").exists() and (run / "metrics.csv").exists()
+
+
 def _has_current_tables(folder: Path) -> bool:
     """Return whether the tables of a sweep show all its finished and failed runs.
 
@@ -91,7 +95,7 @@ def _has_current_tables(folder: Path) -> bool:
     reports it.
     """
     inventory = Inventory(folder, Mirror())
-    finished = {name for name in inventory.list_finished() if (folder / "cells" / name / "summary.json").exists()}
+    finished = {name for name in inventory.list_finished() if _has_results(folder / "cells" / name)}
     failed = inventory.list_failed()
     if not (inventory.has_plan() and finished):
         return True
