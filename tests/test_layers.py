@@ -97,7 +97,7 @@ def test_each_layer_imports_only_from_those_before_it():
         parts = ("ddjax", *path.relative_to(PACKAGE).with_suffix("").parts)
         for package, layers in ((("ddjax",), LAYERS), (("ddjax", "experiments"), EXPERIMENTS)):
             depth = len(package)
-            rank = {room: rank for rank, rooms in enumerate(layers) for room in rooms}
+            rank = {name: rank for rank, layer in enumerate(layers) for name in layer}
             if parts[:depth] != package or parts[depth] == "__init__":
                 continue
             for module in imports(path):

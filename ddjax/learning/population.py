@@ -309,7 +309,7 @@ class Population:
         the next, and `Phase.carried` returns the final values. If `streams` `[M]` is given, the devices derive their
         random keys from these numbers instead of from `ids`.
         """
-        # The loop over steps has room for the device with the most examples.
+        # The loop has as many steps as the device with the most examples needs.
         most_steps = self.steps_per_round(problem.private_indices.shape[1])
         learner, network = group.learner, problem.network
         if correct or active is not None:
