@@ -26,6 +26,7 @@ from manual import (
 )
 
 import ddjax
+from ddjax import registry
 from ddjax.cli import new
 from ddjax.cli.advise import advice_fields
 from ddjax.cli.convergence import plan_study_runs
@@ -112,6 +113,14 @@ def test_the_settings_and_the_syntax_of_a_page_are_valid(page):
         check_command(*split_command(text))
 
 
+def run_command(command, arguments, shipped):
+    """Return the exit code of a command that, like a new process, knows nothing that Python blocks have registered."""
+    with pytest.MonkeyPatch.context() as patch:
+        for kind, entries in shipped.items():
+            patch.setattr(kind, "_entries", dict(entries))
+        return importlib.import_module(f"ddjax.cli.{command}").main([command, *arguments])
+
+
 @pytest.mark.release
 @pytest.mark.usefixtures("folder", "sketched")
 @pytest.mark.parametrize("page", WITH_STEPS, ids=page_id)
@@ -123,6 +132,7 @@ def test_a_page_runs(page, monkeypatch, launch):
         monkeypatch.setattr(ddjax, name, partial(small, getattr(ddjax, name)))
     write_inputs(page)
     names = {"__name__": "example"}
+    shipped = {kind: dict(kind._entries) for kind in registry._registries}
     for kind, text, _ in filter(lambda step: step.runs, steps(page)):
         if kind == "file":
             Path(file_name(text)).write_text(text)
@@ -136,14 +146,13 @@ def test_a_page_runs(page, monkeypatch, launch):
         else:
             command, arguments = split_command(text)
             arguments = shrink(command, arguments)
-            if (
-                "--precision=float64" in arguments or command == "convergence"
-            ):  # it would hold for all later tests of this process
+            # Double precision would hold for all later tests of this process.
+            if "--precision=float64" in arguments or command == "convergence":
                 process = launch([sys.executable, "-m", "ddjax", command, *arguments])
                 _, errors = process.communicate()
                 assert process.returncode == 0, errors
             else:
-                assert importlib.import_module(f"ddjax.cli.{command}").main([command, *arguments]) == 0, text
+                assert run_command(command, arguments, shipped) == 0, text
 
 
 @pytest.mark.slow
