@@ -12,7 +12,6 @@ from ddjax.experiments.options.extensions import include_digests, include_files
 @pytest.fixture(autouse=True)
 def _imports(monkeypatch):
     """Modules and paths that a test adds are removed before the next test."""
-    monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "modules", sys.modules)
     known = set(sys.modules)
     yield
@@ -42,7 +41,11 @@ def test_each_file_gets_the_modules_of_its_folder(tmp_path):
     assert [module.VALUE for module in included] == [101, 102]
 
 
-def test_a_change_of_any_imported_module_changes_the_digest(tmp_path):
+def test_a_change_of_any_imported_module_changes_the_digest(tmp_path, tmp_path_factory):
+    """Also if an earlier entry of `sys.path` has an unrelated folder with the name of the file's package."""
+    elsewhere = tmp_path_factory.mktemp("elsewhere")
+    (elsewhere / "parts").mkdir()
+    sys.path.append(str(elsewhere))
     modules = {
         "mine": "import numpy\nfrom helpers import x\nimport parts.deep\n",
         "helpers": "x = 1\n",

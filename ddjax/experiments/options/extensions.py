@@ -161,7 +161,8 @@ def _prepend_import_path(folder: Path) -> Iterator[None]:
     """Put a folder first on `sys.path` in the `with` block, and last afterwards, so that deferred imports work."""
     if folders := {path.parent for path in _included} - {folder}:
         names = {path.stem for path in folder.iterdir()}
-        for name in [name for name in sys.modules if name.partition(".")[0] in names and _import_root(name) in folders]:
+        namesakes = [name for name in sys.modules if name.partition(".")[0] in names]
+        for name in [name for name in namesakes if _import_roots(name) & folders]:
             del sys.modules[name]  # such as `helpers` from the folder of another file
     sys.path.insert(0, str(folder))
     try:
@@ -172,11 +173,14 @@ def _prepend_import_path(folder: Path) -> Iterator[None]:
             sys.path.append(str(folder))
 
 
-def _import_root(name: str) -> Path | None:
-    """Return the folder that contains the imported module `name` or, if it is in a package, its top-level package."""
+def _import_roots(name: str) -> set[Path]:
+    """Return the folder that contains the imported module `name` or, if it is in a package, its top-level package.
+
+    A package without `__init__.py` consists of all folders of its name on `sys.path`, and so may have several roots.
+    """
     module = sys.modules.get(name.partition(".")[0])
-    places = [*getattr(module, "__path__", ()), getattr(module, "__file__", None)]
-    return Path(places[0]).parent if places[0] else None
+    places = [*getattr(module, "__path__", ())] or [getattr(module, "__file__", None)]
+    return {Path(place).parent for place in places if place}
 
 
 def include_digests(paths: Iterable[str]) -> str:
@@ -223,9 +227,8 @@ def _find_local_imports(path: Path) -> list[Path]:
             continue
         for folder, name in _imported_names(tree, path.parent, module):
             first, *parts = name.split(".")
-            if folder == path.parent and (
-                first == "ddjax" or (first in sys.modules and _import_root(first) not in homes)
-            ):
+            is_installed = first == "ddjax" or (first in sys.modules and not _import_roots(first) & homes)
+            if folder == path.parent and is_installed:
                 continue
             for stem in itertools.accumulate(parts, Path.joinpath, initial=folder / first):
                 new = {file for file in (stem.with_suffix(".py"), stem / "__init__.py") if file.is_file()} - modules
