@@ -7,6 +7,7 @@ import io
 import json
 import re
 import runpy
+import sys
 from pathlib import Path
 
 from ddjax import stacked
@@ -126,6 +127,7 @@ def help_file():
 PAGES = {"settings": settings_page, "hooks": hooks_page, "support": support_page}
 
 if __name__ == "__main__":
+    sys.path.append(str(DOCS.parent / "tests"))  # for support.py
     (DOCS.parent / "ddjax/cli/help.json").write_text(help_file())
     for name, make_page in PAGES.items():
         (DOCS / f"reference/{name}.md").write_text(f"{make_page()}\n{NOTICE}\n", "utf-8")

@@ -1,13 +1,13 @@
 """The table of reference/support.md, which says what each algorithm supports.
 
 Each algorithm of the registry is built and checked with the settings of each column, so the table shows what a run
-accepts. Nothing is trained.
+accepts. Nothing is trained. The data, and what each algorithm needs, come from `tests/tiny_runs.py`.
 """
 
 import functools
 
 import jax
-from flax import nnx
+from tiny_runs import BASE, NEEDS
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -28,29 +28,7 @@ COLUMNS = {
     "DP-SGD": {"epsilon": 8.0},
     "simulated time": {"clock": "lan"},
 }
-USUAL = {"devices": 4, "models": "mlp_4", "rounds": 500, "learning_rate": 0.05}
-
-
-class LowRank(nnx.Module):
-    """A linear model of the digits, with the names of LoRA's matrices."""
-
-    def __init__(self, rngs):
-        self.lora_A, self.lora_B = nnx.Linear(64, 2, rngs=rngs), nnx.Linear(2, 10, rngs=rngs)
-
-    def __call__(self, x):
-        return self.lora_B(self.lora_A(x.reshape(len(x), -1)))
-
-
-# What an algorithm needs in order to run at all.
-LINEAR = {"dataset": "synthetic_regression", "models": "linear"}
-NEEDS = {
-    "co_regularization": LINEAR,
-    "corlsr": LINEAR,
-    "fedbn": {"models": "resnet8"},
-    "ffa_lora": {"models": LowRank},
-    "fedsa_lora": {"models": LowRank},
-    "relaysgd": {"topology": "path"},
-}
+USUAL = {"devices": 4, "models": "mlp_4", "rounds": 500, "learning_rate": 0.05, "dataset": BASE["dataset"]}
 
 
 @functools.cache

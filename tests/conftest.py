@@ -1,13 +1,11 @@
 """Fixtures that the tests share."""
 
-import atexit
 import contextlib
 import gc
 import math
 import os
-import shutil
 import subprocess
-import tempfile
+import sys
 import threading
 from collections.abc import Iterator
 from importlib.metadata import version
@@ -22,11 +20,7 @@ if version("jaxlib").startswith("0.10."):  # later ones have no such choice
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")  # else JAX complains about a GPU that it cannot use, or fills its memory
 
-# Test workers and the processes that they start share one cache, which is not the user's.
-if "PYTEST_XDIST_WORKER" not in os.environ:
-    os.environ["JAX_COMPILATION_CACHE_DIR"] = tempfile.mkdtemp(prefix="ddjax-programs-")
-    os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.1"  # others compile as quickly as they are read
-    atexit.register(shutil.rmtree, os.environ["JAX_COMPILATION_CACHE_DIR"], ignore_errors=True)
+os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.03"  # others compile as quickly as they are read
 
 import hypothesis
 import jax
@@ -59,6 +53,18 @@ _TESTS = Path(__file__).parent
 _QUICK = {_TESTS / line for line in (_TESTS / "quick.txt").read_text().splitlines() if not line.startswith("#")}
 
 
+def pytest_addoption(parser):
+    parser.addoption("--full", action="store_true", help="run all cases of the generated checks, not only a sample")
+
+
+def pytest_configure(config):
+    """Let workers, the processes that they start and later calls of pytest share their compiled programs."""
+    folder = config.cache.mkdir("programs")
+    folder.chmod(0o700)  # ddjax loads no kernels from a folder to which others can write
+    os.environ["JAX_COMPILATION_CACHE_DIR"] = str(folder)
+    jax.config.update("jax_compilation_cache_dir", str(folder))
+
+
 def _is_quick(config):
     """Return whether the command chooses no tests itself, by a path, by -k or by -m."""
     is_default = config.option.markexpr == "not slow and not release" and not config.option.keyword
@@ -73,7 +79,9 @@ def pytest_ignore_collect(collection_path, config):
     return (_is_quick(config) and collection_path.match("test_*.py") and collection_path not in _QUICK) or None
 
 
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
+    if not config.getoption("full"):
+        items[:] = [item for item in items if not item.get_closest_marker("full")]
     if _PASSED and _PASSED.exists():
         done = set(_PASSED.read_text().splitlines())
         items[:] = [item for item in items if item.nodeid not in done]
@@ -180,6 +188,7 @@ def _forgetful() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for kind in registry._registries:
             patch.setattr(kind, "_entries", dict(kind._entries))
+        patch.setattr(sys, "path", list(sys.path))  # the folder of an included file stays on it
         patch.setattr(extensions, "_included", dict(extensions._included))
         with mock.patch.dict(parameters.ADDED_SETTINGS):
             yield

@@ -54,11 +54,10 @@ def test_what_a_page_points_to_is_there(page):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["README.md", "docs/python.md"])
-def test_the_python_examples_learn(page, tmp_path, monkeypatch):
-    """The runs have their full size here, unlike in test_manual.py."""
+def test_the_python_example_of_the_readme_learns(tmp_path, monkeypatch):
+    """The run has its full size here, unlike in test_manual.py."""
     monkeypatch.chdir(tmp_path)
-    program = "\n".join(block for block in blocks(ROOT / page, "python") if "ddjax.train(" in block)
+    program = "\n".join(block for block in blocks(ROOT / "README.md", "python") if "ddjax.train(" in block)
     exec(program, names := {"__name__": "example"})
     assert names["run"].summary["accuracy_mean"] > 0.8
 

@@ -1,23 +1,20 @@
-"""Tiny runs of every algorithm, a second value for every setting, and the means to compare two runs.
+"""A second value for every setting, and the means to compare two runs.
 
 The checks in `tests/consistency` are generated from these and from the registries. A new algorithm or setting is
-therefore checked without further work, unless it needs an entry in `NEEDS` or `VARIATIONS`.
+therefore checked without further work, unless it needs an entry in `VARIATIONS` or in `tiny_runs.NEEDS`.
 """
 
 import functools
 import hashlib
-import random
-import tempfile
-from pathlib import Path
 
 import jax
 import numpy as np
 import optax
 import pytest
-from flax import nnx
 from jax.extend.core import Jaxpr, Literal, jaxprs_in_params
 from jax.interpreters import partial_eval
 from refusals import check_refusal
+from tiny_runs import FILES, SMALL_MODEL, base_settings, draw_images
 
 from ddjax import InputError
 from ddjax.algorithms import ALGORITHMS
@@ -28,15 +25,11 @@ from ddjax.experiments.options.resolution import check_settings
 from ddjax.models import by_name
 
 FIELDS = list_shipped_fields(Settings)
-_FOLDER = tempfile.TemporaryDirectory()
-FILES = Path(_FOLDER.name)
 
 
 def _write_files():
     rng = np.random.default_rng(0)
-    y = np.arange(240) % 3
-    x = (rng.normal(size=(240, 4, 4)) + rng.normal(size=(3, 4, 4))[y]).astype(np.float32)
-    np.savez(FILES / "images.npz", x_train=x[:200], y_train=y[:200], x_test=x[200:], y_test=y[200:])
+    x, y = draw_images(rng)
     np.savez(FILES / "other.npz", x=x[::-1] + 1, y=y)
     rows = [f"{a:.3f},{b:.3f},{n % 2},{label}" for n, (a, b, label) in enumerate(zip(*x[:, 0, :2].T, y, strict=True))]
     (FILES / "table.csv").write_text("\n".join(["a,b,odd,y", *rows]))
@@ -50,32 +43,6 @@ def _write_files():
 
 
 _write_files()
-
-
-class Small(nnx.Module):
-    """A model with what some algorithms need: LoRA's matrices, a normalization layer, and a head."""
-
-    def __init__(self, rngs):
-        self.lora_A, self.lora_B = nnx.Linear(16, 2, rngs=rngs), nnx.Linear(2, 3, rngs=rngs)
-        self.norm = nnx.LayerNorm(2, rngs=rngs)
-
-    def __call__(self, x):
-        return self.lora_B(self.norm(self.lora_A(x.reshape(len(x), -1))))
-
-
-BASE = {"dataset": str(FILES / "images.npz"), "devices": 4, "models": "linear", "rounds": 4, "eval_every": 4}
-BASE |= {"examples_per_device": 24, "reference_size": 16, "learning_rate": 0.125}
-_SMALL = Settings(models=Small).models
-# What an algorithm needs in order to run at all, or to differ from a simpler one.
-NEEDS = {
-    **{name: {"dataset": "synthetic_regression"} for name in ("co_regularization", "corlsr")},
-    **{name: {"models": _SMALL} for name in ("fedbn", "ffa_lora", "fedsa_lora")},
-    **{name: {"models": "mlp_4"} for name in ("fedper", "fedrep", "deprl", "lg_fedavg", "fedgh", "moon")},
-    **{name: {"models": "mlp_4"} for name in ("fedproto", "fedtgp", "feddf")},
-    "relaysgd": {"topology": "path"},
-    "idkd": {"homogenize_after": 1},
-    "dynamic_averaging": {"check_every": 1},
-}
 
 
 def _double_cross_entropy(logits, labels):
@@ -118,7 +85,7 @@ VARIATIONS = {
     "compressor": ("uint8", {}),
     "parameter_compressor": ("uint8", {"parameters_every": 1}),
     "choco_step_size": (0.25, {"mixing": "choco"}),
-    "head": ("norm", {"models": _SMALL}),
+    "head": ("norm", {"models": SMALL_MODEL}),
     "client_selection": ("examples", {"participation": 0.5}),
     "server_optimizer": ("adam", {}),
     "server_epsilon": (0.5, {"server_optimizer": "adam"}),
@@ -186,10 +153,6 @@ def _guess_value(field, present):
     return (present / 2 or 0.25) if field.kind is float else 3 if present == 2 else 6 if present == 4 else 2
 
 
-def base_settings(algorithm, **changes):
-    return BASE | {"algorithm": algorithm} | NEEDS.get(algorithm, {}) | changes
-
-
 def vary(algorithm, name, **context):
     """Return the keywords of two runs that differ only in the setting `name`."""
     value, beside = VARIATIONS.get(name, (None, {}))
@@ -253,18 +216,6 @@ def try_build(keywords, like=None):
     except InputError as error:
         check_refusal(keywords["algorithm"], error)
         return None
-
-
-def sample(cases, count):
-    """Mark all but a seeded sample of the cases as slow, so that `pytest FILE` runs only the sample."""
-    quick = random.Random(0).sample(range(len(cases)), count)
-    cases = [case if isinstance(case, tuple) else (case,) for case in cases]
-    return [pytest.param(*case, marks=() if n in quick else pytest.mark.slow) for n, case in enumerate(cases)]
-
-
-def distinct_algorithms():
-    """List one algorithm for each function that builds algorithms."""
-    return [*{entry.build: name for name, entry in reversed(ALGORITHMS.own.items())}.values()][::-1]
 
 
 def _describe_array(array):

@@ -19,7 +19,7 @@ from small import (
     rounds,
     small_problem,
 )
-from variations import base_settings
+from tiny_runs import base_settings
 
 import ddjax
 from ddjax.errors import InputError

@@ -1,14 +1,16 @@
 """Only models multiply in reduced precision; no aggregation does, in any algorithm or mixer."""
 
+import math
 import re
 
 import jax
 import jax.numpy as jnp
 import pytest
 from flax import nnx
+from tiny_runs import base_settings, needs_linear_model
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.experiments import Settings, build
+from ddjax.experiments import build
 from ddjax.mixing import MIXERS
 from ddjax.models import MODELS, ModelEntry
 
@@ -17,34 +19,29 @@ class Elementwise(nnx.Module):
     """A model without a matrix multiplication, so that any in a round belongs to the algorithm."""
 
     def __init__(self, shape, outputs, activation, rngs):
-        self.norm = nnx.LayerNorm(*shape, rngs=rngs)
+        features = math.prod(shape)
+        self.norm = nnx.LayerNorm(features, rngs=rngs)
         self.hidden, self.out = (
-            nnx.Dict(kernel=nnx.Param(jnp.ones((size, *shape))), bias=nnx.Param(jnp.zeros(size)))
-            for size in (*shape, outputs)
+            nnx.Dict(kernel=nnx.Param(jnp.ones((size, features))), bias=nnx.Param(jnp.zeros(size)))
+            for size in (features, outputs)
         )
 
     def __call__(self, x):
-        x = self.norm(x)
+        x = self.norm(x.reshape(len(x), -1))
         for layer in (self.hidden, self.out):
             x = (x[:, None] * layer.kernel[...]).sum(-1) + layer.bias[...]
         return x
 
 
-NEEDS = {
-    "relaysgd": {"topology": "path"},
-    "idkd": {"homogenize_after": 1},
-    "corlsr": {"models": "linear", "dataset": "synthetic_regression:4"},
-    "co_regularization": {"models": "linear", "dataset": "synthetic_regression:4"},
-}
 DENSE = {"krum": {"topology": "complete", "devices": 6}}
-CASES = [{"algorithm": name} | NEEDS.get(name, {}) for name in ALGORITHMS if "lora" not in name]
+CASES = [{"algorithm": name} for name in ALGORITHMS if "lora" not in name]
 CASES += [
     {"algorithm": "dsgd", "mixing": name.replace("_mean", "_mean:1"), **DENSE.get(name, {})}
     for name in MIXERS
     if name != "adaptive"
 ]
 CASES += [
-    {"mixing": "adaptive", "consensus": "neighbors"},
+    {"algorithm": "distillation", "mixing": "adaptive", "consensus": "neighbors"},
     {"algorithm": "dsgd", "mixing_product": "dense", "message_delay": 1},
     {"algorithm": "dsgd", "liars": "dissensus:0.25"},
     {"algorithm": "fedavg", "mixing": "geometric_median", "liars": "collude:0.25"},
@@ -52,14 +49,15 @@ CASES += [
 ]
 
 
-def reduced_products(**case):
+def reduced_products(algorithm, **changes):
     """The matrix multiplications of a round that follow the precision of `--precision=bfloat16` on a GPU."""
     MODELS.add(ModelEntry("elementwise", Elementwise))
-    small = {"dataset": "synthetic_classification:3:4", "devices": 4, "examples_per_device": 20, "rounds": 2}
-    experiment = build(Settings(**small | {"models": "elementwise"} | case))
-    key, algorithm, problem = jax.random.key(0), experiment.algorithm, experiment.problem
+    if not needs_linear_model(algorithm):
+        changes.setdefault("models", "elementwise")
+    experiment = build(**base_settings(algorithm, **changes))
+    arguments = jax.random.key(0), experiment.simulation.shapes.state, experiment.problem
     with jax.default_matmul_precision("BF16_BF16_F32"):
-        lowered = jax.jit(algorithm.round).lower(key, experiment.simulation.shapes.state, problem).as_text()
+        lowered = jax.jit(experiment.algorithm.round).lower(*arguments).as_text()
     return re.findall(r"dot_general.*bf16.*", lowered)
 
 

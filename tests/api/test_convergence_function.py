@@ -8,8 +8,9 @@ import jax
 import numpy as np
 import pandas as pd
 import pytest
+from samples import sample
 from sklearn.linear_model import LogisticRegression
-from variations import base_settings, distinct_algorithms, sample
+from tiny_runs import base_settings, distinct_algorithms
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

@@ -2,21 +2,12 @@
 
 import dataclasses
 import functools
-import random
 
 import jax
 import pytest
-from variations import (
-    CHECKED,
-    FIELDS,
-    base_settings,
-    distinct_algorithms,
-    find_difference,
-    is_used,
-    sample,
-    try_build,
-    vary,
-)
+from samples import sample, shuffle
+from tiny_runs import base_settings, distinct_algorithms
+from variations import CHECKED, FIELDS, find_difference, is_used, try_build, vary
 
 from ddjax import InputError
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
@@ -65,17 +56,27 @@ def list_cases():
 CASES = dict(list_cases())
 
 
-@pytest.mark.release
+@pytest.mark.full
 @pytest.mark.parametrize("algorithm", CASES)
 def test_every_setting_of_an_algorithm_has_an_effect(algorithm):
     assert not [name for name in CASES[algorithm] if is_ignored(algorithm, name)]
 
 
-@pytest.mark.parametrize("seed", range(6))
-def test_a_sample_of_settings_has_an_effect(seed):
-    algorithm = [*CASES][11 * seed % len(CASES)]
-    names = [name for name in CASES[algorithm] if is_used(vary(algorithm, name)[1], name)]
-    assert not [name for name in random.Random(seed).sample(names, 2) if is_ignored(algorithm, name)]
+def is_case(algorithm, name):
+    return name in CASES[algorithm] and is_used(vary(algorithm, name)[1], name)
+
+
+@functools.cache
+def draw_algorithm(name):
+    """Return a seeded choice among the algorithms that use a setting."""
+    return next(algorithm for algorithm in shuffle(CASES, name) if is_case(algorithm, name))
+
+
+@pytest.mark.parametrize("algorithm", sample(CASES, 3))
+def test_a_sample_with_every_algorithm_and_every_setting_has_an_effect(algorithm):
+    own = next(name for name in shuffle(CHECKED, algorithm) if is_case(algorithm, name))
+    names = {own, *(name for name in CHECKED if draw_algorithm(name) == algorithm)}
+    assert not [name for name in sorted(names) if is_ignored(algorithm, name)]
 
 
 def _name_entries(registry):

@@ -5,17 +5,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from variations import (
-    BASE,
-    CHECKED,
-    base_settings,
-    distinct_algorithms,
-    find_difference,
-    is_used,
-    sample,
-    try_build,
-    vary,
-)
+from samples import sample
+from tiny_runs import BASE, base_settings, distinct_algorithms
+from variations import CHECKED, find_difference, is_used, try_build, vary
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, Variant, Weights, build_fedavg

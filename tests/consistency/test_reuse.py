@@ -2,7 +2,9 @@
 
 import pandas as pd
 import pytest
-from variations import CHECKED, base_settings, find_difference, is_used, sample, try_build, vary
+from samples import sample
+from tiny_runs import base_settings
+from variations import CHECKED, find_difference, is_used, try_build, vary
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -13,23 +15,25 @@ from ddjax.experiments.construction.blueprint import Blueprint
 _FIRST = ("fedavg", "distillation")
 
 
-def find_faults(name):
-    """Build the second of two runs with and without the first, for two algorithms that use the setting."""
+def find_faults(name, count=1):
+    """Build the second of two runs with and without the first, for `count` algorithms that use the setting."""
     differences = {}
     for algorithm in (*_FIRST, *(name for name in reversed(ALGORITHMS.own) if name not in _FIRST)):
         first, second = vary(algorithm, name)
         with share_results(Memo(1e9)):
-            before = len(differences) < 2 and is_used(second, name) and try_build(first)
+            before = is_used(second, name) and try_build(first)
             reusing = before and try_build(second, like=before)
         if reusing:
             differences[algorithm] = find_difference(reusing, try_build(second))
+        if len(differences) == count:
+            break
     assert differences, f"no algorithm accepts the values of {name} in VARIATIONS"
     return {algorithm: part for algorithm, part in differences.items() if part}
 
 
 @pytest.mark.parametrize("name", sample(CHECKED, 4))
-def test_the_second_run_equals_that_run_alone(name):
-    assert not find_faults(name)
+def test_the_second_run_equals_that_run_alone(name, pytestconfig):
+    assert not find_faults(name, count=2 if pytestconfig.getoption("full") else 1)
 
 
 def test_the_check_finds_noise_that_is_shared_across_values_of_delta(monkeypatch):

@@ -3,7 +3,9 @@
 import numpy as np
 import pytest
 import scipy.sparse
-from variations import CHECKED, VARIATIONS, base_settings, is_used, sample, try_build, vary
+from samples import sample
+from tiny_runs import base_settings
+from variations import CHECKED, VARIATIONS, is_used, try_build, vary
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -30,24 +32,35 @@ def find_difference(keywords, monkeypatch):
     results = []
     for threshold in (1, 0):
         monkeypatch.setattr(sparse, "_LARGE", threshold)
-        if (experiment := try_build(keywords)) is None:
-            return 0
+        experiment = try_build(keywords)
+        assert experiment, "the run refuses these settings, so VARIATIONS needs others"
         assert sparse.is_sparse(experiment.problem, experiment.facts) == bool(threshold)
         last = experiment.run()[-1]
         results.append(np.append(last.score, last.loss))
     return np.nanmax(abs(results[0] - results[1]))
 
 
-@pytest.mark.parametrize("name", sample(NAMES, 3))
-def test_a_setting_keeps_the_results_or_is_named_as_an_obstacle(name, monkeypatch):
+def find_run(name):
+    """Return the keywords of a run that uses the second value of a setting; `None` if no sparse algorithm uses it."""
     for algorithm in ("fedavg", "dsgd", *SPARSE_ALGORITHMS):
         second = vary(algorithm, name)[1]
         keywords = second | DATA | {name: second[name]}
         if is_used(keywords, name):
-            obstacles = list_obstacles(keywords)
-            assert obstacles or find_difference(keywords, monkeypatch) < 1e-5
-            assert not obstacles or any(str(second[name]) in text for text in obstacles) or VARIATIONS[name][1]
-            return
+            return keywords
+    return None
+
+
+RUNS = {name: keywords for name in NAMES if (keywords := find_run(name))}
+
+
+@pytest.mark.parametrize("name", sample(RUNS, 3))
+def test_a_setting_keeps_the_results_or_is_named_as_an_obstacle(name, monkeypatch):
+    keywords = RUNS[name]
+    if obstacles := list_obstacles(keywords):
+        is_named = any(str(keywords[name]) in text for text in obstacles)
+        assert is_named or VARIATIONS[name][1], "only a setting beside it may be the obstacle"
+    else:
+        assert find_difference(keywords, monkeypatch) < 1e-5
 
 
 def test_only_the_settings_that_read_or_change_inputs_are_obstacles():

@@ -10,7 +10,8 @@ import pandas as pd
 import pytest
 from commands import cells, one_line
 from commands import sweep as call
-from variations import base_settings, find_difference
+from tiny_runs import base_settings
+from variations import find_difference
 
 import ddjax
 from ddjax.backend.memo import Identity, Memo, share_results

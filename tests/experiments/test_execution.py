@@ -90,11 +90,14 @@ def test_a_stored_program_that_is_half_written_is_compiled_again_without_a_word(
     name = "jax_persistent_cache_min_compile_time_secs"
     former = getattr(jax.config, name)
     jax.config.update(name, 0.0)
+    cache, pattern = Path(os.environ["JAX_COMPILATION_CACHE_DIR"]), "jit_half_written-*-cache"
+    for earlier in cache.glob(pattern):
+        earlier.unlink()
     try:
         with warnings.catch_warnings(record=True) as said:
             warnings.simplefilter("always")
             compiled()(1.0)
-            (program,) = Path(os.environ["JAX_COMPILATION_CACHE_DIR"]).glob("jit_half_written-*-cache")
+            (program,) = cache.glob(pattern)
             program.write_bytes(program.read_bytes()[:9])
             assert compiled()(1.0) == 4
             assert len(said) == 1  # from JAX

@@ -7,7 +7,8 @@ import pandas as pd
 import pytest
 from commands import call, sweep
 from released_files import copied
-from variations import base_settings, find_difference
+from tiny_runs import base_settings
+from variations import find_difference
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

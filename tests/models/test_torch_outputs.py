@@ -6,7 +6,9 @@ import jax
 import numpy as np
 import optax
 import pytest
+import tiny_runs
 from sklearn.datasets import load_digits
+from tiny_runs import BASE, base_settings
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -133,15 +135,14 @@ def test_integers_are_token_ids_for_a_model_with_an_embedding():
 
 
 def normalized():
-    return nn.Sequential(nn.Linear(64, 12), nn.BatchNorm1d(12), nn.ReLU(), nn.Linear(12, 10, bias=False))
+    return nn.Sequential(nn.Flatten(), nn.Linear(16, 6), nn.BatchNorm1d(6), nn.ReLU(), nn.Linear(6, 3, bias=False))
 
 
 def test_batch_norm_refuses_a_single_value_per_channel():
     with pytest.raises(ddjax.InputError, match="batch_size"):
-        build(**SMALL, models=normalized, batch_size=1)
+        build(**base_settings("fedavg", models=normalized, batch_size=1))
 
 
-NEEDS = {"idkd": {"homogenize_after": 1}, "relaysgd": {"topology": "path"}}
 REFUSED = {"co_regularization", "corlsr", "ffa_lora", "fedsa_lora"}
 
 
@@ -152,8 +153,7 @@ def test_every_algorithm_survives_an_interruption_or_is_refused(algorithm, tmp_p
         if metrics["round"] == 2:
             raise KeyboardInterrupt
 
-    settings = SMALL | {"algorithm": algorithm, "models": normalized, "rounds": 4, "eval_every": 2, "verbose": False}
-    settings |= NEEDS.get(algorithm, {})
+    settings = base_settings(algorithm, dataset=BASE["dataset"], models=normalized, eval_every=2, verbose=False)
     if algorithm in REFUSED:
         with pytest.raises(ddjax.InputError, match=r"\A.*\Z"):
             ddjax.train(**settings)
@@ -163,6 +163,6 @@ def test_every_algorithm_survives_an_interruption_or_is_refused(algorithm, tmp_p
     ddjax.train(**settings, output_dir=tmp_path / "run", resume=True)
     resumed, whole = ddjax.load_run(tmp_path / "run", models=normalized), ddjax.train(**settings)
     np.testing.assert_equal(resumed.models.weights(0), whole.models.weights(0))
-    predictions = resumed.predict(X[200:], "each")
-    accuracy = (predictions["class"] == Y[200:][predictions["example"]]).mean()
+    predictions = resumed.predict(tiny_runs.X[200:], "each")
+    accuracy = (predictions["class"] == tiny_runs.Y[200:][predictions["example"]]).mean()
     assert accuracy == pytest.approx(whole.summary["accuracy_mean"], abs=1e-6)

@@ -27,8 +27,6 @@ def test_every_graph_averages(spec, devices):
         with pytest.raises(InputError, match=spec.split(":")[0]):
             build_topology(spec, devices, seed=1)
         return
-    if (spec, devices) == ("erdos_renyi:0.5", 2):
-        pytest.skip("one edge, there or not")
     built = build_topology(spec, devices, seed=1)
     w = np.asarray(built.network.dense())
     np.testing.assert_allclose(w.sum(0), 1, atol=1e-12)
