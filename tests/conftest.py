@@ -20,6 +20,7 @@ if version("jaxlib").startswith("0.10."):  # later ones have no such choice
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")  # else JAX complains about a GPU that it cannot use, or fills its memory
 
+os.environ["JAX_TRACEBACK_IN_LOCATIONS_LIMIT"] = "0"  # programs without source lines are lowered faster
 os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.03"  # others compile as quickly as they are read
 
 import hypothesis
@@ -29,11 +30,13 @@ import pytest
 from small import small_problem
 
 from ddjax import registry
+from ddjax.backend import host
 from ddjax.experiments import training
 from ddjax.experiments.construction import execution
 from ddjax.experiments.options import extensions, parameters
 
 gc.set_threshold(100_000, 20)  # tracing makes many objects, and little of it is garbage in cycles
+host.release_freed_memory = lambda: None  # the next test needs the memory again
 execution._extend_collective_timeout()  # also in the processes that tests start
 jax.devices()  # start JAX with one device, whichever test comes first; a command would start one per core
 jax.config.update("jax_disable_most_optimizations", True)  # also for fixtures that are set up before `_optimizing`
@@ -85,6 +88,12 @@ def pytest_collection_modifyitems(config, items):
     if _PASSED and _PASSED.exists():
         done = set(_PASSED.read_text().splitlines())
         items[:] = [item for item in items if item.nodeid not in done]
+
+
+def pytest_runtest_logfinish():
+    """Keep what JAX has cached from the garbage collector, which would otherwise pause later tests for seconds."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_logreport(report):

@@ -6,10 +6,12 @@ import optax
 from flax import nnx
 
 import ddjax
+from ddjax.backend.sharding import make_device_mesh
 from ddjax.data.synthetic import synthetic_classification
 from ddjax.mixing import COMPRESSORS
 from ddjax.models import build_model
 from ddjax.networks import NetworkRound, as_network, build_topology
+from ddjax.simulation.programs import Program
 from ddjax.simulation.timing import Timing
 
 # Fixed graphs of every kind.
@@ -81,11 +83,16 @@ def make_distillation(population, consensus="gradient", step=STEP, reference_bat
     )
 
 
+def jit(function):
+    """Like `jax.jit`, but with random numbers from the kernel, as in a run; that halves the time to compile a round."""
+    return Program(function, make_device_mesh(jax.devices()[:1]))
+
+
 def rounds(algorithm, problem, count, state=None, key=None):
     """State after `count` rounds, and the states before; round t has the key `fold_in(key, t)`."""
     key = jax.random.key(7) if key is None else key
-    state = jax.jit(algorithm.init)(jax.random.key(3), problem) if state is None else state
-    step = jax.jit(algorithm.round)
+    state = jit(algorithm.init)(jax.random.key(3), problem) if state is None else state
+    step = jit(algorithm.round)
     states = [state]
     for _ in range(count):
         state, _info = step(jax.random.fold_in(key, state.round), state, problem)

@@ -36,7 +36,8 @@ def test_the_algorithm_of_a_notebook_is_the_skeleton_of_the_page():
     assert "\n\n\n".join(cell for cell in cells if cell in skeleton) == skeleton
 
 
-@pytest.mark.parametrize("notebook", NOTEBOOKS, ids=lambda notebook: notebook.stem)
-def test_a_page_that_a_notebook_names_exists(notebook):
-    for path in re.findall(r"`((?:docs|scripts)/[\w./]+)`", "".join(sources(notebook, "markdown"))):
-        assert (DOCS.parent / path).exists(), path
+def test_the_pages_that_notebooks_name_exist():
+    text = "".join(cell for notebook in NOTEBOOKS for cell in sources(notebook, "markdown"))
+    paths = re.findall(r"`((?:docs|scripts)/[\w./]+)`", text)
+    assert paths
+    assert [path for path in paths if not (DOCS.parent / path).exists()] == []

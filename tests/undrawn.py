@@ -5,6 +5,7 @@ evaluation, between its rows and its checkpoint. A test then sends signals and l
 accepts these signals even if the tests run in the background; with $UNDER_NOHUP, it ignores SIGHUP.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -13,6 +14,7 @@ from ddjax.cli import progress, train
 from ddjax.experiments import training
 from ddjax.experiments.storage.run_folder import RunFolder
 
+gc.freeze()  # as the command does after its imports
 draw, build, add = training._draw, training.build, RunFolder.add
 MOMENTS = os.environ.get("STOP_AT", "").split()
 

@@ -14,6 +14,7 @@ from small import (
     STEP,
     close,
     image_problem,
+    jit,
     make_distillation,
     make_learners,
     one_round,
@@ -213,7 +214,7 @@ def test_tracking_and_complete_neighbors_reach_the_exact_mean():
     close(state.estimate, np.broadcast_to(s.mean(0), s.shape), 1e-5)
     problem = small_problem("complete")
     neighbors = ddjax.distillation(population, ddjax.weighted_average(), consensus="neighbors", **kwargs)
-    _, info = jax.jit(neighbors.round)(jax.random.key(0), states[0]._replace(estimate=None, previous=None), problem)
+    _, info = jit(neighbors.round)(jax.random.key(0), states[0]._replace(estimate=None, previous=None), problem)
     expected = ((s - s.mean(0)) ** 2).sum(-1).mean(1)
     close(info.distillation_loss, expected, 1e-5)
 
@@ -235,7 +236,7 @@ def test_learning_rate_schedule_counts_rounds_not_steps():
     falling = build(dataclasses.replace(settings, learning_rate_schedule="inverse_time:1", learning_rate=0.3))
     _, (_, first, second) = rounds(falling.algorithm, falling.problem, 2)
     plain = build(settings)  # the step size of round 1, 0.3 / (1 + 1)
-    start = jax.jit(plain.algorithm.init)(jax.random.key(3), plain.problem)
+    start = jit(plain.algorithm.init)(jax.random.key(3), plain.problem)
     device = start.devices[0]._replace(params=first.devices[0].params)
     state, _ = rounds(plain.algorithm, plain.problem, 1, state=start._replace(round=first.round, devices=(device,)))
     close(state.devices[0].params, second.devices[0].params, 1e-6)
@@ -268,7 +269,7 @@ def test_reference_batch_must_fit(problem, size):
 def test_every_optimizer_by_name_takes_a_schedule_and_keeps_its_state_shapes(name):
     params = {"kernel": jnp.ones((3, 4)), "bias": jnp.ones(4)}
     built = OPTIMIZERS[name].build(lambda count: 0.01 / (1 + count))
-    state = jax.jit(built.init)(params)
+    state = jit(built.init)(params)
     updates, after = jax.jit(built.update)(params, state, params)
     assert jax.tree.map(jnp.shape, after) == jax.tree.map(jnp.shape, state)
     assert any(np.asarray(update).any() for update in jax.tree.leaves(updates))
@@ -278,7 +279,7 @@ def test_every_optimizer_by_name_takes_a_schedule_and_keeps_its_state_shapes(nam
 def test_optimizers_train(problem, name):
     algorithm = ddjax.local(make_learners(optimizer=OPTIMIZERS[name].build(0.01)))
     _, states = rounds(algorithm, problem, 60)
-    step = jax.jit(algorithm.round)
+    step = jit(algorithm.round)
     before, after = (step(jax.random.key(0), state, problem)[1].loss for state in (states[0], states[-1]))
     assert np.mean(after) < np.mean(before)
 

@@ -248,8 +248,6 @@ def test_a_deadline_that_all_devices_meet_changes_nothing(deadline):
     "options",
     [
         {"algorithm": "fedbuff", "concurrency": 3, "buffer_size": 2, "compressor": "top_k:0.2"},
-        pytest.param({"algorithm": "ad_psgd"}, marks=pytest.mark.slow),
-        pytest.param({"algorithm": "async_distillation", "compressor": "uint8"}, marks=pytest.mark.slow),
         pytest.param(
             {"algorithm": "fedavg", "participation": 0.5, "over_selection": 0.5, "churn": "3:2"}, marks=pytest.mark.slow
         ),

@@ -14,6 +14,7 @@ from small import (
     RATE,
     REFERENCE_BATCH,
     close,
+    jit,
     make_learners,
     matrix_of,
     rounds,
@@ -77,7 +78,7 @@ def test_copies_of_one_model_with_batch_norm_have_nothing_to_teach_each_other(na
     )
     state = algorithm.init(jax.random.key(0), PROBLEM)
     state = state._replace(devices=jax.tree.map(lambda leaf: jnp.broadcast_to(leaf[0], leaf.shape), state.devices))
-    _, info = jax.jit(algorithm.round)(jax.random.key(1), state, PROBLEM)
+    _, info = jit(algorithm.round)(jax.random.key(1), state, PROBLEM)
     close(info.distillation_loss, 0, 1e-6)
 
 

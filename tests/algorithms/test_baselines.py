@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 from loops import Drawn, softmax, with_bias
-from small import BATCH, CLASSES, DEVICES, DIMENSIONS, RATE, close, rounds, small_problem
+from small import BATCH, CLASSES, DEVICES, DIMENSIONS, RATE, close, jit, rounds, small_problem
 
 import ddjax
 from ddjax.errors import InputError
@@ -125,7 +125,7 @@ def average(results, clients=range(DEVICES)):
 
 def counted(algorithm, state):
     """The bytes that all devices send and receive in the round after a state."""
-    _, info = jax.jit(algorithm.round)(jax.random.fold_in(KEY, state.round), state, PROBLEM)
+    _, info = jit(algorithm.round)(jax.random.fold_in(KEY, state.round), state, PROBLEM)
     sizes = algorithm.message_bytes(PROBLEM)
     return [
         sum(int(counts[kind].sum()) * size[kind] for kind in counts)
@@ -485,7 +485,7 @@ def test_label_flipping_changes_the_labels_of_the_byzantine_devices_only():
         before, after = (np.asarray(run.problem.y)[np.asarray(rows)[:count]] for run in (honest, attacked))
         np.testing.assert_array_equal(after, before if scored[n] else 2 - before)
     state = honest.algorithm.init(KEY, honest.problem)  # the devices send what they learn
-    close(*(jax.jit(run.algorithm.round)(KEY, state, attacked.problem)[0] for run in (honest, attacked)), 0)
+    close(*(jit(run.algorithm.round)(KEY, state, attacked.problem)[0] for run in (honest, attacked)), 0)
 
 
 @pytest.mark.parametrize(

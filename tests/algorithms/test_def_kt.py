@@ -4,7 +4,7 @@ import jax
 import numpy as np
 import pytest
 from loops import Drawn, follow, joined, logits, softmax, step_on
-from small import CLASSES, close, make_learners, one_round, small_problem
+from small import CLASSES, close, jit, make_learners, one_round, small_problem
 
 import ddjax
 from ddjax.algorithms.def_kt import draw_pairs
@@ -18,7 +18,7 @@ KEY = jax.random.key(7)
 def test_def_kt_is_the_paper_pseudocode_in_numpy():
     problem, population = small_problem("complete"), make_learners(local_steps=2)
     algorithm = ddjax.def_kt(population)
-    run = jax.jit(algorithm.round)
+    run = jit(algorithm.round)
     state = algorithm.init(jax.random.key(3), problem)
     models = joined(state.devices[0].params)
     x, y = np.asarray(problem.x, float), np.asarray(problem.y)

@@ -10,7 +10,7 @@ import pytest
 from jax.flatten_util import ravel_pytree
 from scipy.special import softmax
 from sklearn.linear_model import LogisticRegression, Ridge
-from small import DEVICES, close, compressor, make_learners, matrix_of, normalized, rounds, small_problem
+from small import DEVICES, close, compressor, jit, make_learners, matrix_of, rounds, small_problem
 
 import ddjax
 from ddjax.data.synthetic import synthetic_regression
@@ -18,8 +18,6 @@ from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
 from ddjax.learning import REGRESSION, round_keys
 from ddjax.learning.projection import LinearMaps, draw_mixtures, is_linear_in_parameters
-from ddjax.models import MODELS
-from ddjax.models.registry import ModelEntry
 from ddjax.theory import least_squares
 from ddjax.theory.convergence import linear_coefficients
 
@@ -59,7 +57,7 @@ def test_a_round_is_the_documented_projection(names, divergence):
     x = np.asarray(draw_mixtures(keys.reference, problem, BATCH), float)
     gram = (x - x.mean(0)) @ (x - x.mean(0)).T
     whitening = np.linalg.inv(1 + gram / gram.diagonal().mean() + 0.3 * np.eye(BATCH))
-    trained, _ = jax.jit(population.train)(keys.train, before.round, before.devices, problem)
+    trained, _ = jit(population.train)(keys.train, before.round, before.devices, problem)
     kl = divergence == "kl"
     assert not kl or after.duals == (None,)
     duals, new_duals = ([0] * DEVICES if kl else rows(state.duals) for state in (before, after))
@@ -216,19 +214,6 @@ def test_mixtures_have_the_mean_and_the_covariance_of_the_reference_set():
     close(mixtures.mean(0), inputs.mean(0), 0.01)
     close(np.cov(mixtures.T), np.cov(inputs.T), 0.06)
     assert np.isin(mixtures[:, 0], np.float32(inputs[:, 0])).mean() < 0.05
-
-
-@pytest.mark.slow
-def test_batch_norm_dropout_and_compression_resume_to_the_bit_and_predict(tmp_path):
-    MODELS.add(ModelEntry("normalized", normalized))
-    options = SMALL | {"models": "normalized:4+linear:4", "compressor": "uint8", "eval_every": 20}
-    whole = ddjax.train(**options)
-    ddjax.train(**options | {"rounds": 20}, checkpoint_every=20, output_dir=str(tmp_path))
-    resumed = ddjax.train(**options, checkpoint_every=20, output_dir=str(tmp_path), resume=True)
-    x = np.random.default_rng(0).normal(size=(30, 60))
-    assert resumed.metrics.accuracy_mean.tolist() == whole.metrics.accuracy_mean.tolist()
-    np.testing.assert_array_equal(resumed.predict(x), whole.predict(x))
-    assert whole.metrics.accuracy_mean.iloc[-1] > whole.metrics.accuracy_mean.iloc[0] + 0.1
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from loops import follow, joined, logits, softmax
 from sklearn.metrics import roc_curve
-from small import BATCH, CLASSES, DEVICES, close, make_learners, rounds, small_problem
+from small import BATCH, CLASSES, DEVICES, close, jit, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.algorithms.idkd import roc_threshold
@@ -74,7 +74,7 @@ def test_idkd_is_the_paper_pseudocode_in_numpy(product, detector):
     assert [len(labels) for labels in learned] == state.taken.sum(1).tolist()
     assert 0 < state.taken.sum() < state.taken.size
 
-    _, info = jax.jit(algorithm.round)(jax.random.fold_in(KEY, AFTER - 1), states[AFTER - 1], problem)
+    _, info = jit(algorithm.round)(jax.random.fold_in(KEY, AFTER - 1), states[AFTER - 1], problem)
     sent = problem.network.sent_by_device(np.asarray(info.messages.peer["soft label"]))
     degree = (w != 0).sum(0) - 1
     assert sent.tolist() == [degree[n] * sures[n].sum() for n in range(DEVICES)]

@@ -16,6 +16,7 @@ from small import (
     WEIGHT,
     close,
     compressor,
+    jit,
     make_learners,
     matrix_of,
     rounds,
@@ -127,7 +128,7 @@ def test_without_distillation_and_in_every_round_it_is_dsgd(problem, mixer):
 
 
 def test_devices_start_alike(problem):
-    start = jax.jit(exchanging(make_learners()).init)(jax.random.key(0), problem)
+    start = jit(exchanging(make_learners()).init)(jax.random.key(0), problem)
     assert all((leaf == leaf[0]).all() for leaf in map(np.asarray, jax.tree.leaves(start.devices)))
 
 
@@ -218,7 +219,7 @@ def test_devices_of_another_architecture_pass_sums_on():
     population = two_architectures([(number % 2, 1) for number in range(DEVICES)])
     algorithm = exchanging(population, ddjax.tree(), every=1)
     problem, key = small_problem(), jax.random.key(0)
-    state, info = jax.jit(algorithm.round)(key, algorithm.init(key, problem), problem)
+    state, info = jit(algorithm.round)(key, algorithm.init(key, problem), problem)
     for kind in ("sum", "mean"):
         counts = info.messages.peer[f"relayed {kind} of parameters (devices 0, 2, 4)"]
         np.testing.assert_array_equal(np.ptp(np.argwhere(counts), 1) % 4, 1)  # along links of the ring

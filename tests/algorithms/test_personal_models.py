@@ -11,6 +11,7 @@ from small import (
     DIMENSIONS,
     RATE,
     close,
+    jit,
     make_learners,
     matrix_of,
     normalized,
@@ -122,7 +123,7 @@ def test_fedbn_averages_everything_but_normalization_layers(problem):
     state, states = rounds(algorithm, problem, 1)
     (start,), drawn = states[0].devices, drawn_devices(0)
     key = round_keys(round_key(0)).train
-    trained = jax.jit(population.train)(key, jax.numpy.int32(0), (start,), problem)[0][0].params["layers"]
+    trained = jit(population.train)(key, jax.numpy.int32(0), (start,), problem)[0][0].params["layers"]
     former, after = start.params["layers"], state.devices[0].params["layers"]
     for layer, parts in after.items():
         for name, leaf in parts.items():

@@ -20,6 +20,7 @@ from small import (
     REFERENCE_BATCH,
     close,
     compressor,
+    jit,
     make_distillation,
     make_learners,
     matrix_of,
@@ -91,7 +92,7 @@ def test_choco_gossip_reaches_the_average(spec):
     }
     mixer, network = ddjax.choco(compressor(spec), 0.1), one_round(small_problem().network)
     state, mean = mixer.init(x, 1), jax.tree.map(lambda leaf: leaf.mean(0), x)
-    step = jax.jit(mixer.mix)
+    step = jit(mixer.mix)
     for t in range(600):
         x, state, sent = step(jax.random.key(t), x, state, network)
     close(jax.tree.map(lambda leaf: leaf.mean(0), x), mean, 1e-4)
@@ -128,7 +129,7 @@ def test_push_sum_reaches_the_exact_average_where_no_doubly_stochastic_matrix_ex
         network = one_round(matrix)
         start = jax.random.normal(jax.random.key(0), (len(matrix), 5))
         mixer, plain, x = ddjax.push_sum(), np.asarray(start), start
-        state, mix = mixer.init(x, 1), jax.jit(mixer.mix)
+        state, mix = mixer.init(x, 1), jit(mixer.mix)
         for _ in range(200):
             x, state, _ = mix(None, x, state, network)
             plain = np.asarray(matrix) @ plain
@@ -225,7 +226,7 @@ def test_gossip_is_the_algorithm_box_in_numpy(by_age, period, delay):
 def test_late_messages_of_gossip_are_counted_when_they_are_sent():
     """A device sends once per period; all messages arrive, except those under way at the end."""
     problem, algorithm = small_problem(), ddjax.gossip(make_learners(), push_period=3, message_delay=4)
-    state, step = algorithm.init(jax.random.key(0), problem), jax.jit(algorithm.round)
+    state, step = algorithm.init(jax.random.key(0), problem), jit(algorithm.round)
     sent, steps, turn = np.zeros((30, DEVICES), int), 0, np.asarray(state.turn)
     for t in range(30):
         state, info = step(jax.random.key(t), state, problem)
@@ -245,7 +246,7 @@ def test_gossip_refuses_periods_and_delays_that_are_none(given, message):
 def test_ages_count_the_examples_of_each_device(problem):
     """Each receiver trains two epochs per message; after one round, all sent models had age zero."""
     algorithm = ddjax.gossip(ddjax.Population(make_learners().groups, BATCH, local_epochs=2))
-    state, info = jax.jit(algorithm.round)(KEY, algorithm.init(KEY, problem), problem)
+    state, info = jit(algorithm.round)(KEY, algorithm.init(KEY, problem), problem)
     sizes, heard = np.asarray(problem.private_counts), np.asarray(info.messages.peer["parameters and age"]).sum(1)
     assert len(set(sizes)) > 1
     assert state.age.tolist() == (heard * 2 * sizes).tolist()
@@ -256,7 +257,7 @@ def test_a_gossip_round_sends_one_message_and_makes_one_update_a_device():
     algorithm = ddjax.gossip(make_learners())
     state = algorithm.init(jax.random.key(0), problem)
     links = np.asarray(problem.network.links())
-    step = jax.jit(algorithm.round)
+    step = jit(algorithm.round)
     for t in range(20):
         before = state
         state, info = step(jax.random.key(t), state, problem)
@@ -286,9 +287,9 @@ def test_subsampled_gossip_merges_the_sampled_part_alone():
     population = make_learners(optimizer=optax.sgd(0.0))
     algorithm = ddjax.gossip(population, message_fraction=0.25)
     problem = small_problem()
-    state = jax.jit(algorithm.init)(jax.random.key(0), problem)
-    state = state._replace(devices=jax.jit(population.init)(jax.random.key(1)))
-    after, info = jax.jit(algorithm.round)(jax.random.key(2), state, problem)
+    state = jit(algorithm.init)(jax.random.key(0), problem)
+    state = state._replace(devices=jit(population.init)(jax.random.key(1)))
+    after, info = jit(algorithm.round)(jax.random.key(2), state, problem)
     before, now = (joined(each.devices[0].params).reshape(DEVICES, -1) for each in (state, after))
     pushed = np.asarray(info.messages.peer["parameters and age"])
     for n in range(DEVICES):
@@ -337,7 +338,7 @@ def test_fedavg_is_the_algorithm_box_in_numpy():
                 batches[n] += [shuffled[start : start + BATCH] for start in range(0, sizes[n], BATCH)]
         server = fedavg_round(server, chosen, sizes, batches, step_on(problem))
     close(joined(state.params), server, 1e-4)
-    _, info = jax.jit(algorithm.round)(jax.random.key(0), state, problem)
+    _, info = jit(algorithm.round)(jax.random.key(0), state, problem)
     assert info.steps.sum() == sum(epochs * -(-sizes[n] // BATCH) for n in np.flatnonzero(info.steps))
 
 
@@ -363,7 +364,7 @@ def test_fedavg_counts_both_ways_and_starts_optimizers_afresh(problem):
     )
     state, _ = rounds(momentum, problem, 4)
     close(state.params, rounds(plain, problem, 4)[0].params)
-    _, info = jax.jit(momentum.round)(jax.random.key(1), state, problem)
+    _, info = jit(momentum.round)(jax.random.key(1), state, problem)
     assert info.messages.up["parameters"].sum() == 2
     np.testing.assert_array_equal(info.messages.up["parameters"], info.messages.down["parameters"])
     assert momentum.message_bytes(problem).up == {"parameters": 4 * (DIMENSIONS + 1) * CLASSES}
@@ -447,11 +448,11 @@ def test_dynamic_averaging_between_always_and_never(problem):
     uniform = problem._replace(network=as_network(jnp.full((DEVICES, DEVICES), 1 / DEVICES)))
     state, _ = rounds(always, problem, 10)
     close(state.devices, rounds(ddjax.dsgd(population, ddjax.weighted_average()), uniform, 10)[0].devices)
-    _, info = jax.jit(always.round)(jax.random.key(0), state, problem)
+    _, info = jit(always.round)(jax.random.key(0), state, problem)
     assert info.messages.up["violation"].sum() == info.messages.down["average"].sum() == DEVICES
     assert info.messages.down["poll"].sum() == 0
     never = ddjax.dynamic_averaging(population, threshold=float("inf"))
-    step = jax.jit(never.round)
+    step = jit(never.round)
     for t in range(30):
         state, info = step(jax.random.fold_in(KEY, t), state, problem)
         assert not any(np.asarray(count).any() for count in jax.tree.leaves(info.messages))
@@ -461,7 +462,7 @@ def test_dynamic_averaging_between_always_and_never(problem):
 def test_every_poll_is_answered_and_every_sender_gets_the_average(problem):
     algorithm = ddjax.dynamic_averaging(make_learners(), threshold=0.05)
     state, polled = algorithm.init(jax.random.key(0), problem), 0
-    step = jax.jit(algorithm.round)
+    step = jit(algorithm.round)
     for t in range(30):
         state, info = step(jax.random.key(t), state, problem)
         up, down = info.messages.up, info.messages.down
@@ -484,7 +485,7 @@ def test_server_distillation_is_distillation_on_the_complete_graph():
     served = server_distillation(population, REFERENCE_BATCH)
     state, _ = rounds(served, problem, 15)
     close(state.devices, rounds(make_distillation(population, "neighbors"), problem, 15)[0].devices)
-    _, info = jax.jit(served.round)(jax.random.key(0), state, problem)
+    _, info = jit(served.round)(jax.random.key(0), state, problem)
     assert info.messages.peer == {}
     assert info.messages.up["value"].tolist() == info.messages.down["mean"].tolist() == [1] * DEVICES
     tracking = ddjax.distillation(
@@ -571,7 +572,7 @@ def test_co_regularization_runs_as_a_system(problem):
 def test_encoded_messages_keep_the_mean_and_the_limit(problem, spec):
     x = jax.nn.softmax(3 * jax.random.normal(jax.random.key(0), (DEVICES, 4, CLASSES)))
     mixer = ddjax.encoded(ddjax.weighted_average(), compressor(spec))
-    mixed, _, _ = jax.jit(mixer.mix)(jax.random.key(0), x, mixer.init(x, 2), one_round(problem.network))
+    mixed, _, _ = jit(mixer.mix)(jax.random.key(0), x, mixer.init(x, 2), one_round(problem.network))
     mixed, x = np.asarray(mixed), np.asarray(x)
     np.testing.assert_allclose(mixed.mean(0), x.mean(0), atol=1e-6)
     w = np.asarray(problem.network.dense(), float)
@@ -586,7 +587,7 @@ def test_encoding_with_the_identity_changes_nothing(problem):
     for inner in (ddjax.weighted_average(), ddjax.server(), ddjax.push_sum()):
         results = []
         for mixer in (inner, ddjax.encoded(inner, compressor("identity"))):
-            state, mix, mixed = mixer.init(x, 1), jax.jit(mixer.mix), x
+            state, mix, mixed = mixer.init(x, 1), jit(mixer.mix), x
             for _ in range(3):
                 mixed, state, _ = mix(KEY, mixed, state, network)
             results.append(mixed)
@@ -606,7 +607,7 @@ def test_adaptive_weights_are_the_rule_in_numpy(problem):
     forgetting = 0.2
     mixer, w = ddjax.adaptive(forgetting), np.asarray(problem.network.dense(), float)
     x = jax.random.normal(jax.random.key(0), (DEVICES, 4, CLASSES))
-    state, mix, last, spread = mixer.init(x, 2), jax.jit(mixer.mix), None, np.ones((DEVICES, DEVICES))
+    state, mix, last, spread = mixer.init(x, 2), jit(mixer.mix), None, np.ones((DEVICES, DEVICES))
     for t in range(6):
         x = x + jax.random.normal(jax.random.key(10 + t), x.shape)
         values = np.asarray(x, float)
@@ -696,8 +697,8 @@ def test_sent_soft_decisions_are_the_softmax(problem):
     """The server of server_distillation computes the plain average of softmax outputs."""
     population = make_learners(optimizer=optax.sgd(0.0))
     algorithm = server_distillation(population, 20)
-    state = jax.jit(algorithm.init)(jax.random.key(0), problem)
-    _, info = jax.jit(algorithm.round)(jax.random.key(1), state, problem)
+    state = jit(algorithm.init)(jax.random.key(0), problem)
+    _, info = jit(algorithm.round)(jax.random.key(1), state, problem)
     x = np.asarray(problem.reference, float)
     s = np.array([softmax(logits(model, x)) for model in joined(state.devices[0].params)])
     close(info.distillation_loss, ((s - s.mean(0)) ** 2).sum(-1).mean(1), 1e-5)
@@ -778,7 +779,7 @@ def test_changing_networks_are_the_same_for_every_algorithm_and_cut():
     problem = small_problem("random_matching")
     links = []
     for algorithm in (make_distillation(make_learners()), ddjax.dsgd(make_learners(), ddjax.weighted_average())):
-        _, info = jax.jit(algorithm.round)(KEY, jax.jit(algorithm.init)(KEY, problem), problem)
+        _, info = jit(algorithm.round)(KEY, jit(algorithm.init)(KEY, problem), problem)
         links.append(info.messages.peer["value"])
         assert links[-1].sum() == DEVICES
     np.testing.assert_array_equal(*links)

@@ -14,6 +14,7 @@ from small import (
     RATE,
     REFERENCE_BATCH,
     close,
+    jit,
     make_learners,
     rounds,
     small_problem,
@@ -168,7 +169,7 @@ def test_fedct_is_the_paper_pseudocode_in_numpy(name):
         pseudo = [[np.bincount(said[voters[n], i]).argmax() for i in range(len(public))] for n in range(DEVICES)]
     close(joined(state.devices[0].params), models, 2e-4)
     np.testing.assert_array_equal(state.labels, pseudo)
-    messages = jax.jit(algorithm.round)(KEY, state, problem)[1].messages
+    messages = jit(algorithm.round)(KEY, state, problem)[1].messages
     if name == "fedct":
         assert messages.up["labels"].tolist() == messages.down["consensus"].tolist() == [1] * DEVICES
     else:
@@ -192,8 +193,8 @@ def test_of_all_private_examples_fedct_takes_as_many_public_ones(batch, epochs):
     problem = problem._replace(reference=jnp.broadcast_to(problem.reference[:1], problem.reference.shape))
     population = ddjax.Population(make_learners(optimizer=optax.sgd(0.0)).groups, batch, local_epochs=epochs)
     algorithm = ddjax.fedct(population)
-    state, first = jax.jit(algorithm.round)(KEY, algorithm.init(KEY, problem), problem)
-    _, info = jax.jit(algorithm.round)(KEY, state, problem)
+    state, first = jit(algorithm.round)(KEY, algorithm.init(KEY, problem), problem)
+    _, info = jit(algorithm.round)(KEY, state, problem)
     counts = np.asarray(problem.private_counts)
     np.testing.assert_array_equal(info.steps, np.ceil(counts / (batch or counts)))
     public = arrays(problem)[2][:1]
@@ -207,7 +208,7 @@ def test_ds_fl_sharpens_the_mean():
     population, problem = make_learners(optimizer=optax.sgd(0.0), temperature=3.0), small_problem()
     algorithm = ddjax.ds_fl(population, reference_batch_size=20, sharpening_temperature=0.1)
     start = algorithm.init(KEY, problem)
-    _, info = jax.jit(algorithm.round)(KEY, start, problem)
+    _, info = jit(algorithm.round)(KEY, start, problem)
     public = arrays(problem)[2]
     s = np.array([softmax(logits(model, public)) for model in joined(start.devices[0].params)])
     close(info.distillation_loss, -(softmax(s.mean(0) / 0.1) * np.log(s)).sum(-1).mean(1), 1e-4)
@@ -218,8 +219,8 @@ def test_pretraining_counts_as_steps_and_sends_nothing():
     problem = small_problem(reference_labels=True)
     learners = make_learners(optimizer=optax.sgd(0.0), batch_size=0)
     algorithm = ddjax.fedmd(learners, reference_batch_size=5, pretraining_steps=3, warmup_steps=2)
-    state, first = jax.jit(algorithm.round)(KEY, algorithm.init(KEY, problem), problem)
-    _, second = jax.jit(algorithm.round)(KEY, state, problem)
+    state, first = jit(algorithm.round)(KEY, algorithm.init(KEY, problem), problem)
+    _, second = jit(algorithm.round)(KEY, state, problem)
     assert first.steps.tolist() == [6] * DEVICES
     assert second.steps.tolist() == [1] * DEVICES
     jax.tree.map(np.testing.assert_array_equal, first.messages, second.messages)

@@ -92,7 +92,9 @@ def test_a_matrix_of_ones_own_that_does_not_average(problem, matrix, message):
 
 def test_rows_are_enough_where_every_round_mixes_afresh(problem):
     network = ddjax.networks.as_network(np.r_[[[1 / 2, 1 / 2, 0, 0, 0, 0]], np.full((5, DEVICES), 1 / DEVICES)])
-    ddjax.Simulation(make_distillation(make_learners(), "neighbors"), changed(problem, network=network))
+    assert make_distillation(make_learners(), "neighbors").check(changed(problem, network=network)) is None
+    with pytest.raises(InputError):
+        make_distillation(make_learners(), "gradient").check(changed(problem, network=network))
 
 
 def test_what_does_not_use_the_graph_asks_nothing_of_it(problem):
@@ -102,7 +104,7 @@ def test_what_does_not_use_the_graph_asks_nothing_of_it(problem):
         ddjax.fedavg(make_learners()),
         ddjax.dsgd(make_learners(), ddjax.server()),
     ):
-        ddjax.Simulation(algorithm, isolated)
+        assert ddjax.Simulation(algorithm, isolated).shapes.totals.info.loss.shape == (DEVICES,)
 
 
 def test_gossip_needs_a_connected_graph(problem):

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from loops import Drawn, joined, step_on, with_bias
-from small import CLASSES, DEVICES, DIMENSIONS, RATE, close, make_learners, rounds, small_problem
+from small import CLASSES, DEVICES, DIMENSIONS, RATE, close, jit, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.backend.placement import as_flat_examples
@@ -106,7 +106,7 @@ def test_scaffold_is_the_algorithm_box_in_numpy(problem):
     close(joined(state.control), control, 1e-4)
     close(joined(state.controls), own, 1e-4)
     close(control, own.mean(0), 1e-6)
-    messages = jax.jit(algorithm.round)(KEY, state, problem)[1].messages
+    messages = jit(algorithm.round)(KEY, state, problem)[1].messages
     sizes, message = algorithm.message_bytes(problem), "parameters and control variate"
     assert sizes.up == sizes.down == {message: 2 * 4 * PARAMETERS}
     assert messages.up[message].sum() == messages.down[message].sum() == DEVICES // 2
@@ -238,7 +238,7 @@ def test_a_round_of_corlsr_is_a_loop_in_which_each_device_hears_the_others(probl
         sent = [reference @ coefficients for coefficients in theta]
         theta = [solve(n, np.mean([sent[m] for m in range(DEVICES) if m != n], 0)) for n in range(DEVICES)]
     close(state.coefficients, np.array(theta), 1e-4)
-    messages = jax.jit(algorithm.round)(KEY, state, problem)[1].messages
+    messages = jit(algorithm.round)(KEY, state, problem)[1].messages
     assert messages.up["predictions"].tolist() == messages.down["mean"].tolist() == [1] * DEVICES
     size = 4 * len(reference) * CLASSES
     assert algorithm.message_bytes(problem) == Traffic(up={"predictions": size}, down={"mean": size})

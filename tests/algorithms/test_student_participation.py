@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from loops import Drawn, joined, step_on, with_bias
-from small import make_learners, small_problem
+from small import jit, make_learners, small_problem
 
 import ddjax
 from ddjax.experiments import Settings, build
@@ -28,7 +28,7 @@ def simulate(mixer, spec="ring", **faults):
     population = make_learners(("linear", "linear"), DEVICES, local_steps=2)
     options = {"reference_batch_size": 3, "views": "plain", "damping": 0.0}
     algorithm = with_faults(ddjax.student_distillation(population, mixer, **options))
-    step, states, infos = jax.jit(algorithm.round), [jax.jit(algorithm.init)(jax.random.key(3), problem)], []
+    step, states, infos = jit(algorithm.round), [jit(algorithm.init)(jax.random.key(3), problem)], []
     for key in KEYS:
         state, info = step(key, states[-1], problem)
         states.append(state)

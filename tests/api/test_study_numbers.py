@@ -54,7 +54,10 @@ def assert_same_curves(first, second):
     np.testing.assert_allclose(first.curves[columns], second.curves[columns], rtol=1e-9, atol=1e-20)
 
 
-@pytest.mark.parametrize("name", sample(sorted(WITH_LOSSES & {*distinct_algorithms(), "dfedsam", "centralized"}), 1))
+PENALIZED = sorted(WITH_LOSSES & {*distinct_algorithms(), "dfedsam", "centralized"})
+
+
+@pytest.mark.parametrize("name", sample(PENALIZED, 1, slow=2, always=("dfedsam", "qffl", "gradient_tracking")))
 def test_the_penalties_equal_those_inside_a_loss(name):
     run = partial(study, algorithm=name, rounds=6, points=2, precision="float64", **NEEDS.get(name, {}))
     inside = make_loss(lambda x: 0.15 * x @ x + 0.2 * (x**2 / (1 + x**2)).sum())

@@ -74,7 +74,9 @@ def find_faults(base, experiment, neutral=NEUTRAL):
     return faults or ({"all together": jointly} if jointly else {})
 
 
-@pytest.fixture(scope="module", params=sample(distinct_algorithms(), 1))
+@pytest.fixture(
+    scope="module", params=sample(distinct_algorithms(), 1, slow=9, always=("distillation", "fedavg", "dsgd", "qffl"))
+)
 def base_run(request):
     return build_base(request.param)
 
@@ -134,7 +136,7 @@ def depends_on_the_initial_rate(algorithm):
 SCHEDULED = [name for name in distinct_algorithms() if "learning_rate_schedule" in ALGORITHMS[name].names]
 
 
-@pytest.mark.parametrize("algorithm", sample(SCHEDULED, 2))
+@pytest.mark.parametrize("algorithm", sample(SCHEDULED, 2, slow=8, always=("apfl",)))
 def test_a_schedule_reaches_every_optimizer(algorithm):
     assert not depends_on_the_initial_rate(algorithm)
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from commands import benchmark as call
 from commands import one_line
+from small import jit
 
 from ddjax.experiments.benchmarks import jobs, workloads
 from ddjax.experiments.benchmarks.settings import BenchmarkSettings, expand_cases
@@ -231,7 +232,7 @@ def test_stacked_baselines_do_the_same_work(peer, work, model, monkeypatch):
     rows = np.take_along_axis(np.asarray(problem.private_indices), private, 1)
     monkeypatch.setattr(module.Network, "private_rows", lambda self, *key: convert(rows))
     monkeypatch.setattr(module.Network, "reference_rows", lambda self, *key: convert(reference))
-    network, state = module.Network(case, problem), jax.jit(algorithm.init)(jax.random.key(0), problem)
+    network, state = module.Network(case, problem), jit(algorithm.init)(jax.random.key(0), problem)
 
     def layers(state):
         params = stacked(state)
@@ -245,7 +246,7 @@ def test_stacked_baselines_do_the_same_work(peer, work, model, monkeypatch):
             [(convert(kernel.swapaxes(1, 2)), convert(bias)) for kernel, bias in layers(state)],
             network.state[1],
         )
-    start, (state, _) = layers(state), jax.jit(algorithm.round)(KEY, state, problem)
+    start, (state, _) = layers(state), jit(algorithm.round)(KEY, state, problem)
     network.run(1)
     result = (
         network.layers if peer == "torch_batched" else [(kernel.swapaxes(1, 2), b) for kernel, b in network.state[0]]
@@ -321,11 +322,11 @@ def test_torch_does_the_same_work(work, model):
         params = jax.tree.map(lambda leaf: leaf[n], stacked(state))
         return as_torch(params, network.devices[n].model.state_dict())
 
-    state = jax.jit(algorithm.init)(jax.random.key(0), problem)
+    state = jit(algorithm.init)(jax.random.key(0), problem)
     before = [parameters(state, n) for n in range(3)]
     for device, start in zip(network.devices, before, strict=True):
         device.model.load_state_dict({name: torch.from_numpy(value.copy()) for name, value in start.items()})
-    state, _ = jax.jit(algorithm.round)(KEY, state, problem)
+    state, _ = jit(algorithm.round)(KEY, state, problem)
     network.round()
     for n, device in enumerate(network.devices):
         for name, value in parameters(state, n).items():

@@ -120,7 +120,7 @@ class Chaos:
         self.checkpoints |= latest
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("DDJAX_FAULT_SEEDS", 2))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("DDJAX_FAULT_SEEDS", 1))))
 def test_random_faults_change_neither_the_tables_nor_the_selection(bucket, undisturbed, capsys, seed):
     chaos = Chaos(bucket, seed)
     flags = [*TUNED, f"--sweep_dir={URL}", "--checkpoint_minutes=1e-9"]

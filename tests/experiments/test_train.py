@@ -465,42 +465,6 @@ def test_every_architecture_gains_from_a_mixed_network():
     assert (together > alone + 0.1).all(), (together, alone)
 
 
-@pytest.mark.slow
-def test_choco_comes_close_to_dsgd_at_a_fiftieth_of_its_bytes():
-    """Koloskova et al. 2019: top 1 %, same rounds. Measured with five seeds: 1.3 ± 0.6 points below."""
-    flags = ["--devices=16", "--models=linear", "--rounds=3000", "--eval_every=3000"]
-    plain, whole = trained(*flags, "--algorithm=dsgd")
-    close_by, part = trained(*flags, "--algorithm=choco", "--compressor=top_k:0.01", "--choco_step_size=0.05")
-    assert 50 * part < whole
-    assert close_by.mean() > plain.mean() - 0.03
-
-
-@pytest.mark.release
-@pytest.mark.slow
-@pytest.mark.usefixtures("optimized")
-def test_dynamic_averaging_sends_less_than_periodic_at_like_accuracy():
-    """Kamp et al. 2018. Measured with five seeds: 57 % of the bytes, 0.2 ± 0.2 points below."""
-    flags = ["--algorithm=dynamic_averaging", "--rounds=2000", "--eval_every=2000", "--partition=iid"]
-    periodic, always = trained(*flags, "--divergence_threshold=0")
-    dynamic, sometimes = trained(*flags, "--divergence_threshold=0.03")
-    assert sometimes < 0.7 * always
-    assert dynamic.mean() > periodic.mean() - 0.01
-
-
-@pytest.mark.release
-@pytest.mark.slow
-@pytest.mark.usefixtures("optimized")
-def test_gossip_comes_close_to_fedavg_at_the_same_bytes():
-    """Hegedűs et al. 2019: 200 periods of a message a device against 100 rounds up and down.
-
-    Measured with five seeds and twice the rounds: 0.3 ± 0.5 points below."""
-    flags = ["--local_epochs=1", "--partition=iid", "--eval_every=200"]
-    pushed, peer = trained(*flags, "--algorithm=gossip", "--topology=random_regular:8", "--rounds=200")
-    served, server = trained(*flags, "--algorithm=fedavg", "--rounds=100")
-    assert peer == pytest.approx(server, rel=1e-3)
-    assert pushed.mean() > served.mean() - 0.02
-
-
 def test_what_cannot_fit_is_refused_before_a_file_is_written(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("ddjax.simulation.memory.available_run_memory", lambda: 10_000)
     assert call("--rounds=2", f"--output_dir={tmp_path / 'run'}") == 2

@@ -6,7 +6,7 @@ import optax
 import pytest
 from commands import call
 from loops import follow, joined, logits, softmax
-from small import CLASSES, DIMENSIONS, RATE, make_learners, rounds, small_problem
+from small import CLASSES, DIMENSIONS, RATE, jit, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.errors import InputError
@@ -40,7 +40,7 @@ def test_equal_shares_adjust_nothing():
     """Adding one number to all logits leaves the softmax as it is."""
     model = build_model("linear", (DIMENSIONS,), CLASSES)
     learner = ddjax.supervised_learner(model, optax.sgd(RATE), prior_adjustment=2)
-    params = jax.jit(learner.init)(jax.random.key(0)).params
+    params = jit(learner.init)(jax.random.key(0)).params
     x, y = np.random.default_rng(1).normal(size=(6, DIMENSIONS)), np.arange(6) % CLASSES
     held = np.full(CLASSES, 1 / CLASSES)
     plain = ddjax.supervised_learner(model, optax.sgd(RATE))

@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import optax
 import pytest
+from small import jit
 
 import ddjax
 from ddjax.errors import InputError
@@ -54,7 +55,7 @@ def test_a_model_learns_from_every_token():
     """The private loss is the mean over all beginnings of texts, which the model reads one by one."""
     model = build_model("transformer", (5,), VOCABULARY, tokens=True, next_token=True)
     learner = ddjax.supervised_learner(model, optax.sgd(0.1))
-    device = jax.jit(learner.init)(jax.random.key(0))
+    device = jit(learner.init)(jax.random.key(0))
     weight = np.array([1.0, 0.5, 2.0])
     beginnings, targets, shares = [], [], []
     for row, last, share in zip(TOKENS, LAST, weight, strict=True):

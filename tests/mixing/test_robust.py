@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 from commands import FAST, call, summary
 from scipy.optimize import minimize
-from small import compressor, matrix_of, one_round
+from small import compressor, jit, matrix_of, one_round
 
 import ddjax
 from ddjax.errors import InputError
@@ -108,13 +108,13 @@ def test_liars_change_only_what_they_send(kind):
     sent[[1, 4]] = told(kind, x)
     for inner, expected in ((ddjax.weighted_average(), matrix_of(network) @ sent), (ddjax.server(), sent.mean(0))):
         mixer = with_byzantine(inner, ATTACKS[kind].build(2 / 7), liars)
-        mixed, state, messages = jax.jit(mixer.mix)(jax.random.key(0), x, mixer.init(x, 1), one_round(network))
+        mixed, state, messages = jit(mixer.mix)(jax.random.key(0), x, mixer.init(x, 1), one_round(network))
         expected = np.broadcast_to(expected, x.shape).copy()
         expected[[1, 4]] = x[[1, 4]]
         np.testing.assert_allclose(mixed, expected, rtol=1e-4, atol=1e-5)
-        jax.tree.map(np.testing.assert_array_equal, messages, jax.jit(inner.mix)(None, x, state, one_round(network))[2])
+        jax.tree.map(np.testing.assert_array_equal, messages, jit(inner.mix)(None, x, state, one_round(network))[2])
     some = np.array([1, 2, 3, 5])  # as in an exchange among devices of one architecture, of which only device 1 lies
-    mix = jax.jit(mixer.among(some).mix)
+    mix = jit(mixer.among(some).mix)
     mixed = np.asarray(mix(jax.random.key(0), x[some], mixer.init(x[some], 1), one_round(np.eye(4)))[0])
     np.testing.assert_array_equal(mixed[0], x[1])
     np.testing.assert_allclose(mixed[1], mixed[3])
@@ -147,7 +147,7 @@ def test_liars_tell_each_neighbour_something_else(spec):
         sent[liars] = x[n] - 1.5 * (w[n, 2:] @ (x[2:] - x[n])) / w[n, :2].sum()
         expected[n] = loop(rule, sent, w)[n]
     mixer = with_byzantine(MIXERS.parse(spec).build(), ATTACKS["dissensus"].build(2 / 7), jnp.asarray(liars))
-    mixed, _, messages = jax.jit(mixer.mix)(jax.random.key(0), x, mixer.init(x, 1), one_round(network))
+    mixed, _, messages = jit(mixer.mix)(jax.random.key(0), x, mixer.init(x, 1), one_round(network))
     np.testing.assert_allclose(mixed, expected, rtol=1e-4, atol=1e-5)
     assert messages.peer["value"].sum() == DEVICES * (DEVICES - 1)
 
@@ -188,7 +188,7 @@ def test_lies_about_soft_decisions_are_points_of_the_simplex(kind):
     entry = ATTACKS[kind]
     lie = adapt_to_soft_decisions(entry.build(0.3), entry.certain)
     mixer = with_byzantine(ddjax.server(), lie, jnp.arange(DEVICES) == 0)
-    mixed, _, _ = jax.jit(mixer.mix)(jax.random.key(1), s, mixer.init(s, 2), one_round(np.eye(DEVICES)))
+    mixed, _, _ = jit(mixer.mix)(jax.random.key(1), s, mixer.init(s, 2), one_round(np.eye(DEVICES)))
     value = DEVICES * np.asarray(mixed[1]) - s[1:].sum(0)
     np.testing.assert_allclose(value.sum(-1), 1, atol=1e-5)
     assert value.min() > -1e-5

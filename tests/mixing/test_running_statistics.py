@@ -4,6 +4,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
+from samples import sample
 from small import compressor, normalized, one_round
 
 import ddjax
@@ -51,8 +53,30 @@ CASES += [
 ]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("case", CASES, ids=lambda case: "-".join(map(str, case.values())))
+def name_case(case):
+    return "-".join(map(str, case.values()))
+
+
+@pytest.mark.parametrize("case", sample(CASES, 2), ids=name_case)
+def test_no_compressor_gets_statistics(case):
+    """The size of each parameter is a multiple of 3, but that of the statistics is not. The round is only traced."""
+    sizes = set()
+
+    def model(shape, outputs, activation, rngs):
+        norm = nnx.BatchNorm(*shape, use_bias=False, use_scale=False, rngs=rngs)
+        return nnx.Sequential(norm, nnx.Linear(*shape, 6, rngs=rngs), nnx.Linear(6, outputs, rngs=rngs))
+
+    def record(key, x):
+        sizes.add(x.size)
+        return x
+
+    MODELS.add(ModelEntry("normalized", model))
+    COMPRESSORS.add(ddjax.registry.Entry("recording", lambda: ddjax.mixing.Compressor(record, lambda shape: 0)))
+    build(Settings(**SMALL, **case, compressor="recording"))
+    assert {size % 3 for size in sizes} == {0}
+
+
+@pytest.mark.parametrize("case", sample(CASES, 0, slow=3), ids=name_case)
 def test_no_algorithm_compresses_statistics(case):
     """A compressor that loses everything gives the statistics of one that loses nothing, while nothing is learned."""
     MODELS.add(ModelEntry("normalized", normalized))

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import networkx
 import numpy as np
 import pytest
-from small import compressor, make_learners, rounds, small_problem
+from small import compressor, jit, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.networks import build_topology
@@ -51,7 +51,7 @@ def test_compression_loses_nothing_for_good(make, spec):
     start, rng = np.linspace(-1, 1, 40, dtype=np.float32), np.random.default_rng(0)
     x, mixer = jnp.tile(start, (6, 1)), make(compressor(spec))
     network = build_topology("ring", 6).network.at_round(KEY, 0)
-    state, mix, mean = mixer.init(x, 1), jax.jit(mixer.mix), start.astype(float)
+    state, mix, mean = mixer.init(x, 1), jit(mixer.mix), start.astype(float)
     for turn in range(60):
         change = rng.normal(size=x.shape).astype(np.float32) * (turn < 3)
         mean += change.mean(0)

@@ -15,7 +15,16 @@ from ddjax.models.parameters import by_name, from_names
 torch = pytest.importorskip("torch")
 
 MODELS = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks/models.py"))
-NAMES = ("FedAvgCNN", "SmallCNN", "NarrowCNN", "WideCNN", "VGG11", "ResNet14", "ResNet18", "MobileNetV2")
+
+
+def shallow_mobile_net():
+    """Keep the first four blocks of MobileNetV2, which have all its kinds of layers."""
+    layers = [*MODELS["MobileNetV2"]()][:7]
+    return torch.nn.Sequential(*layers, torch.nn.AdaptiveAvgPool2d(1), torch.nn.Flatten(), torch.nn.Linear(32, 10))
+
+
+MODELS["shallow_mobile_net"] = shallow_mobile_net
+NAMES = ("FedAvgCNN", "SmallCNN", "NarrowCNN", "WideCNN", "VGG11", "ResNet14", "shallow_mobile_net")
 
 
 @torch.no_grad()

@@ -7,6 +7,7 @@ import numpy as np
 import optax
 import pytest
 import tiny_runs
+from samples import sample
 from sklearn.datasets import load_digits
 from tiny_runs import BASE, base_settings
 
@@ -146,8 +147,12 @@ def test_batch_norm_refuses_a_single_value_per_channel():
 REFUSED = {"co_regularization", "corlsr", "ffa_lora", "fedsa_lora"}
 
 
+# `test_testing.py` interrupts every algorithm in memory. These store more than models, and so are always resumed here.
+STATEFUL = ("ad_psgd", "async_distillation", "dual_distillation", "fml", "moon")
+
+
 @pytest.mark.release
-@pytest.mark.parametrize("algorithm", ALGORITHMS.own)
+@pytest.mark.parametrize("algorithm", sample(ALGORITHMS.own, 0, slow=3, always=(*STATEFUL, *REFUSED)))
 def test_every_algorithm_survives_an_interruption_or_is_refused(algorithm, tmp_path):
     def interrupt(metrics):
         if metrics["round"] == 2:

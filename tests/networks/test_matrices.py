@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from commands import settings
-from small import CLASSES, close, compressor, make_learners, one_round, small_problem
+from small import CLASSES, close, compressor, jit, make_learners, one_round, small_problem
 
 import ddjax
 from ddjax.errors import InputError
@@ -110,7 +110,7 @@ def test_every_mixer_does_the_same_on_either_form(name, spec):
     one, two = jax.random.split(jax.random.key(1))
     start = {"a": jax.random.normal(one, (DEVICES, 3, 2)), "b": jax.random.normal(two, (DEVICES, 4))}
     dense, sparse = both(spec)
-    found, mix = [], jax.jit(mixer.mix)
+    found, mix = [], jit(mixer.mix)
     for matrix in (dense, sparse):
         x, state = start, mixer.init(start, 1)
         for number in range(3):
@@ -132,7 +132,7 @@ def test_push_sum_averages_where_only_columns_sum_to_one(tmp_path):
     built = build_topology(f"directed_edges:{path}", 4, stochastic="column", product="gather")
     x = jnp.arange(8.0).reshape(4, 2)
     mixed, mixer = x, ddjax.push_sum()
-    state, mix = mixer.init(x, 1), jax.jit(mixer.mix)
+    state, mix = mixer.init(x, 1), jit(mixer.mix)
     for _ in range(60):
         mixed, state, _ = mix(None, mixed, state, one_round(built.network))
     close(mixed, np.tile(np.mean(x, 0), (4, 1)), 1e-5)

@@ -10,7 +10,7 @@ import optax
 import pytest
 import scipy.stats
 from loops import Drawn, dsgd_round, joined, logits, softmax, step_on
-from small import DEVICES, close, make_distillation, make_learners, matrix_of, normalized, small_problem
+from small import DEVICES, close, jit, make_distillation, make_learners, matrix_of, normalized, small_problem
 from test_testing import VALUES, algorithm
 
 import ddjax
@@ -47,7 +47,7 @@ def run(algorithm, problem):
     if isinstance(problem.network, Faulty):
         algorithm = with_faults(algorithm)
         algorithm.check(problem)
-    step, states, reports = jax.jit(algorithm.round), [jax.jit(algorithm.init)(jax.random.key(3), problem)], []
+    step, states, reports = jit(algorithm.round), [jit(algorithm.init)(jax.random.key(3), problem)], []
     for t in range(ROUNDS):
         state, info = step(jax.random.fold_in(KEY, t), states[-1], problem)
         states.append(state)
@@ -199,7 +199,7 @@ def test_running_statistics_are_averaged_and_an_absent_device_keeps_its_own():
     first, after = run(ddjax.dsgd(population, ddjax.weighted_average()), problem)[0][:2]
     key, there = round_keys(jax.random.fold_in(KEY, 0)).train, drawn(0, 0.7)
     assert 0 < there.sum() < DEVICES
-    trained = jax.jit(population.train)(key, jnp.int32(0), first.devices, problem)[0][0].params["layers"][1]
+    trained = jit(population.train)(key, jnp.int32(0), first.devices, problem)[0][0].params["layers"][1]
     matrix = matrix_of(problem.network) * np.outer(there, there)
     matrix += np.diag(1 - matrix.sum(1))
     for name, expected in {"mean": np.zeros(4), "var": np.ones(4)}.items():
@@ -271,7 +271,7 @@ def test_late_messages_have_the_values_of_earlier_rounds():
     mixer, network = ddjax.mixing.delayed.delayed(ddjax.weighted_average(), 3), build_topology("ring", DEVICES).network
     matrix, rng, rows = matrix_of(network), np.random.default_rng(0), 5
     z = rng.normal(size=(DEVICES, rows, 2))
-    state, history, mix = mixer.init(jnp.asarray(z, float), 2), [], jax.jit(mixer.mix)
+    state, history, mix = mixer.init(jnp.asarray(z, float), 2), [], jit(mixer.mix)
     for t in range(12):
         history.append(z.copy())
         batch, key = rng.permutation(rows)[:2], jax.random.fold_in(KEY, t)

@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[2]
 # Algorithms with every way of using the device axis, alternately on four and on two shards; 7 devices in groups that
 # neither divides. `test_testing.py` has mixers on two shards.
 PROGRAM = """
+import gc; gc.disable()
 import functools, jax, numpy as np, optax, sys
 import ddjax
 from ddjax.models import build_model

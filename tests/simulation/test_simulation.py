@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from small import CLASSES, DIMENSIONS, compressor, make_distillation, make_learners, small_problem
+from small import CLASSES, DIMENSIONS, compressor, jit, make_distillation, make_learners, small_problem
 
 import ddjax
 from ddjax.backend import sharding
@@ -254,7 +254,7 @@ def test_a_program_that_was_compiled_is_not_compiled_again(problem, caplog):
 def test_measures_against_numpy(monkeypatch):
     """In one block, and in blocks of 16, which do not divide the 60 examples."""
     problem, population = small_problem(), make_learners(("linear", "mlp"))
-    devices = jax.jit(population.init)(KEY)
+    devices = jit(population.init)(KEY)
     s, r = map(
         np.asarray, jax.jit(lambda: [population.predict(devices, x) for x in (problem.x_test, problem.reference)])()
     )

@@ -13,7 +13,7 @@ import scipy.optimize
 import scipy.sparse.linalg
 from jax.flatten_util import ravel_pytree
 from pooled import DEVICES, linear_learners, regression
-from small import make_distillation, make_learners, matrix_of
+from small import jit, make_distillation, make_learners, matrix_of
 
 import ddjax
 from ddjax.data.synthetic import synthetic_regression
@@ -281,7 +281,7 @@ def test_a_mixed_network_is_measured_device_by_device(problem):
         groups.append(ddjax.Group(learner, count))
     population = ddjax.Population(groups, batch_size=4)
     algorithm = ddjax.distillation(population, ddjax.weighted_average(), reference_batch_size=5)
-    state = jax.jit(algorithm.init)(KEY, problem)
+    state = jit(algorithm.init)(KEY, problem)
     found = measured(convergence.measure_distillation, population, state, problem)
     mean, n = mean_decision(population, state.devices, problem), 0
     x, y, indices, counts = map(np.asarray, (problem.x, problem.y, problem.private_indices, problem.private_counts))
@@ -375,7 +375,7 @@ def test_curvature_of_a_network_is_that_of_its_whole_hessian(float64):
     learner = ddjax.supervised_learner(model, optax.sgd(0.1), task=tasks.REGRESSION, distillation_weight=2.0)
     population = ddjax.Population([ddjax.Group(learner, DEVICES)], batch_size=0)
     algorithm = ddjax.distillation(population, ddjax.weighted_average(), reference_batch_size=30)
-    state = jax.jit(algorithm.init)(KEY, problem)
+    state = jit(algorithm.init)(KEY, problem)
     ends = examine_devices(population, state, problem, convergence.measure_distillation, 2)
     assert len(ends) == 2
     mean = mean_decision(population, state.devices, problem)
