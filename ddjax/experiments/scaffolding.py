@@ -12,7 +12,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.version import __version__
 
-_DDJAX = f"ddjax=={__version__}"
+_DDJAX = f"ddjax=={__version__}  # install it from its clone first"
 if ".dev" in __version__:  # no package index has it
     _DDJAX = f"# TODO: name a release of ddjax; {__version__} is not one, so install it from its clone"
 _EXTRA_FILES = {".gitignore": "__pycache__/\nruns/\n", "requirements.txt": f"{_DDJAX}\npytest\n"}
