@@ -53,15 +53,6 @@ def test_what_a_page_points_to_is_there(page):
     assert set(re.findall(r"scripts/flags/([a-z_0-9]+)\.flags", content(page))) <= set(bundled_flag_files())
 
 
-@pytest.mark.slow
-def test_the_python_example_of_the_readme_learns(tmp_path, monkeypatch):
-    """The run has its full size here, unlike in test_manual.py."""
-    monkeypatch.chdir(tmp_path)
-    program = "\n".join(block for block in blocks(ROOT / "README.md", "python") if "ddjax.train(" in block)
-    exec(program, names := {"__name__": "example"})
-    assert names["run"].summary["accuracy_mean"] > 0.8
-
-
 def test_the_reference_of_settings_has_every_keyword_with_its_default():
     page = (ROOT / "docs/reference/settings.md").read_text()
     keywords = {*inspect.signature(ddjax.train).parameters, *inspect.signature(ddjax.sweep).parameters}

@@ -51,16 +51,19 @@ def find_run(name):
 
 
 RUNS = {name: keywords for name in NAMES if (keywords := find_run(name))}
+OBSTACLES = [name for name, keywords in RUNS.items() if list_obstacles(keywords)]
+HARMLESS = [name for name in RUNS if name not in OBSTACLES]
 
 
-@pytest.mark.parametrize("name", sample(RUNS, 3))
-def test_a_setting_keeps_the_results_or_is_named_as_an_obstacle(name, monkeypatch):
-    keywords = RUNS[name]
-    if obstacles := list_obstacles(keywords):
-        is_named = any(str(keywords[name]) in text for text in obstacles)
-        assert is_named or VARIATIONS[name][1], "only a setting beside it may be the obstacle"
-    else:
-        assert find_difference(keywords, monkeypatch) < 1e-5
+@pytest.mark.parametrize("name", OBSTACLES)
+def test_a_setting_that_needs_dense_inputs_is_named(name):
+    is_named = any(str(RUNS[name][name]) in text for text in list_obstacles(RUNS[name]))
+    assert is_named or VARIATIONS[name][1], "only a setting beside it may be the obstacle"
+
+
+@pytest.mark.parametrize("name", sample(HARMLESS, 2, slow=10))
+def test_any_other_setting_keeps_the_results(name, monkeypatch):
+    assert find_difference(RUNS[name], monkeypatch) < 1e-5
 
 
 def test_only_the_settings_that_read_or_change_inputs_are_obstacles():

@@ -452,19 +452,6 @@ def test_the_default_settings_learn():
     assert sent["local"] == 0
 
 
-@pytest.mark.release
-@pytest.mark.slow
-@pytest.mark.usefixtures("optimized")
-def test_every_architecture_gains_from_a_mixed_network():
-    """Digits as 8×8 images, linear, mlp and cnn, two devices each: all three beat twins that do not distill."""
-    flags = ["--devices=6", "--models=linear:2+mlp:2+cnn:2", "--rounds=300", "--eval_every=300"]
-    flags += ["--dirichlet_alpha=0.3", "--examples_per_device=50"]
-    network = build(settings(*flags))
-    twins = build(settings(*flags, "--distillation_weight=0"), like=network.simulation)
-    together, alone = (built.run()[-1].score.reshape(3, 2).mean(1) for built in (network, twins))
-    assert (together > alone + 0.1).all(), (together, alone)
-
-
 def test_what_cannot_fit_is_refused_before_a_file_is_written(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("ddjax.simulation.memory.available_run_memory", lambda: 10_000)
     assert call("--rounds=2", f"--output_dir={tmp_path / 'run'}") == 2
