@@ -57,11 +57,13 @@ _QUICK = {_TESTS / line for line in (_TESTS / "quick.txt").read_text().splitline
 
 
 def pytest_addoption(parser):
-    parser.addoption("--full", action="store_true", help="run all cases of the generated checks, not only a sample")
+    parser.addoption("--full", action="store_true", help='with -m "", run all cases of the generated checks')
 
 
 def pytest_configure(config):
     """Let workers, the processes that they start and later calls of pytest share their compiled programs."""
+    if not hasattr(config, "cache"):
+        raise pytest.UsageError("the tests keep compiled programs in pytest's cache; leave out -p no:cacheprovider")
     folder = config.cache.mkdir("programs")
     folder.chmod(0o700)  # ddjax loads no kernels from a folder to which others can write
     os.environ["JAX_COMPILATION_CACHE_DIR"] = str(folder)
@@ -75,7 +77,7 @@ def _is_quick(config):
 
 
 def pytest_report_header(config):
-    return 'only the files in tests/quick.txt; pytest -m "" runs all tests' if _is_quick(config) else []
+    return 'only the files in tests/quick.txt; pytest -m "" runs all files' if _is_quick(config) else []
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -83,11 +85,15 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_collection_modifyitems(config, items):
-    if not config.getoption("full"):
-        items[:] = [item for item in items if not item.get_closest_marker("full")]
-    if _PASSED and _PASSED.exists():
-        done = set(_PASSED.read_text().splitlines())
-        items[:] = [item for item in items if item.nodeid not in done]
+    passed = set(_PASSED.read_text().splitlines()) if _PASSED and _PASSED.exists() else set()
+
+    def is_wanted(item):
+        is_in_sample = not item.get_closest_marker("full")
+        return item.nodeid not in passed and (is_in_sample or config.getoption("full"))
+
+    config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
+    items[:] = filter(is_wanted, items)
+    items.sort(key=lambda item: item.path.name != "test_manual.py")  # long tests at the end would leave a core idle
 
 
 def pytest_runtest_logfinish():

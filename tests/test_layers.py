@@ -2,7 +2,6 @@
 
 import ast
 import graphlib
-import importlib.util
 import re
 import subprocess
 import sys
@@ -164,11 +163,14 @@ def test_experiments_define_no_flags_of_the_process(tmp_path):
     assert done.stdout.splitlines()[-1:] == ["9 0"], done.stderr
 
 
-def test_no_package_hides_a_module_behind_a_function():
+@pytest.mark.parametrize("needs_torch", [False, True])
+def test_no_package_hides_a_module_behind_a_function(needs_torch):
     """`import ddjax.algorithms.distillation as d` gives the module."""
+    if needs_torch:
+        pytest.importorskip("torch")
     for path in files():
         name = ".".join(("ddjax", *path.relative_to(PACKAGE).with_suffix("").parts)).removesuffix(".__init__")
-        if "torch" in name and not importlib.util.find_spec("torch"):
+        if ("torch" in name) != needs_torch:
             continue
         __import__(name)
         parent, _, last = name.rpartition(".")

@@ -155,13 +155,16 @@ def test_modules_that_moved_have_their_earlier_names():
         assert warned[0].filename == __file__
 
 
-def test_every_name_without_an_underscore_of_1987c40_resolves():
+@pytest.mark.parametrize("needs_torch", [False, True])
+def test_every_name_without_an_underscore_of_1987c40_resolves(needs_torch):
     """Module → the names that it defined or, if it is a package, exported."""
+    if needs_torch:
+        pytest.importorskip("torch")
     modules = json.loads((Path(__file__).parent / "released/1987c40/names.json").read_text())
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         for name, members in modules.items():
             dissolved = DISSOLVED.get(name, "")
-            if dissolved is not None and ("torch" not in name or importlib.util.find_spec("torch")):
+            if dissolved is not None and ("torch" in name) == needs_torch:
                 module = importlib.import_module(name)
                 assert [member for member in members.split() if not hasattr(module, member)] == dissolved.split(), name
 

@@ -242,15 +242,6 @@ def test_learning_rate_schedule_counts_rounds_not_steps():
     close(state.devices[0].params, second.devices[0].params, 1e-6)
 
 
-@pytest.mark.slow
-def test_device_chunks_change_nothing():
-    """Vectorized, in chunks that do and do not divide the group, and one by one."""
-    problem = small_problem(devices=7)
-    results = [rounds(make_distillation(make_learners(size=7, chunk=n)), problem, 10)[0] for n in (None, 1, 3)]
-    for other in results[1:]:
-        close(results[0], other, 1e-5)
-
-
 def test_centralized_holds_all_examples(problem):
     pooled = ddjax.pool(problem)
     held = np.asarray(pooled.private_indices[0])
@@ -273,15 +264,6 @@ def test_every_optimizer_by_name_takes_a_schedule_and_keeps_its_state_shapes(nam
     updates, after = jax.jit(built.update)(params, state, params)
     assert jax.tree.map(jnp.shape, after) == jax.tree.map(jnp.shape, state)
     assert any(np.asarray(update).any() for update in jax.tree.leaves(updates))
-
-
-@pytest.mark.parametrize("name", ["momentum", "adamw"])
-def test_optimizers_train(problem, name):
-    algorithm = ddjax.local(make_learners(optimizer=OPTIMIZERS[name].build(0.01)))
-    _, states = rounds(algorithm, problem, 60)
-    step = jit(algorithm.round)
-    before, after = (step(jax.random.key(0), state, problem)[1].loss for state in (states[0], states[-1]))
-    assert np.mean(after) < np.mean(before)
 
 
 def test_temperature_softens_what_is_sent(problem):

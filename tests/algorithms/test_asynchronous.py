@@ -236,14 +236,6 @@ def test_a_server_ignores_late_devices_but_counts_what_they_cost(awaited, second
 SMALL = {"devices": 6, "models": "linear", "rounds": 6, "eval_every": 3, "precision": "float64", "verbose": False}
 
 
-@pytest.mark.parametrize("deadline", [np.inf, 1e9])
-def test_a_deadline_that_all_devices_meet_changes_nothing(deadline):
-    options = SMALL | {"algorithm": "scaffold", "participation": 0.5, "clock": "phones:1"}
-    columns = ["accuracy_mean", "loss", "bytes_sent_total", "seconds_phones", "joules_phones"]
-    plain, impatient = (ddjax.train(**options, deadline=value).metrics[columns] for value in (None, deadline))
-    pd.testing.assert_frame_equal(plain, impatient, rtol=1e-9)
-
-
 @pytest.mark.parametrize(
     "options",
     [

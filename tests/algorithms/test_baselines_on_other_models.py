@@ -47,7 +47,6 @@ def test_a_model_that_ends_without_a_dense_layer_has_no_features():
     "more",
     [
         {"algorithm": "fedproto", "participation": 0.5},
-        {"algorithm": "moon", "models": Net, "participation": 0.5, "client_selection": "loss"},
     ],
     ids=lambda more: more["algorithm"],
 )

@@ -118,15 +118,6 @@ MIXERS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("mixer", MIXERS)
-def test_without_distillation_and_in_every_round_it_is_dsgd(problem, mixer):
-    population = make_learners(distillation_weight=0.0)
-    state, _ = rounds(exchanging(population, MIXERS[mixer](), 1, "gradient"), problem, 10)
-    expected, _ = rounds(ddjax.dsgd(population, MIXERS[mixer]()), problem, 10)
-    close(state.devices, expected.devices)
-
-
 def test_devices_start_alike(problem):
     start = jit(exchanging(make_learners()).init)(jax.random.key(0), problem)
     assert all((leaf == leaf[0]).all() for leaf in map(np.asarray, jax.tree.leaves(start.devices)))

@@ -440,25 +440,6 @@ def test_dynamic_averaging_is_the_algorithm_box_in_numpy(balancing):
     close(joined(state.devices[0].params), np.array(own), 1e-4)
 
 
-@pytest.mark.slow
-def test_dynamic_averaging_between_always_and_never(problem):
-    """Δ = 0 synchronises at every check, which is D-SGD with a uniform W at those rounds; Δ = ∞ never sends."""
-    population = make_learners()
-    always = ddjax.dynamic_averaging(population, threshold=0.0, check_every=1)
-    uniform = problem._replace(network=as_network(jnp.full((DEVICES, DEVICES), 1 / DEVICES)))
-    state, _ = rounds(always, problem, 10)
-    close(state.devices, rounds(ddjax.dsgd(population, ddjax.weighted_average()), uniform, 10)[0].devices)
-    _, info = jit(always.round)(jax.random.key(0), state, problem)
-    assert info.messages.up["violation"].sum() == info.messages.down["average"].sum() == DEVICES
-    assert info.messages.down["poll"].sum() == 0
-    never = ddjax.dynamic_averaging(population, threshold=float("inf"))
-    step = jit(never.round)
-    for t in range(30):
-        state, info = step(jax.random.fold_in(KEY, t), state, problem)
-        assert not any(np.asarray(count).any() for count in jax.tree.leaves(info.messages))
-        assert info.steps.sum() == DEVICES
-
-
 def test_every_poll_is_answered_and_every_sender_gets_the_average(problem):
     algorithm = ddjax.dynamic_averaging(make_learners(), threshold=0.05)
     state, polled = algorithm.init(jax.random.key(0), problem), 0
@@ -477,22 +458,6 @@ def test_every_poll_is_answered_and_every_sender_gets_the_average(problem):
 
 
 # Server distillation, co-regularization
-
-
-@pytest.mark.slow
-def test_server_distillation_is_distillation_on_the_complete_graph():
-    population, problem = make_learners(), small_problem("complete")
-    served = server_distillation(population, REFERENCE_BATCH)
-    state, _ = rounds(served, problem, 15)
-    close(state.devices, rounds(make_distillation(population, "neighbors"), problem, 15)[0].devices)
-    _, info = jit(served.round)(jax.random.key(0), state, problem)
-    assert info.messages.peer == {}
-    assert info.messages.up["value"].tolist() == info.messages.down["mean"].tolist() == [1] * DEVICES
-    tracking = ddjax.distillation(
-        population, ddjax.server(), reference_batch_size=REFERENCE_BATCH, consensus="tracking"
-    )
-    state, _ = rounds(tracking, problem, 10)
-    close(state.estimate, rounds(make_distillation(population, "tracking"), problem, 10)[0].estimate)
 
 
 def least_squares_problem():

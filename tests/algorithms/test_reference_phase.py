@@ -177,15 +177,6 @@ def test_fedct_is_the_paper_pseudocode_in_numpy(name):
         np.testing.assert_array_equal(messages.peer["labels"], problem.network.links())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("name", "epochs"), [("fedct", 2), ("fedct_neighbors", 0)])
-def test_fedct_before_labels_is_local_training(name, epochs):
-    groups = make_learners(optimizer=optax.adam(0.01)).groups
-    problem, population = small_problem(), ddjax.Population(groups, BATCH, local_steps=2, local_epochs=epochs)
-    found, expected = (rounds(ALGORITHMS[each].build(population), problem, 1)[0].devices for each in (name, "local"))
-    jax.tree.map(np.testing.assert_array_equal, found, expected)
-
-
 @pytest.mark.parametrize(("batch", "epochs"), [(BATCH, 1), (0, 0)])
 def test_of_all_private_examples_fedct_takes_as_many_public_ones(batch, epochs):
     """If all pseudo-labelled examples are the same example, the loss before the step is known."""

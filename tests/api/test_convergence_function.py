@@ -80,14 +80,14 @@ def test_the_report_has_the_exponent_and_the_table(tuned, folder):
 
 
 @pytest.mark.slow
-def test_a_study_continues_on_dask_but_not_with_another_target(tuned, folder, tmp_path):
+def test_a_study_continues_but_not_with_another_target(tuned, folder, tmp_path):
     shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
     removed, stored = (tmp_path / "cells").iterdir()
     shutil.rmtree(removed)
     before = (stored / "summary.json").read_text()
     with pytest.raises(ddjax.InputError, match=r"target_error=0\.0001"):
         study(**TUNED | {"target_error": 0.1}, dataset=SPECS, output_dir=tmp_path)
-    continued = study(**TUNED, dataset=SPECS, output_dir=tmp_path, scheduler="local")
+    continued = study(**TUNED, dataset=SPECS, output_dir=tmp_path)
     pd.testing.assert_frame_equal(continued.runs, tuned.runs)
     assert (stored / "summary.json").read_text() == before
 

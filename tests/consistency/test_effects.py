@@ -56,6 +56,7 @@ def list_cases():
 CASES = dict(list_cases())
 
 
+@pytest.mark.slow
 @pytest.mark.full
 @pytest.mark.parametrize("algorithm", CASES)
 def test_every_setting_of_an_algorithm_has_an_effect(algorithm):

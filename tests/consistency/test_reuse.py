@@ -31,9 +31,10 @@ def find_faults(name, count=1):
     return {algorithm: part for algorithm, part in differences.items() if part}
 
 
+@pytest.mark.parametrize("count", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.full])])
 @pytest.mark.parametrize("name", sample(CHECKED, 4))
-def test_the_second_run_equals_that_run_alone(name, pytestconfig):
-    assert not find_faults(name, count=2 if pytestconfig.getoption("full") else 1)
+def test_the_second_run_equals_that_run_alone(name, count):
+    assert not find_faults(name, count)
 
 
 def test_the_check_finds_noise_that_is_shared_across_values_of_delta(monkeypatch):

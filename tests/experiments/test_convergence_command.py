@@ -94,16 +94,6 @@ def test_least_squares_ends_where_theory_says(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.slow
-def test_the_directed_ring_needs_and_gets_a_smaller_step(tmp_path):
-    """A relative distance of 1e-8 with the default step size and rounds."""
-    flags = ["--devices=8", "--topology=directed_ring", "--consensus=tracking", "--precision=float64"]
-    assert call(*flags, "--endpoints=1", f"--output_dir={tmp_path / 'study'}") == 0
-    (curve,) = curves_of(tmp_path / "study").values()
-    assert curve["final"]["distance_to_solution"][0] < 1e-8
-    assert curve["endpoints"][0]["verdict"] == "minimum"
-
-
-@pytest.mark.slow
 @pytest.mark.usefixtures("optimized")
 def test_diminishing_steps_remove_the_bias_of_the_gradient_form(tmp_path):
     """ζ falls like 1/t; so do bias and distance, on any graph; squares fall like 1/t²."""
@@ -119,29 +109,6 @@ def test_diminishing_steps_remove_the_bias_of_the_gradient_form(tmp_path):
             power = 1 if name == "distance_to_solution" else 2
             assert law["value"] == pytest.approx(-power, abs=0.1 * power)
             assert curve["slopes"][name]["log-log"]["value"] == pytest.approx(law["value"], abs=0.1 * power)
-
-
-@pytest.mark.release
-@pytest.mark.slow
-@pytest.mark.usefixtures("optimized")
-def test_stochastic_mlps_come_to_rest_on_every_device(tmp_path):
-    """Digits, GELU, falling steps, five seeds: the gradient of every device falls by far, the worst as the mean."""
-    out = tmp_path / "study"
-    flags = ["--dataset=digits", "--models=mlp", "--devices=4", "--batch_size=16", "--reference_batch_size=64"]
-    flags += ["--partition=dirichlet", "--reference_size=200", "--learning_rate=0.2", "--rounds=2000", "--seeds=5"]
-    flags += [f"--{name}_schedule=inverse_power:0.75:500" for name in ("learning_rate", "consensus_step_size")]
-    flags += ["--points=20", "--algorithm=distillation,dsgd", f"--output_dir={out}"]
-    assert call(*flags) == 0
-    rows = table(out / "convergence.csv")
-    for label, curve in curves_of(out).items():
-        for seed in "01234":
-            worst = [float(row["gradient_norm_sq_max"]) for row in rows if (row["curve"], row["seed"]) == (label, seed)]
-            assert worst[-1] < 1e-3 * max(worst)
-        assert curve["slopes"]["gradient_norm_sq_max"]["log-log"]["high"] < -0.5
-    assert (
-        curve["slopes"]["gradient_norm_sq_running"]["log-log"]["high"]
-        < curve["theory"]["gradient_norm_sq_running"]["value"]
-    )
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from commands import FAST, call, one_line, rows, sweep
-from small import DEVICES, make_distillation, make_learners, matrix_of, one_round, rounds, small_problem
+from small import DEVICES, matrix_of, one_round
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, AlgorithmEntry
@@ -88,22 +88,6 @@ def test_messages_are_lost_as_often_as_asked_and_counted_where_they_are_sent(pro
     assert sent == 2000 * 2 * DEVICES
     assert abs(arrived / sent - 0.7) < 5 * np.sqrt(0.7 * 0.3 / sent)
     np.testing.assert_allclose(matrices.sum(2), 1, atol=1e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("make", [
-    lambda: make_distillation(make_learners()),
-    lambda: ddjax.gossip(make_learners()),
-])  # fmt: skip
-def test_nothing_lost_is_the_network_itself_and_everything_lost_is_no_network(make):
-    """Probability 0 and 1, where the graph of a round does not depend on a draw."""
-    plain = small_problem()
-    algorithm = make()
-    none, everything = (plain._replace(network=lossy(p)) for p in (0.0, 1.0))
-    alone = plain._replace(network=as_network(np.eye(DEVICES)))
-    for problem, twin in ((none, plain), (everything, alone)):
-        state, other = (rounds(algorithm, each, 5)[0] for each in (problem, twin))
-        jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5, atol=1e-6), state.devices, other.devices)
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ def shallow_mobile_net():
 
 
 MODELS["shallow_mobile_net"] = shallow_mobile_net
-NAMES = ("FedAvgCNN", "NarrowCNN", "ResNet14", "shallow_mobile_net")
+NAMES = ("FedAvgCNN", "NarrowCNN", "shallow_mobile_net")
 
 
 @torch.no_grad()

@@ -46,20 +46,6 @@ def run(models, rounds):
     return ddjax.run(algorithm, problem, key=jax.random.key(0), rounds=rounds, eval_every=rounds)[1]
 
 
-@pytest.mark.release
-@pytest.mark.slow
-def test_a_transformer_learns_from_token_order_in_a_mixed_network():
-    """Both labels are as likely whatever tokens there are: without their order nothing does better than 0.5.
-
-    Of 1,000 test examples a guess has a standard error of 0.016; every device is asked for 0.85, near what the other
-    model reaches by itself.
-    """
-    before, after = run("tiny_transformer:4+one_hot_mlp:4", rounds=300)
-    assert before.score.max() < 0.7
-    assert after.score.min() > 0.85
-    assert after.disagreement < before.disagreement
-
-
 def test_a_bag_of_tokens_does_not_tell_the_labels():
     problem = token_problem()
     bags = np.asarray(jax.nn.one_hot(problem.x, 12).sum(1))

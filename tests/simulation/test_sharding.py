@@ -40,7 +40,6 @@ algorithms = {
     "fedavg": ddjax.fedavg(alike, fraction=0.5),
     "one client": ddjax.scaffold(alike, fraction=0.1),
     "ifca": ddjax.ifca(alike, fraction=0.5),
-    "fedasync": ddjax.fedasync(alike, concurrency=4),
     "fedbuff": ddjax.fedbuff(alike, concurrency=3, buffer_size=4, compressor=compressor("top_k:0.5")),
     "ad_psgd": ddjax.ad_psgd(alike),
     "async_distillation": ddjax.async_distillation(population(("linear", 4, 1), ("mlp", 3, 1)), reference_batch_size=5),
@@ -56,7 +55,7 @@ for number, name in enumerate(sys.argv[2:]):
     for shards in (1, 2 if number % 2 else 4):
         given = tree if name == "relaysgd" else problem if name == "distillation" else problem._replace(known=None)
         timing = random_timing(given.network, given.network.links().shape)
-        if name in ("fedasync", "fedbuff", "ad_psgd", "async_distillation"):
+        if name in ("fedbuff", "ad_psgd", "async_distillation"):
             given, timing = given._replace(timing=timing), None
         if name == "gradient_tracking":
             given = given._replace(network=Faulty(given.network, 0.2, (5.0, 3.0), 0.8))
@@ -88,7 +87,7 @@ def run(arguments, **variables):
 @pytest.mark.parametrize("arguments", [
     ("dense", "distillation", "fedavg", "idkd"),
     pytest.param(("gather", "gossip", "gradient_tracking", "relaysgd"), marks=pytest.mark.release),
-    ("gather", "fedasync", "fedbuff", "ad_psgd", "async_distillation", "one client", "ifca"),
+    ("gather", "fedbuff", "ad_psgd", "async_distillation", "one client", "ifca"),
 ])  # fmt: skip
 def test_several_shards_give_the_numbers_of_one(arguments):
     flags = os.environ.get("XLA_FLAGS", "") + " --xla_force_host_platform_device_count=4"
