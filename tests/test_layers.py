@@ -114,7 +114,8 @@ def test_only_the_code_that_opens_folders_knows_earlier_releases():
 
 def test_no_files_import_each_other():
     modules = {".".join(("ddjax", *path.relative_to(PACKAGE).with_suffix("").parts)): path for path in files()}
-    graphlib.TopologicalSorter({name: modules.keys() & imports(path) for name, path in modules.items()}).prepare()
+    graph = {name: modules.keys() & imports(path) for name, path in modules.items()}
+    assert {*graphlib.TopologicalSorter(graph).static_order()} == {*modules}
 
 
 def test_absl_is_imported_in_one_file():

@@ -42,6 +42,8 @@ from ddjax.experiments.options.resolution import check_settings
 from ddjax.experiments.studies.settings import study_fields
 
 WITH_STEPS = [page for page in MANUAL if any(steps(page))]
+INLINE_COMMAND = re.compile(r"`(ddjax \w+(?: --\w+=[^` …]+)+)`")
+WITH_COMMANDS = [page for page in MANUAL if page in WITH_STEPS or INLINE_COMMAND.search(page.read_text())]
 # Packages that the extra `test` lacks.
 NEEDS = {"pytorch": ["torch"], "federated_tutorial": ["torch"], "pretrained": ["torch", "transformers", "peft"]}
 OTHER_SETTINGS = {
@@ -95,7 +97,7 @@ def check_command(command, arguments):
 @pytest.mark.usefixtures("folder")
 @pytest.mark.parametrize(
     "page",
-    [pytest.param(page, marks=[pytest.mark.slow] * (page.stem in NEEDS)) for page in MANUAL],
+    [pytest.param(page, marks=[pytest.mark.slow] * (page.stem in NEEDS)) for page in WITH_COMMANDS],
     ids=page_id,
 )
 def test_the_settings_and_the_syntax_of_a_page_are_valid(page):
@@ -109,7 +111,7 @@ def test_the_settings_and_the_syntax_of_a_page_are_valid(page):
             check_command(*command)
         elif not shrink_script(text):
             assert not runs, f"no test can run {text!r}; give the reason in NOT_RUN"
-    for text in re.findall(r"`(ddjax \w+(?: --\w+=[^` …]+)+)`", page.read_text()):  # commands within sentences
+    for text in INLINE_COMMAND.findall(page.read_text()):
         check_command(*split_command(text))
 
 
