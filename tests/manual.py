@@ -32,7 +32,7 @@ SMALL = {
     "benchmark": {"devices": 4, "repeats": 1, "seconds": 0.01, "host_devices": 1},
 }
 # A script of the manual → the flags that are added to its command.
-SMALL_SCRIPTS = {"sweep_devices.py": ["--devices=4", "--steps=4", "--seeds=2"]}
+SMALL_SCRIPTS = {"sweep_devices.py": ["--devices=4,9", "--steps=4", "--seeds=2"]}
 MOST_DEVICES = 200
 # Names that need a download, and the generated files that stand in for them.
 STAND_INS = {"femnist:200": "writers.npz", "sentence-transformers/all-MiniLM-L6-v2": "./encoder"}
