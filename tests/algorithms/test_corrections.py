@@ -62,8 +62,11 @@ class Normalized(nnx.Module):
 
 
 def test_ad_psgd_keeps_variances_positive():
-    state = train(2, **base_settings("ad_psgd", models=Normalized, local_steps=20))
-    assert state.devices[0].params["norm"]["var"].min() > 0
+    """The variance falls from 1 to nearly 0 in a job, so adding this change to an average would make it negative."""
+    experiment = build(**base_settings("ad_psgd", models=Normalized, local_steps=20, eval_every=1))
+    lowest = [float(snapshot.state.devices[0].params["norm"]["var"].min()) for snapshot, _ in experiment.iterate()]
+    assert min(lowest) > 0
+    assert lowest[-1] < 0.1
 
 
 def test_ifca_separates_models_with_given_weights():

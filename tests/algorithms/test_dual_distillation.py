@@ -125,7 +125,6 @@ def test_linear_devices_reach_the_logistic_regression_of_scikit_learn(float64):
 
 
 @pytest.mark.parametrize("size", [4, 40], ids=["fewer reference examples than inputs", "many more"])
-@pytest.mark.usefixtures("optimized")
 def test_one_bit_per_logit_reaches_the_same_logistic_regression(size, float64):
     problem = small_problem(partition="class_shares")
     problem = problem._replace(reference=problem.x[:size])

@@ -65,7 +65,6 @@ def test_the_penalties_equal_those_inside_a_loss(name):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("optimized")
 def test_distillation_has_the_penalty_and_no_noise_in_its_projection():
     run = partial(study, devices=4, models="least_squares", weight_decay=0.1, learning_rate=0.01, rounds=4000)
     assert (

@@ -33,6 +33,11 @@ class Twice(nnx.Module):
         return self.out(jnp.tanh(self.layer(jnp.tanh(self.layer(x)))))
 
 
+class WithSoftmax(Twice):
+    def __call__(self, x):
+        return nnx.softmax(super().__call__(x))
+
+
 @partial(jax.jit, static_argnums=1)
 def normal(key, shapes):
     """Independent standard normal numbers in arrays of these shapes."""
@@ -62,9 +67,9 @@ def one_by_one(gradient, params, problem, n, key, protection):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", ["mlp", "own"])
+@pytest.mark.parametrize("model", ["mlp", Twice, WithSoftmax])
 def test_a_step_is_that_of_a_loop_over_examples(model):
-    make = Twice if model == "own" else build_model(model, (DIMENSIONS,), CLASSES)
+    make = build_model(model, (DIMENSIONS,), CLASSES) if model == "mlp" else model
     learner = ddjax.supervised_learner(make, optax.sgd(RATE), protected=True, micro_batch=3)
     population = ddjax.Population([ddjax.Group(learner, DEVICES)], BATCH)
     # Devices draw more examples than a budget would let them, so that a step needs several parts.
