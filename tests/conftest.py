@@ -93,7 +93,6 @@ def pytest_collection_modifyitems(config, items):
 
     config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
     items[:] = filter(is_wanted, items)
-    items.sort(key=lambda item: item.path.name != "test_manual.py")  # long tests at the end would leave a core idle
 
 
 def pytest_runtest_logfinish():
