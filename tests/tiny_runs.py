@@ -57,10 +57,6 @@ def base_settings(algorithm, **changes):
     return BASE | {"algorithm": algorithm} | NEEDS.get(algorithm, {}) | changes
 
 
-def needs_linear_model(algorithm):
-    return NEEDS.get(algorithm, {}).get("models") == "linear"
-
-
 def distinct_algorithms():
     """List one algorithm for each function that builds algorithms."""
     return [*{entry.build: name for name, entry in reversed(ALGORITHMS.own.items())}.values()][::-1]

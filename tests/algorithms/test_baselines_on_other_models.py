@@ -43,18 +43,12 @@ def test_a_model_that_ends_without_a_dense_layer_has_no_features():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "more",
-    [
-        {"algorithm": "fedproto", "participation": 0.5},
-    ],
-    ids=lambda more: more["algorithm"],
-)
-def test_a_run_resumes_to_the_bit_and_its_models_predict_its_score(more, tmp_path):
+def test_a_run_resumes_to_the_bit_and_its_models_predict_its_score(tmp_path):
     x, y = load_digits(return_X_y=True)
     x = (x / 16).astype("f")
     settings = {"dataset": (x[:1400], y[:1400], x[1400:], y[1400:]), "models": [Net, "mlp_16"], "devices": 4}
-    settings |= {"partition": "iid", "local_epochs": 1, "eval_every": 3, "checkpoint_every": 3, "verbose": False} | more
+    settings |= {"partition": "iid", "local_epochs": 1, "eval_every": 3, "checkpoint_every": 3, "verbose": False}
+    settings |= {"algorithm": "fedproto", "participation": 0.5}
     whole = ddjax.train(**settings, rounds=6, output_dir=tmp_path / "whole")
     ddjax.train(**settings, rounds=3, output_dir=tmp_path / "parts")
     resumed = ddjax.train(**settings, rounds=6, output_dir=tmp_path / "parts", resume=True)

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 from flax import nnx
-from tiny_runs import base_settings, needs_linear_model
+from tiny_runs import NEEDS, base_settings
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import build
@@ -52,7 +52,7 @@ CASES += [
 def reduced_products(algorithm, **changes):
     """The matrix multiplications of a round that follow the precision of `--precision=bfloat16` on a GPU."""
     MODELS.add(ModelEntry("elementwise", Elementwise))
-    if not needs_linear_model(algorithm):
+    if NEEDS.get(algorithm, {}).get("models") != "linear":
         changes.setdefault("models", "elementwise")
     experiment = build(**base_settings(algorithm, **changes))
     arguments = jax.random.key(0), experiment.simulation.shapes.state, experiment.problem

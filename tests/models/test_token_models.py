@@ -1,4 +1,4 @@
-"""A user's transformer on token ids: it learns beside other models, and what takes no token ids refuses them."""
+"""A user's transformer gets token ids as they are, and what takes no token ids refuses them."""
 
 import re
 from pathlib import Path
@@ -38,12 +38,6 @@ def population(models, problem):
 
     groups = [ddjax.Group(learner(name), size) for name, size in parse_models(models, DEVICES)]
     return ddjax.Population(tuple(groups), batch_size=16, local_steps=2)
-
-
-def run(models, rounds):
-    problem = token_problem()
-    algorithm = ddjax.distillation(population(models, problem), ddjax.weighted_average(), reference_batch_size=32)
-    return ddjax.run(algorithm, problem, key=jax.random.key(0), rounds=rounds, eval_every=rounds)[1]
 
 
 def test_a_bag_of_tokens_does_not_tell_the_labels():
