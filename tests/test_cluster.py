@@ -16,6 +16,7 @@ from commands import rows
 from manual import ROOT, blocks, file_name
 
 import ddjax
+from ddjax.backend.remote import Remote
 
 pytestmark = [
     pytest.mark.slow,
@@ -109,6 +110,17 @@ def assert_same_results(url, folder):
     for name in ("-trials/results.csv", "/selection.csv", "/results.csv", "/tested.csv"):
         with fsspec.open(url + name, skip_instance_cache=True) as file:
             assert file.read() == Path(f"{folder}{name}").read_bytes(), name
+
+
+@pytest.mark.parametrize("size", [0, 100, 5 * 2**20])
+def test_a_file_arrives_in_the_bucket_whatever_its_last_byte_is(size, tmp_path):
+    remote = Remote("gs://bucket/bytes")
+    for end in (b"", b"\r", b"\n", b"\r\n", b"\r\r", b"\xff"):
+        content = bytes(size) + end
+        (tmp_path / "sent").write_bytes(content)
+        remote.upload("file", tmp_path / "sent")
+        remote.download("file", tmp_path / "received", len(content))
+        assert (tmp_path / "received").read_bytes() == content, end
 
 
 def test_an_array_job_survives_time_limits_preemptions_kills_and_lost_disks(undisturbed):

@@ -20,6 +20,7 @@ from ddjax.errors import InputError, missing_file_error
 _SECONDS, _BYTES_PER_SECOND = 60.0, 2e5  # a request may take these seconds, and the time of its bytes at this rate
 _LISTING_BYTES = 2**26  # assumed for the time limit of a listing
 _TRANSFERS = 8  # at the same time
+_GCS_MULTIPART_BYTES = 5 * 2**20  # gcsfs uploads larger files without a MIME message
 
 
 def as_url(location: object) -> str:
@@ -57,18 +58,14 @@ class Remote:
         return self._files.async_impl
 
     def _request(self, method: str, *arguments: Any, size: int = 0, **options: Any) -> Any:
-        seconds = _SECONDS + size / _BYTES_PER_SECOND
         if self._files.async_impl:
-            options["timeout"] = seconds
+            options["timeout"] = _compute_time_limit(size)
 
         def request() -> Any:
             self._files.invalidate_cache()
             return getattr(self._files, method)(*arguments, **options)
 
-        try:
-            return _call_in_background(request).result(seconds)
-        except Exception as error:  # of many types, from the package of the protocol
-            raise RemoteError(_describe_error(error)) from error
+        return _call_with_time_limit(request, size)
 
     def _join(self, name: str) -> str:
         return f"{self._root}/{name}" if name else self._root
@@ -132,6 +129,9 @@ class Remote:
         """Copy a local file, completely or not at all; raise `FileNotFoundError` if there is none."""
         target = self._join(name)
         size = path.stat().st_size
+        if "gcs" in self._files.protocol and _may_lose_last_byte(path, size):
+            self._stream(target, path.read_bytes())
+            return
         if self.is_object_store:
             self._request("put_file", str(path), target, size=size)
             return
@@ -145,6 +145,13 @@ class Remote:
                 self.delete(temporary.removeprefix(f"{self._root}/"))
             raise
 
+    def _stream(self, target: str, content: bytes) -> None:
+        def write() -> None:
+            with self._files.open(target, "wb") as file:
+                file.write(content)
+
+        _call_with_time_limit(write, len(content))
+
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
         try:
@@ -152,6 +159,32 @@ class Remote:
         except RemoteError as error:
             if not error.is_missing:
                 raise
+
+
+def _may_lose_last_byte(path: Path, size: int) -> bool:
+    """Return whether gcsfs's `put_file` could truncate a file.
+
+    It sends a small file as a part of a MIME message, followed by a bare line feed. A server that follows RFC 2046
+    takes a carriage return before it for a part of the delimiter. Orbax's files end with a checksum, and so with any
+    byte.
+    """
+    if not 0 < size < _GCS_MULTIPART_BYTES:
+        return False
+    with path.open("rb") as file:
+        file.seek(-1, os.SEEK_END)
+        return file.read() == b"\r"
+
+
+def _compute_time_limit(size: int) -> float:
+    return _SECONDS + size / _BYTES_PER_SECOND
+
+
+def _call_with_time_limit(request: Callable[[], Any], size: int) -> Any:
+    """Make a request that transfers `size` bytes; raise `RemoteError` if it fails or takes too long."""
+    try:
+        return _call_in_background(request).result(_compute_time_limit(size))
+    except Exception as error:  # of many types, from the package of the protocol
+        raise RemoteError(_describe_error(error)) from error
 
 
 def _describe_error(error: Exception) -> str:
