@@ -32,8 +32,10 @@ SMALL = {
     "benchmark": {"devices": 4, "repeats": 1, "seconds": 0.01, "host_devices": 1},
 }
 # A script of the manual → the flags that are added to its command.
-SMALL_SCRIPTS = {"sweep_devices.py": ["--devices=4,9", "--steps=4", "--seeds=2"]}
+SMALL_SCRIPTS = {"sweep_devices.py": ["--devices=4", "--steps=4", "--seeds=2"]}
 MOST_DEVICES = 200
+# A figure that needs several values of a list → one that does not; `experiments/test_report.py` draws the former.
+SMALL_FIGURES = {"accuracy_vs_devices": "accuracy_vs_bytes"}
 # Names that need a download, and the generated files that stand in for them.
 STAND_INS = {"femnist:200": "writers.npz", "sentence-transformers/all-MiniLM-L6-v2": "./encoder"}
 WORDS = [f"w{number}" for number in range(20)]
@@ -110,6 +112,11 @@ def shrink(command, arguments):
     if int(flags.get("devices", 0)) > MOST_DEVICES:
         flags["devices"] = 20
     return grids + [f"--{name}={value}".removesuffix("=") for name, value in (flags | SMALL[command]).items()]
+
+
+def shrink_block(text):
+    """The block of Python that a test executes."""
+    return re.sub("|".join(SMALL_FIGURES), lambda name: SMALL_FIGURES[name[0]], text)
 
 
 def shrink_keywords(keywords, sweeping):

@@ -18,6 +18,7 @@ from manual import (
     ROOT,
     file_name,
     shrink,
+    shrink_block,
     shrink_keywords,
     shrink_script,
     split_command,
@@ -140,7 +141,7 @@ def test_a_page_runs(page, monkeypatch, launch):
             Path(file_name(text)).write_text(text)
             importlib.invalidate_caches()
         elif kind == "python":
-            exec(text, names)
+            exec(shrink_block(text), names)
         elif script := shrink_script(text):
             process = launch([sys.executable, *script])
             _, errors = process.communicate()

@@ -66,12 +66,13 @@ def test_the_penalties_equal_those_inside_a_loss(name):
 
 @pytest.mark.slow
 def test_distillation_has_the_penalty_and_no_noise_in_its_projection():
-    run = partial(study, devices=4, models="least_squares", weight_decay=0.1, learning_rate=0.01, rounds=4000)
-    assert (
-        run(algorithm="distillation", consensus="tracking", rounds=10_000).curves["gradient_norm_sq"].iloc[-1] < 1e-10
-    )
-    curves = run(algorithm=["dual_distillation", "gradient_tracking"], gradient_noise=1e-4).curves
-    dual, tracking = curves.query("round == 4000")["suboptimality"]
+    run = partial(study, devices=4, models="least_squares", weight_decay=0.1)
+    curves = run(algorithm="distillation", consensus="tracking", learning_rate=0.01, rounds=10_000).curves
+    assert curves["gradient_norm_sq"].iloc[-1] < 1e-10
+    noisy = {"gradient_noise": 1e-4, "learning_rate": 0.08, "rounds": 500}
+    curves = run(algorithm=["dual_distillation", "gradient_tracking"], **noisy).curves
+    dual, tracking = curves.query("round == 500")["suboptimality"]
+    assert tracking < 1e-5
     assert dual < 3 * tracking
 
 
