@@ -127,8 +127,8 @@ def _needing_a_body(algorithm: Algorithm, mark_head: Callable[[Problem], PyTree]
     def check(problem: Problem) -> None:
         if all(jax.tree.leaves(mark_head(problem))):
             raise InputError(
-                f"{name} shares all layers except the head, but this model has only one layer, or --head names all; "
-                "use a deeper model, such as mlp"
+                f"{name} shares all layers except the head, but this model has only one layer that is not frozen, or "
+                "--head names all; use a deeper model, such as mlp"
             )
         algorithm.check(problem)
 

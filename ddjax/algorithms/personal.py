@@ -134,6 +134,10 @@ def build_personalized(
     def check(problem: Problem) -> None:
         population.check(problem)
         check_no_dp_sgd(population, "this algorithm", "the accountant does not cover personalized models")
+        if not jax.tree.leaves(part(population.parameters, problem)):
+            raise InputError(
+                "this algorithm has nothing to share, because every layer is frozen or stays on its device"
+            )
         if mixer:
             check_mixing(mixer, problem.network)
 

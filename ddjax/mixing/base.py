@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from ddjax.errors import InputError
 from ddjax.mixing.compression import Compressor
 from ddjax.networks import NetworkRound
 from ddjax.stacked import fill_missing, flatten_stacked, stacked_bytes, unflatten_stacked, without_statistics
@@ -55,9 +56,14 @@ def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree) -> PyTr
 
     If a message has several arrays, they are concatenated and compressed as one vector. Running statistics, as in
     BatchNorm, are sent exactly, because a compression error can make a variance negative.
+
+    Raises:
+      InputError: the message holds only running statistics.
     """
     lossy = without_statistics(x)
     leaves, structure = jax.tree.flatten(lossy)
+    if not leaves:
+        raise InputError("the messages hold only running statistics, which are never compressed; remove the compressor")
     devices = leaves[0].shape[0]
     keys = jax.vmap(partial(jax.random.fold_in, key))(jnp.arange(devices))
     compress_all = jax.vmap(compressor.compress)

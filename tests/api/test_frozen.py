@@ -154,3 +154,22 @@ def test_a_run_traces_its_model_at_most_six_times():
 def test_refusals(frozen, message):
     with pytest.raises(ddjax.InputError, match=message):
         ddjax.train(**RUN, models=Net, frozen=frozen)
+
+
+class Normalized(linen.Module):
+    @linen.compact
+    def __call__(self, x, train: bool):
+        x = linen.BatchNorm(use_running_average=not train, name="norm")(linen.Dense(4, name="body")(x))
+        return linen.Dense(3, name="top")(x)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"algorithm": "fedbn", "frozen": "body+top"}, "nothing to share"),
+        ({"algorithm": "fedper", "frozen": "body+norm", "compressor": "uint8"}, "only running statistics"),
+    ],
+)
+def test_a_personalized_algorithm_refuses_to_share_only_frozen_layers(settings, message):
+    with pytest.raises(ddjax.InputError, match=message):
+        ddjax.train(**RUN | settings, models=Normalized)
