@@ -140,7 +140,7 @@ def test_fedbn_averages_everything_but_normalization_layers(problem):
 def test_what_these_refuse(problem):
     with pytest.raises(InputError, match="this model has none; use fedavg"):
         ddjax.fedbn(make_learners()).check(problem)
-    with pytest.raises(InputError, match="only one layer, or --head names all; use a deeper model"):
+    with pytest.raises(InputError, match="only one layer that is not frozen, or --head names all"):
         ddjax.fedrep(make_learners()).check(problem)
     protected = make_learners(protected=True)
     with pytest.raises(InputError, match="epsilon does not hold for this algorithm"):
