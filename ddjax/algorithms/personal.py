@@ -136,7 +136,8 @@ def build_personalized(
         check_no_dp_sgd(population, "this algorithm", "the accountant does not cover personalized models")
         if not jax.tree.leaves(part(population.parameters, problem)):
             raise InputError(
-                "this algorithm has nothing to share, because every layer is frozen or stays on its device"
+                "this algorithm has nothing to share, because every layer is frozen or stays on its device; freeze "
+                "fewer layers"
             )
         if mixer:
             check_mixing(mixer, problem.network)
