@@ -11,7 +11,7 @@ import ddjax
 from ddjax.errors import InputError
 from ddjax.mixing import check_mixing
 from ddjax.networks import as_network
-from ddjax.simulation.accounting import as_counts, count_bytes, traffic_by_link
+from ddjax.simulation.accounting import LOST, as_counts, count_bytes, traffic_by_link
 from ddjax.types import Traffic
 
 DEVICES = 4
@@ -64,6 +64,19 @@ def test_bytes_are_those_of_the_messages_one_by_one():
     expected = collections.Counter(message[:3] for message in log)
     sizes = {message[:3]: message[3] for message in log}
     assert rows == {link: (number, number * sizes[link]) for link, number in expected.items()}
+
+
+def test_lost_messages_are_sent_but_not_received():
+    link = np.zeros((DEVICES, DEVICES), np.int64)
+    link[1, 0] = 1  # from device 0 to device 1
+    last = np.array([0, 0, 0, 1])
+    lost = LOST + "model"
+    counts = Traffic(peer={"model": 2 * link, lost: 3 * link}, down={"model": 5 * last, lost: 7 * last})
+    sizes = {"model": 10, lost: 10}
+    found = count_bytes(counts, Traffic(peer=sizes, down=sizes), NETWORK)
+    assert found.sent == (50, 0, 0, 0)
+    assert found.server == 120
+    assert found.received == (0, 20, 0, 50)
 
 
 def test_no_messages_are_no_bytes():
