@@ -20,6 +20,7 @@ from ddjax.errors import InputError, check_number
 from ddjax.learning import Group, Phase, Population, draw_without_replacement, round_keys, single_group
 from ddjax.learning.draws import RoundKeys, count_from_fraction
 from ddjax.learning.freezing import with_frozen_parameters
+from ddjax.learning.prediction import GroupModels, predict_groups
 from ddjax.learning.private_losses import compute_private_losses
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.mixing import Compressor
@@ -515,8 +516,8 @@ def make_server_predict(group: Group, size: int) -> Callable:
     """Make `Algorithm.predict` for `size` devices that all have the server's parameters, `state.params`."""
 
     def predict(state, x: jax.Array) -> jax.Array:
-        s = group.learner.predict(group.learner.restart(state.params), x)
-        return jnp.broadcast_to(s, (size, *s.shape))
+        server = group.learner.restart(state.params)
+        return predict_groups([GroupModels(group._replace(size=size), server, is_shared=True)], x)
 
     return predict
 

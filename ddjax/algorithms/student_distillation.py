@@ -17,6 +17,7 @@ from ddjax.learning import Population, round_keys
 from ddjax.learning.calibration import calibrate_statistics
 from ddjax.learning.draws import RoundKeys
 from ddjax.learning.gauss_newton import STEP_LENGTHS, fit_outputs, linearize_outputs
+from ddjax.learning.prediction import GroupModels, predict_groups
 from ddjax.learning.projection import add_input_noise
 from ddjax.learning.reference_phase import check_reference_batch
 from ddjax.learning.sampling import update_sampled
@@ -217,9 +218,7 @@ def student_distillation(
 
     def predict(state: State, x: jax.Array) -> jax.Array:
         pairs = zip(groups, state.devices, strict=True)
-        return jnp.concatenate(
-            [replicate_tree(group.learner.predict(_first(stacked), x), group.size) for group, stacked in pairs]
-        )
+        return predict_groups([GroupModels(group, _first(stacked), is_shared=True) for group, stacked in pairs], x)
 
     def message_bytes(problem: Problem) -> Traffic:
         shape = population.size, reference_batch_size, population.outputs_count(problem)

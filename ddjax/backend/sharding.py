@@ -132,7 +132,7 @@ def map_device_shards(function: Callable[..., PyTree], shared: PyTree, *argument
     if shards == 1:
         return function(shared, *arguments)
     devices = jax.tree.leaves(arguments)[0].shape[0]
-    padded = jax.tree.map(lambda leaf: _pad_to_multiple(leaf, 0, shards), arguments)
+    padded = pad_to_shards(arguments)
 
     def is_spread(node: Any) -> bool:
         return getattr(node, "spread", False) is True
@@ -226,6 +226,12 @@ def map_column_shards(function: Callable[[PyTree, jax.Array], jax.Array], shared
 
     mapped = jax.shard_map(exchange if on_cpu else block, in_specs=(P(), P(AXIS)), out_specs=P(AXIS), check_vma=False)
     return mapped(shared, _pad_to_multiple(flat, 0, shards))[:rows].reshape(x.shape)
+
+
+def pad_to_shards(tree: PyTree) -> PyTree:
+    """Add dummy devices to stacked arrays `[N, …]`, so that all shards get the same number of devices."""
+    shards = shard_count()
+    return tree if shards == 1 else jax.tree.map(lambda leaf: _pad_to_multiple(leaf, 0, shards), tree)
 
 
 def _pad_to_multiple(x: jax.Array, axis: int, shards: int) -> jax.Array:

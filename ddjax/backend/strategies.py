@@ -120,6 +120,17 @@ def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int
     return 1 if convolutional else 2 ** max(1, round(math.log2(size / parameter_bytes)))
 
 
+def choose_evaluation_chunk(platform: str, parameter_bytes: int) -> int:
+    """Choose how many models one accelerator evaluates at a time; their parameters are copied for that purpose.
+
+    The limits for a CPU are measured. On a GPU or TPU, 256 linear models on a test set make a large matrix
+    multiplication.
+    """
+    if platform != "cpu":
+        return chunk_size_that_fits(platform, 256, 4 * parameter_bytes)
+    return min(64, max(1, 4 * _CHUNK_BYTES // parameter_bytes))
+
+
 def chunk_size_that_fits(platform: str, count: int, bytes_each: float) -> int:
     """Choose a chunk size for processing `count` devices or examples that need `bytes_each` bytes each.
 

@@ -781,7 +781,8 @@ NAMES: dict[str, dict[str, str]] = {
         "estimate": "estimate_run_memory",
     },
     "simulation.metrics": {
-        "blocks": "map_in_blocks",
+        "blocks": "simulation.blocks.map_in_blocks",
+        "decisions_per_example": "simulation.blocks.decisions_per_example",
         "evaluate": "evaluate_devices",
         "of_scored": "mask_unscored",
         "score_holders": "score_local_test_sets",

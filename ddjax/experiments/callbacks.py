@@ -110,7 +110,10 @@ class PhaseTimer(Callback):
     """Record in `clock` how much of a run's wall time was spent compiling, training and evaluating."""
 
     def __init__(self, clock: Clock):
-        self._clock, self._before, self._training = clock, 0.0, 0.0
+        self._clock = clock
+        self._before = 0.0
+        self._training = 0.0
+        self._first_evaluation = 0.0
 
     def on_start(self, run: RunState) -> None:
         """If the run is resumed, remember its earlier training time, so that this time is not counted again."""
@@ -120,8 +123,10 @@ class PhaseTimer(Callback):
         """Count all wall time after compilation as evaluation time; `close` later subtracts the training time."""
         self._clock.enter("evaluating")
         self._training = run.progress.seconds_train - self._before
+        self._first_evaluation = run.progress.seconds_evaluate
 
     def close(self) -> None:
-        """Move the seconds spent training out of the evaluation time, and start timing `drawing`."""
+        """Move the seconds of training and of the first evaluation to their phases, and start timing `drawing`."""
         self._clock.enter("drawing")
         self._clock.move(self._training, "evaluating", "training")
+        self._clock.move(self._first_evaluation, "compiling", "evaluating")

@@ -17,13 +17,13 @@ from jax.ad_checkpoint import checkpoint_name
 from ddjax.backend.eager import abstract_key, call_on_values_first
 from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
-from ddjax.backend.strategies import is_tracing_for
 from ddjax.deprecated.calls import renamed_parameters, with_legacy_fields
 from ddjax.errors import InputError, check_number
 from ddjax.learning.dp_sgd import make_poisson_sampler
 from ddjax.learning.draws import make_minibatch_sampler, take_steps
 from ddjax.learning.group import Group
 from ddjax.learning.optimizers import set_schedule_count
+from ddjax.learning.prediction import GroupModels, predict_groups
 from ddjax.learning.tasks import check_targets, infer_task
 from ddjax.networks.faults import check_no_training_rates
 from ddjax.stacked import fill_missing
@@ -430,29 +430,14 @@ class Population:
 
     def predict(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:
         """Compute the soft decisions of every device on the same inputs, `[B, …] → [N, B, K]`."""
-        return self._each(lambda learner, device, x: learner.predict(device, x), devices, x)
+        return predict_groups(self._list_models(devices), x)
 
     def outputs(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:
         """Compute the logits or regression outputs of every device on the same inputs, `[B, …] → [N, B, K]`."""
-        return self._each(lambda learner, device, x: learner.outputs(device.params, x), devices, x)
+        return jnp.concatenate([models.outputs(x) for models in self._list_models(devices)])
 
-    def _each(
-        self, function: Callable[[Learner, Device, jax.Array], jax.Array], devices: tuple[Device, ...], x: jax.Array
-    ) -> jax.Array:
-        def apply(learner: Learner, x: jax.Array, carry: tuple, device: Device):
-            return carry, function(learner, device, x)
-
-        def widen(group: Group, stacked: Device) -> Group:
-            # An evaluation takes few examples at a time, so all linear models fit into one matrix multiplication.
-            is_linear = len(jax.tree.leaves(stacked.params)) <= 2 and not group.learner.frozen and group.chunk != 1
-            return group._replace(chunk=None) if is_linear and is_tracing_for("evaluation") else group
-
-        return jnp.concatenate(
-            [
-                widen(group, stacked).map(partial(apply, group.learner), x, (), stacked)[1]
-                for group, stacked in zip(self.groups, devices, strict=True)
-            ]
-        )
+    def _list_models(self, devices: tuple[Device, ...]) -> list[GroupModels]:
+        return [GroupModels(group, stacked) for group, stacked in zip(self.groups, devices, strict=True)]
 
     @property
     def shapes(self) -> tuple[Device, ...]:

@@ -8,22 +8,14 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Jaxpr, subjaxprs
 
 from ddjax.backend import sharding, strategies
-from ddjax.backend.footprint import KERNEL_PRIMITIVE, byte_counter_for, peak_bytes
 from ddjax.learning import CLASSIFICATION, infer_task
 from ddjax.learning.tasks import OWN_TASK
+from ddjax.simulation.blocks import DeviceBlocks, Predict, divide_devices, map_in_blocks
 from ddjax.simulation.scoring import Scorer, find_scorer
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Problem, working_dtype
-
-# Number of soft decisions (examples times devices) that a CPU evaluates at a time; this many fit in cache.
-_BLOCK = 32_768
-_CLASSES = 256  # a soft decision counts once per this many classes, and at least once
-_IMAGES = 64  # examples at a time in the CPU kernels, whose activations take up to a megabyte per example
-_MANY = 64  # devices from which a shortcut for equal models saves more time than its compilation takes
-_SAMPLE = 8  # examples from which the memory of an evaluation is estimated
 
 
 class Measures(NamedTuple):
@@ -74,38 +66,9 @@ def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weigh
     average = algorithm.extras.get("average")
     scored = algorithm.extras.get("scored")
     with strategies.tracing_for("evaluation"):
-        predict: Callable = partial(algorithm.predict, state)
-        # An average model exists only if all devices have one architecture, and only then can they be equal.
-        may_be_equal = average and len(problem.private_counts) >= _MANY
-        if may_be_equal and not strategies.is_tracing_for("differentiation"):
-            predict = _predict_equal_models_once(algorithm, state, problem.x_test[:1])
+        predict = partial(algorithm.predict, state)
         scorer = find_scorer(algorithm, problem)
         return evaluate_devices(predict, problem, average and average(state), scored, weights, scorer)
-
-
-def _predict_equal_models_once(
-    algorithm: Algorithm, state: Any, example: jax.Array
-) -> Callable[[jax.Array], jax.Array]:
-    """Return a `predict` that computes only one model if all are equal, as at the start or after an all-reduce."""
-    predict_all = partial(algorithm.predict, state)
-    try:
-        predict_first = partial(algorithm.predict, state._replace(devices=jax.tree.map(lambda x: x[:1], state.devices)))
-        if len(jax.eval_shape(predict_first, example)) != 1:
-            return predict_all
-    except (AttributeError, TypeError, ValueError):  # the prediction needs further state of each device
-        return predict_all
-    leaves = jax.tree.leaves(state.devices[0].params)
-    equal = jnp.stack([(leaf == leaf[:1]).all() for leaf in leaves]).all()
-    devices = len(leaves[0])
-
-    # Both branches return `[N, K, B]`, the layout in which `evaluate_devices` goes on to compute.
-    def repeat_first(x: jax.Array) -> jax.Array:
-        return predict_first(x).mT.repeat(devices, 0)
-
-    def predict_each(x: jax.Array) -> jax.Array:
-        return predict_all(x).mT
-
-    return lambda x: jax.lax.cond(equal, repeat_first, predict_each, x).mT
 
 
 def evaluate_devices(
@@ -116,7 +79,7 @@ def evaluate_devices(
     weights: jax.Array | None = None,
     scorer: Scorer | None = None,
 ) -> Measures:
-    """Evaluate the devices' predictions on the test set and the reference set, one batch of examples at a time.
+    """Evaluate the devices' predictions on the test set and the reference set, in blocks of devices and examples.
 
     Args:
       predict: `x [B, …] → [N, B, K]` soft decisions.
@@ -127,51 +90,91 @@ def evaluate_devices(
       scorer: how predictions are scored; by default, with the metric of the problem's task.
     """
     scorer = scorer or Scorer(infer_task(problem.y))
-    if scorer.num_outputs is None:
-        load = decisions_per_example(predict, problem.x_test)
-    else:
-        load = problem.private_counts.shape[0] * max(1, scorer.num_outputs // _CLASSES)
-    measures = _evaluate_on_test_and_reference(scorer, predict, problem, load, scored, weights)
+    devices = problem.private_counts.shape[0]
+    blocks = divide_devices(
+        predict, devices, problem.x_test, num_outputs=scorer.num_outputs, may_be_equal=average is not None
+    )
+    measures = _evaluate_on_test_and_reference(scorer, blocks, problem, scored, weights)
     if average:
         scores = map_in_blocks(lambda x, y: scorer.assess(average, x, y)[1], 1, problem.x_test, problem.y_test)
         measures = measures._replace(average_score=scores.sum() / problem.x_test.shape[0])
     if problem.extra_test:
-        measures = _add_extra_scores(measures, scorer, predict, problem.extra_test, load, scored)
+        measures = _add_extra_scores(measures, scorer, blocks, problem.extra_test, scored)
     if problem.triggered_test:
-        scores = map_in_blocks(lambda x, y: scorer.task.measure(predict(x), y), load, *problem.triggered_test)
-        measures = measures._replace(attack_success=mask_unscored(scores.mean(-1), scored))
+        success = blocks.average(lambda predict, x, y: scorer.task.measure(predict(x), y), *problem.triggered_test)
+        measures = measures._replace(attack_success=mask_unscored(success, scored))
     if problem.private_test is not None:
-        measures = _add_local_scores(measures, scorer, predict, problem.private_test, scored)
+        measures = _add_local_scores(measures, scorer, blocks, problem.private_test, scored)
     own_scores = {name: mask_unscored(score, scored) for name, score in measures.own_scores.items()}
     return measures._replace(own_scores=own_scores)
 
 
-def _evaluate_on_test_and_reference(
-    scorer: Scorer, predict: Callable, problem: Problem, load: int, scored: jax.Array | None, weights: jax.Array | None
-) -> Measures:
-    """Compute the scores on the test set and the disagreement; `load` is as in `decisions_per_example`."""
-    measure = scorer.task.measure
+class _Moments(NamedTuple):
+    """Moments of soft decisions over devices.
 
-    def mean(x: jax.Array) -> jax.Array:
-        return x.mean(0) if scored is None else x.mean(0, where=expand_like(scored, x))
+    Attributes:
+      devices: `[]` number of devices.
+      mean: `[K, B]` their mean soft decision.
+      squares: `[B]` sum of their squared distances from that mean.
+    """
+
+    devices: jax.Array
+    mean: jax.Array
+    squares: jax.Array
+
+    def add(self, s: jax.Array, weights: jax.Array) -> "_Moments":
+        """Add the soft decisions `[n, K, B]` of models that stand for `weights` `[n]` devices.
+
+        This is the pairwise update of Chan, Golub and LeVeque, which stays accurate when the devices nearly agree.
+        """
+
+        def sum_devices(x: jax.Array) -> jax.Array:
+            factors = expand_like(weights, x)
+            return jnp.where(factors > 0, factors * x, 0).sum(0)
+
+        added = weights.sum()
+        count = self.devices + added
+        mean = sum_devices(s) / jnp.maximum(added, 1)
+        share = added / jnp.maximum(count, 1)
+        shift = mean - self.mean
+        within = sum_devices(jnp.square(s - mean).sum(1))
+        between = self.devices * share * jnp.square(shift).sum(0)
+        return _Moments(count, self.mean + share * shift, self.squares + within + between)
+
+
+def _evaluate_on_test_and_reference(
+    scorer: Scorer, blocks: DeviceBlocks, problem: Problem, scored: jax.Array | None, weights: jax.Array | None
+) -> Measures:
+    """Compute the scores on the test set and the disagreement."""
 
     def examine(x: jax.Array, rows: jax.Array, is_test: jax.Array, is_shared: jax.Array) -> Measures:
         y = problem.y_test[rows]
-        s, scores, further = scorer.assess(predict, x, y)
-        s = s.mT  # `[N, K, B]`, because only the examples fill a CPU's vector units
-        centre = mean(s)
-        scores = jnp.where(is_test, scores, 0)
+
+        def examine_devices(moments: _Moments, predict: Predict, counts: jax.Array) -> tuple[_Moments, dict[str, Any]]:
+            s, scores, further = scorer.assess(predict, x, y)
+            s = s.mT  # `[n, K, B]`, because only the examples fill a CPU's vector units
+            scores = jnp.where(is_test, scores, 0)
+            return moments.add(s, counts), {
+                "score": scores.sum(-1),
+                "finite": jnp.sum(s**2, axis=(1, 2)),  # a NaN or an infinity survives the sum over the blocks
+                "balanced_score": None if weights is None else (scores * weights[rows]).sum(-1),
+                "own_scores": {name: jnp.where(is_test, values, 0).sum(-1) for name, values in further.items()},
+            }
+
+        # A loop needs the final shape of its carry; a single block reaches that shape by broadcasting.
+        outputs = 1
+        if not blocks.is_single:
+            outputs = jax.eval_shape(partial(scorer.assess, blocks.groups[0].select(0)), x, y)[0].shape[-1]
+        empty = _Moments(jnp.zeros(()), jnp.zeros((outputs, len(x))), jnp.zeros(len(x)))
+        moments, sums = blocks.scan(examine_devices, empty, scored)
         return Measures(
-            score=scores.sum(-1),
-            ensemble_score=jnp.where(is_test, measure(centre.T, y), 0).sum(),
-            disagreement=jnp.where(is_shared, mean(jnp.sum((s - centre) ** 2, axis=1)), 0).sum(),
-            finite=jnp.sum(s**2, axis=(1, 2)),  # a NaN or an infinity survives the sum over the blocks
-            balanced_score=None if weights is None else (scores * weights[rows]).sum(-1),
-            own_scores={name: jnp.where(is_test, values, 0).sum(-1) for name, values in further.items()},
+            ensemble_score=jnp.where(is_test, scorer.task.measure(moments.mean.T, y), 0).sum(),
+            disagreement=jnp.where(is_shared, moments.squares / moments.devices, 0).sum(),
+            **sums,
         )
 
     tests = problem.x_test.shape[0]
-    sums = _sum_over_examples(examine, problem, _choose_block_size(predict, load, problem.x_test))
+    sums = _sum_over_examples(examine, problem, blocks.choose_example_block(problem.x_test))
     measures = Measures(
         score=mask_unscored(sums.score / tests, scored),
         ensemble_score=sums.ensemble_score / tests,
@@ -186,12 +189,11 @@ def _evaluate_on_test_and_reference(
 
 
 def _add_extra_scores(
-    measures: Measures, scorer: Scorer, predict: Callable, extra_test: tuple, load: int, scored: jax.Array | None
+    measures: Measures, scorer: Scorer, blocks: DeviceBlocks, extra_test: tuple, scored: jax.Array | None
 ) -> Measures:
     """Add the scores of all devices on the extra test set `(x, y)`."""
-    scores, further = map_in_blocks(lambda x, y: scorer.assess(predict, x, y)[1:], load, *extra_test)
-    own_scores = {f"{name}_extra": values.mean(-1) for name, values in further.items()}
-    score = scores.sum(-1) / scores.shape[-1]
+    score, further = blocks.average(partial(_score_examples, scorer), *extra_test)
+    own_scores = {f"{name}_extra": values for name, values in further.items()}
     return measures._replace(
         finite=measures.finite & jnp.isfinite(score),
         extra_score=mask_unscored(score, scored),
@@ -200,12 +202,12 @@ def _add_extra_scores(
 
 
 def _add_local_scores(
-    measures: Measures, scorer: Scorer, predict: Callable, private_test: tuple, scored: jax.Array | None
+    measures: Measures, scorer: Scorer, blocks: DeviceBlocks, private_test: tuple, scored: jax.Array | None
 ) -> Measures:
     """Add the score of each device on its own examples among the local test sets `(x, y, holders)`."""
     x, y, holders = private_test
     devices = len(measures.score)
-    scores, further = _score_held_examples(scorer, predict, devices, x, y, holders)
+    scores, further = blocks.map_held(partial(_score_examples, scorer), holders, x, y)
     total, count = _sum_by_holder(scores, holders, devices)
     own_scores = {f"{name}_private": _sum_by_holder(further[name], holders, devices)[0] / count for name in further}
     return measures._replace(
@@ -294,75 +296,23 @@ def score_local_test_sets(
     Returns:
       Each device's sum of scores `[N]`, each device's number of examples `[N]`, and each example's score `[P]`.
     """
-    scores, _ = _score_held_examples(scorer or Scorer(infer_task(y)), predict, devices, x, y, holders)
+    scorer = scorer or Scorer(infer_task(y))
+    blocks = divide_devices(predict, devices, x, num_outputs=scorer.num_outputs)
+    scores, _ = blocks.map_held(partial(_score_examples, scorer), holders, x, y)
     return *_sum_by_holder(scores, holders, devices), scores
 
 
-def _score_held_examples(
-    scorer: Scorer, predict: Callable, devices: int, *examples: jax.Array
+def _score_examples(
+    scorer: Scorer, predict: Predict, x: jax.Array, y: jax.Array
 ) -> tuple[jax.Array, dict[str, jax.Array]]:
-    """Score each of the examples `(x, y, holders)` with its holder's model; return the main and the further scores."""
-
-    def test(x: jax.Array, y: jax.Array, holder: jax.Array) -> tuple:
-        holds = holder == jnp.arange(devices)[:, None]
-        return jax.tree.map(lambda scores: jnp.where(holds, scores, 0).sum(0), scorer.assess(predict, x, y)[1:])
-
-    return map_in_blocks(test, devices, *examples)
+    """Return the main score `[n, B]` and the further scores of some models on some examples."""
+    return scorer.assess(predict, x, y)[1:]
 
 
 def _sum_by_holder(scores: jax.Array, holders: jax.Array, devices: int) -> tuple[jax.Array, jax.Array]:
     """Return each device's sum `[N]` of the `scores` `[P]` of its examples, and its number of examples."""
     total, count = (jax.ops.segment_sum(x, holders, devices) for x in (scores, jnp.ones_like(scores)))
     return total, count
-
-
-def decisions_per_example(predict: Callable[[jax.Array], jax.Array], x: jax.Array) -> int:
-    """Count the soft decisions that all devices compute for one example, to choose the evaluation batch size.
-
-    A soft decision over many classes takes more memory, so it counts once per `_CLASSES` classes.
-    """
-    s = jax.eval_shape(predict, jax.ShapeDtypeStruct((1, *x.shape[1:]), x.dtype))
-    return s.shape[0] * max(1, s.shape[-1] // _CLASSES)
-
-
-def map_in_blocks(function: Callable, devices: int, *examples: jax.Array):
-    """Apply `function` to the examples in batches (blocks), and concatenate its results along their last axis.
-
-    Args:
-      function: function that takes one block from each array in `examples`.
-      devices: number of soft decisions that `function` computes per example; see `decisions_per_example`.
-      examples: arrays `[M, …]`.
-    """
-    size = examples[0].shape[0]
-    block = _choose_block_size(function, devices, *examples)
-    # All blocks need one shape, so the last one repeats the first examples, whose results `join` cuts off.
-    rows = jnp.arange(math.ceil(size / block) * block).reshape(-1, block) % size
-
-    def join(parts: jax.Array) -> jax.Array:
-        return jnp.moveaxis(parts, 0, -2).reshape(*parts.shape[1:-1], -1)[..., :size]
-
-    return jax.tree.map(join, jax.lax.map(lambda r: function(*(e[r] for e in examples)), rows))
-
-
-def _choose_block_size(function: Callable, devices: int, *examples: jax.Array) -> int:
-    size = examples[0].shape[0]
-    block = min(size, max(16, _BLOCK // devices))
-    if (platform := sharding.mesh_platform()) != "cpu":
-        sample = [jax.ShapeDtypeStruct((_SAMPLE, *example.shape[1:]), example.dtype) for example in examples]
-        peak = peak_bytes(jax.make_jaxpr(function)(*sample).jaxpr, sharding.shard_count(), byte_counter_for(platform))
-        # A block takes half of the memory that a chunk of devices may take in a round; a larger block is no faster.
-        block = strategies.chunk_size_that_fits(platform, size, 2 * peak / sharding.shard_count() / _SAMPLE)
-    elif block > _IMAGES:
-        # Slices have the very types of the blocks, so that the evaluation can reuse this trace of the models.
-        program = jax.make_jaxpr(lambda *arrays: function(*(array[:_IMAGES] for array in arrays)))(*examples)
-        block = _IMAGES if _convolves(program.jaxpr) else block
-    return block
-
-
-def _convolves(program: Jaxpr) -> bool:
-    """Return whether a jaxpr calls one of ddjax's CPU kernels."""
-    calls = any(step.primitive.name == KERNEL_PRIMITIVE for step in program.eqns)
-    return calls or any(map(_convolves, subjaxprs(program)))
 
 
 def additional_scores(measures: Measures, problem: Problem) -> dict[str, np.ndarray]:

@@ -20,6 +20,7 @@ import functools, jax, numpy as np, optax, sys
 import ddjax
 from ddjax.models import build_model
 from ddjax.networks import Faulty
+from ddjax.simulation import blocks
 from jax.sharding import Mesh
 from small import compressor, random_timing, small_problem
 
@@ -53,6 +54,7 @@ devices = jax.devices()
 for number, name in enumerate(sys.argv[2:]):
     algorithm, found = algorithms[name], []
     for shards in (1, 2 if number % 2 else 4):
+        blocks._MANY = 64 if shards == 1 else 4  # several shards evaluate their devices in blocks
         given = tree if name == "relaysgd" else problem if name == "distillation" else problem._replace(known=None)
         timing = random_timing(given.network, given.network.links().shape)
         if name in ("fedbuff", "ad_psgd", "async_distillation"):

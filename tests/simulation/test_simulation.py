@@ -261,7 +261,7 @@ def test_measures_against_numpy(monkeypatch):
     hits = s.argmax(-1) == np.asarray(problem.y_test)
     for block in (None, 1):
         if block:
-            monkeypatch.setattr("ddjax.simulation.metrics._BLOCK", block)
+            monkeypatch.setattr("ddjax.simulation.blocks._BLOCK", block)
         measures = jax.jit(lambda: evaluate_devices(lambda x: population.predict(devices, x), problem))()
         np.testing.assert_allclose(measures.score, hits.mean(1), rtol=1e-6)
         assert measures.ensemble_score == pytest.approx((s.mean(0).argmax(-1) == problem.y_test).mean())

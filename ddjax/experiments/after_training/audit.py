@@ -21,7 +21,7 @@ from ddjax.learning.proxy import get_proxies, proxy_population
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.learning.reference_phase import distill_on_reference, soft_cross_entropy
 from ddjax.simulation import Evaluation, Simulation
-from ddjax.simulation.metrics import map_in_blocks
+from ddjax.simulation.blocks import map_in_blocks
 from ddjax.theory.membership import Audit, evaluate_attack, largest_epsilon
 from ddjax.types import Device, Learner, Problem, PyTree
 

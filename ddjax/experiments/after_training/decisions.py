@@ -5,7 +5,6 @@ from functools import partial
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from ddjax.backend import sharding
@@ -14,7 +13,7 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, drop_nan, mean_and_worst
 from ddjax.experiments.options.measurements import MEASUREMENTS, Measurement
 from ddjax.simulation import Evaluation
-from ddjax.simulation.metrics import map_in_blocks
+from ddjax.simulation.blocks import Predict, divide_devices, map_examples
 from ddjax.types import Algorithm, Problem
 
 # `(y [M], predicted classes [M], soft decisions for the last class [M], number of classes) → score` of one device.
@@ -30,20 +29,18 @@ def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> tupl
     second holds `[P]` arrays for all local test examples, each predicted by its owner; `None` without local test sets.
     """
     devices = problem.private_counts.shape[0]
-    predict = partial(algorithm.predict, state)
+    blocks = divide_devices(partial(algorithm.predict, state), devices, problem.x_test)
+    block = blocks.choose_example_block(problem.x_test)
 
-    def common(x: jax.Array) -> tuple[jax.Array, jax.Array]:
+    def decide(predict: Predict, x: jax.Array) -> tuple[jax.Array, jax.Array]:
         s = predict(x)
         return s.argmax(-1), s[..., -1]
 
-    def by_holder(x: jax.Array, holder: jax.Array) -> tuple[jax.Array, jax.Array]:
-        s = predict(x)[holder, jnp.arange(len(x))]
-        return s.argmax(-1), s[..., -1]
-
-    private = problem.private_test and map_in_blocks(
-        by_holder, devices, problem.private_test[0], problem.private_test[2]
-    )
-    return map_in_blocks(common, devices, problem.x_test), private
+    common = blocks.map(lambda predict: map_examples(partial(decide, predict), block, problem.x_test))
+    if problem.private_test is None:
+        return common, None
+    x, _, holders = problem.private_test
+    return common, blocks.map_held(decide, holders, x)
 
 
 def confusion_counts(y: np.ndarray, decided: np.ndarray, classes: int) -> np.ndarray:

@@ -21,7 +21,8 @@ from ddjax.learning import CLASSIFICATION, Population, draw_without_replacement,
 from ddjax.learning.proxy import get_proxies, proxy_population
 from ddjax.learning.reference_phase import map_devices, soft_cross_entropy
 from ddjax.simulation import Evaluation, Simulation
-from ddjax.simulation.metrics import map_in_blocks, score_local_test_sets
+from ddjax.simulation.blocks import map_in_blocks
+from ddjax.simulation.metrics import score_local_test_sets
 from ddjax.types import Device, Learner, Problem, working_dtype
 
 # `([N, …]) → [M, …]`, the means over the neighbours of each of the `M` new devices.

@@ -13,20 +13,19 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.formatting.scores import drop_nan
 from ddjax.experiments.options.measurements import MEASUREMENTS, Measure, Measurement
 from ddjax.simulation import Evaluation
-from ddjax.simulation.metrics import decisions_per_example, map_in_blocks
+from ddjax.simulation.blocks import Predict, divide_devices
 from ddjax.types import Algorithm, Problem
 
 
 def perplexity(algorithm: Algorithm, state: Any, problem: Problem) -> jax.Array:
     """Return each device's test perplexity `[N]`: `exp` of the mean negative log-probability of the true label."""
-    predict = partial(algorithm.predict, state)
 
-    def loss(x: jax.Array, y: jax.Array) -> jax.Array:
+    def loss(predict: Predict, x: jax.Array, y: jax.Array) -> jax.Array:
         s = predict(x)
         return -jnp.log(jnp.maximum(s[:, jnp.arange(len(y)), y], jnp.finfo(s.dtype).tiny))
 
-    load = decisions_per_example(predict, problem.x_test)
-    return jnp.exp(map_in_blocks(loss, load, problem.x_test, problem.y_test).mean(-1))
+    blocks = divide_devices(partial(algorithm.predict, state), len(problem.private_counts), problem.x_test)
+    return jnp.exp(blocks.average(loss, problem.x_test, problem.y_test))
 
 
 def _measure_perplexity(run: Experiment, state: Any, last: Evaluation) -> np.ndarray:

@@ -35,7 +35,7 @@ from ddjax.models.modules import is_converted
 from ddjax.models.pytorch.graph import find_networks
 from ddjax.models.views import view_range, view_shape
 from ddjax.registry import BoundSpec, NamedObject
-from ddjax.simulation.metrics import map_in_blocks
+from ddjax.simulation.blocks import map_in_blocks
 from ddjax.types import Device, Learner, PyTree
 
 
