@@ -194,6 +194,8 @@ class Learner(NamedTuple):
       num_outputs: number `K` of values in a soft decision, if it is known without tracing the model; otherwise `None`.
       scores: names of the user's loss and metrics that each evaluation measures.
       augment: `(key, x [B, …]) → [B, …]`, the learner's data augmentation; it returns `x` if there is none.
+      shares_pass: whether the private and the reference minibatch take one forward pass, as with BatchNorm. If so,
+        `gradient` and `objective` take the keyword `separate_passes`, which gives each minibatch a pass of its own.
     """
 
     init: Callable[[jax.Array], Device]
@@ -227,6 +229,7 @@ class Learner(NamedTuple):
     num_outputs: int | None = None
     scores: tuple[str, ...] = ()
     augment: Callable[[jax.Array, jax.Array], jax.Array] = lambda key, x: x
+    shares_pass: bool = False
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.

@@ -623,10 +623,10 @@ NAMES: dict[str, dict[str, str]] = {
         "train_joined": "train_on_union",
     },
     "learning.supervised": {
-        "LEAST_SHARE": "MIN_CLASS_FREQUENCY",
+        "LEAST_SHARE": "learning.objective.MIN_CLASS_FREQUENCY",
         "LEAST_TEMPERATURE": "MIN_TEMPERATURE",
-        "in_parts": "accumulate_gradients",
-        "sum_in_parts": "sum_micro_batches",
+        "in_parts": "learning.micro_batches.accumulate_gradients",
+        "sum_in_parts": "learning.micro_batches.sum_micro_batches",
     },
     "learning.weights": {
         "unmatched": "find_unmatched_weights",

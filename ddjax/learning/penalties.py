@@ -39,7 +39,7 @@ def with_penalty(learner: Learner, l2: Any = None, nonconvex: Any = None) -> Lea
         return fill_missing(add(gradient, jax.grad(penalize)(learner.trained(params))), gradient)
 
     return extend_gradients(learner, add_slope)._replace(
-        objective=lambda params, *data: learner.objective(params, *data) + penalize(params),
+        objective=lambda params, *data, **options: learner.objective(params, *data, **options) + penalize(params),
         example_losses=lambda params, x, y: learner.example_losses(params, x, y) + penalize(params),
         penalty=lambda params: learner.penalty(params) + penalize(params),
     )

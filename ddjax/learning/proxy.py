@@ -50,7 +50,9 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
     def pair(model: Device, proxy: Device) -> Device:
         return Device(*(Pair(*parts) for parts in zip(model, proxy, strict=True)))
 
-    def gradient(key: jax.Array, params: Pair, batch: tuple, *public: Any, term: Any = None) -> tuple[Pair, StepInfo]:
+    def gradient(
+        key: jax.Array, params: Pair, batch: tuple, *public: Any, term: Any = None, **options: Any
+    ) -> tuple[Pair, StepInfo]:
         def beside(partner: Learner, params: PyTree) -> dict[str, Any]:
             """Return the keyword argument that passes the extra loss `term`, if any, to the main model or to the proxy.
 
@@ -60,9 +62,16 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
                 {"term": lambda seen: term(seen._replace(partner=partner.outputs(params, seen.inputs)))} if term else {}
             )
 
-        model_gradient, info = learner.gradient(key, params.model, batch, *public, **beside(proxy, params.proxy))
-        proxy_gradient, proxy_info = proxy.gradient(key, params.proxy, batch, *public, **beside(learner, params.model))
+        model_gradient, info = learner.gradient(
+            key, params.model, batch, *public, **beside(proxy, params.proxy), **options
+        )
+        proxy_gradient, proxy_info = proxy.gradient(
+            key, params.proxy, batch, *public, **beside(learner, params.model), **options
+        )
         return Pair(model_gradient, proxy_gradient), info._replace(soft_decisions=proxy_info.soft_decisions)
+
+    def objective(params: Pair, *data: Any, **options: Any) -> jax.Array:
+        return learner.objective(params.model, *data, **options) + proxy.objective(params.proxy, *data, **options)
 
     def update(device: Device, gradients: Pair) -> Device:
         return pair(
@@ -75,7 +84,8 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
         gradient=gradient,
         update=update,
         predict=lambda device, x: learner.predict(_get_model(device), x),
-        objective=lambda params, *data: learner.objective(params.model, *data) + proxy.objective(params.proxy, *data),
+        objective=objective,
+        shares_pass=learner.shares_pass or proxy.shares_pass,
         outputs=lambda params, x: learner.outputs(params.model, x),
         features=lambda params, x: learner.features(params.model, x),
         example_losses=None,

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.learning import Population
+from ddjax.learning.supervised import with_separate_passes
 from ddjax.types import Device, Mixer, MixerState, Problem, PyTree
 
 
@@ -67,7 +68,8 @@ def measure_distillation(
     s = population.predict(state.devices, problem.reference[:])
     mean = s.mean(0)
     estimates = state.estimate
-    if estimates is None:
+    if estimates is None:  # the rule `neighbors`
+        population = with_separate_passes(population)
         estimates = jnp.full_like(s, jnp.nan)
         if mixer is not None:
             key = jax.random.key(0)

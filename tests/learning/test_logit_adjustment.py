@@ -10,7 +10,7 @@ from small import CLASSES, DIMENSIONS, RATE, jit, make_learners, rounds, small_p
 
 import ddjax
 from ddjax.errors import InputError
-from ddjax.learning.supervised import MIN_CLASS_FREQUENCY
+from ddjax.learning.objective import MIN_CLASS_FREQUENCY
 from ddjax.learning.tasks import REGRESSION
 from ddjax.models import build_model
 

@@ -15,7 +15,7 @@ from ddjax.algorithms.local import local
 from ddjax.backend.footprint import matmul_flops
 from ddjax.experiments.descriptions import execution_strategies
 from ddjax.learning import Group, Population, choose_chunk_size, supervised_learner
-from ddjax.learning.supervised import accumulate_gradients
+from ddjax.learning.micro_batches import accumulate_gradients
 from ddjax.mixing.average import weighted_average
 from ddjax.models import MODELS, build_model, micro_batch_for, parse_models
 from ddjax.networks import Topology, as_network, build_topology

@@ -1,0 +1,210 @@
+"""The distillation-regularized loss of one device, and its gradient; only this module defines the loss of a learner."""
+
+import dataclasses
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from ddjax.errors import InputError
+from ddjax.learning import losses
+from ddjax.learning.dp_sgd import make_clipped_gradient_sum, noisy_gradient
+from ddjax.learning.features import call_with_features
+from ddjax.learning.micro_batches import accumulate_gradients, sum_micro_batches
+from ddjax.learning.pure_model import PureModel
+from ddjax.learning.tasks import Task, infer_task
+from ddjax.types import Activations, PyTree, StepInfo
+
+# Lower bound on a class frequency in logit adjustment, because a device may hold no example of that class.
+MIN_CLASS_FREQUENCY = 1e-3
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class DeviceObjective:
+    """The loss `L_n` of `supervised_learner`, which documents the attributes; `Learner` documents the arguments."""
+
+    model: PureModel
+    task: Task
+    distillation_weight: Any
+    divergence: losses.Divergence
+    temperature: Any
+    prior_adjustment: float
+    micro_batch: int
+    protected: bool
+
+    @property
+    def shares_pass(self) -> bool:
+        """Whether the private and the reference minibatch take one forward pass, unless a caller separates them."""
+        # A language model needs outputs at every token of a private example, but only at the last of a reference one.
+        return self.model.pools_examples and not self.model.is_causal
+
+    def compute_example_losses(self, outputs: PyTree, y: jax.Array) -> jax.Array:
+        """Compute the private loss `[B]` of each example, without logit adjustment."""
+        return (self.model.loss or self.task.loss)(outputs, y)
+
+    def evaluate(
+        self, params: PyTree, batch: Any, reference: Any = None, targets: Any = None, *, separate_passes: bool = False
+    ) -> jax.Array:
+        """Compute `L_n`; this is `Learner.objective`."""
+        distills = targets is not None
+        if distills and self.shares_pass and not separate_passes:
+            return self._evaluate_in_one_pass(params, None, batch, reference, targets, None)[0]
+        loss, _ = self._make_private_loss(batch)(params, *self._weigh_examples(batch))
+        if not distills:
+            return loss
+        distance, _ = self._measure_divergence(None, None, params, reference, targets, _uniform_weights(reference))
+        return loss + self.distillation_weight * distance
+
+    def differentiate(
+        self,
+        key: jax.Array,
+        params: PyTree,
+        batch: Any,
+        reference: Any = None,
+        targets: Any = None,
+        mask: Any = None,
+        *,
+        term: Callable | None = None,
+        separate_passes: bool = False,
+    ) -> tuple[PyTree, StepInfo]:
+        """Compute the gradient of `L_n`; this is `Learner.gradient`."""
+        if term and (self.protected or self.model.is_causal):
+            name = "epsilon" if self.protected else "next-token prediction"
+            raise InputError(f"this algorithm adds a term to the private loss, which does not work with {name}")
+        distills = targets is not None
+        if distills and self.shares_pass and not (term or separate_passes):
+            differentiate = jax.grad(self._evaluate_in_one_pass, has_aux=True)
+            gradients, (info, statistics) = differentiate(params, key, batch, reference, targets, mask)
+            return self.model.with_change(gradients, params, statistics), info
+        gradients, statistics, info = self._differentiate_private_loss(key, params, batch, term)
+        if not distills:
+            return self.model.with_change(gradients, params, statistics), info
+        # The reference minibatch has a separate pass. All devices share this minibatch, so under `vmap` one matrix
+        # multiplication serves all devices.
+        share = _uniform_weights(reference, mask)
+        start = self.model.with_statistics(params, statistics)
+        (distance, (s, statistics)), distillation_gradient = accumulate_gradients(
+            partial(self._measure_divergence, key, mask), self.micro_batch, start, reference, targets, share
+        )
+        weight = self.distillation_weight
+        gradients = jax.tree.map(lambda a, b: a + weight * b, gradients, distillation_gradient)
+        info = info._replace(distillation_loss=distance, soft_decisions=s)
+        return self.model.with_change(gradients, params, statistics), info
+
+    def follow(
+        self,
+        compare: losses.Divergence,
+        params: PyTree,
+        x: jax.Array,
+        targets: jax.Array,
+        share: jax.Array | None = None,
+        key: jax.Array | None = None,
+    ) -> tuple[PyTree, jax.Array]:
+        """Compute the gradient and the value of the loss `compare` in place of `L_n`; this is `Learner.follow`."""
+        if self.model.is_random and key is None:
+            raise ValueError("a learner whose model has Dropout needs the key of the step")
+        weight = None if share is None else share / share.max()
+        if share is None:
+            share = _uniform_weights(x)
+
+        def loss(params: PyTree, x: jax.Array, targets: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
+            out, statistics = self.model.trained_outputs(params, x, key, weight)
+            return (compare(out, targets) * share).sum(), statistics
+
+        (value, statistics), gradients = accumulate_gradients(loss, self.micro_batch, params, x, targets, share)
+        return self.model.with_change(gradients, params, statistics), value
+
+    def _differentiate_private_loss(
+        self, key: jax.Array, params: PyTree, batch: Any, term: Callable | None
+    ) -> tuple[PyTree, PyTree, StepInfo]:
+        """Return the gradient of the private loss plus `term`, the new running statistics, and the step's metrics."""
+        if self.protected:
+            norm = batch.protection.clipping_norm
+            clipped_sum = make_clipped_gradient_sum(self.compute_example_losses, self.model.definition, norm)
+            add_up = partial(sum_micro_batches, clipped_sum, self.micro_batch)
+            loss, gradients = noisy_gradient(key, add_up, params, batch)
+            return gradients, {}, StepInfo(loss, jnp.zeros_like(loss), None)
+        x, y, share = self._weigh_examples(batch)
+        private = self._make_private_loss(batch, key, term)
+        (total, (statistics, seen)), gradients = accumulate_gradients(private, self.micro_batch, params, x, y, share)
+        if not term:
+            return gradients, statistics, StepInfo(total, jnp.zeros_like(total), None)
+        loss = (seen.loss * share).sum()
+        return gradients, statistics, StepInfo(loss, total - loss, None, seen)
+
+    def _make_adjusted_loss(self, batch: tuple) -> Callable[[PyTree, jax.Array], jax.Array]:
+        """Make the function `(outputs, y) → [B]` that gives each private example's loss, with logit adjustment."""
+        if not self.prior_adjustment:
+            return self.compute_example_losses
+        if len(batch) < 4:
+            raise ValueError("a learner with logit adjustment needs the class frequencies of its device")
+        shift = self.prior_adjustment * jnp.log(jnp.maximum(batch[3], MIN_CLASS_FREQUENCY))
+        return lambda out, y: self.compute_example_losses(out + shift, y)
+
+    def _make_private_loss(self, batch: tuple, key: jax.Array | None = None, term: Callable | None = None) -> Callable:
+        """Make the loss function of a private minibatch, for `accumulate_gradients`; add `term` to it if given."""
+        model = self.model
+        adjusted_loss = self._make_adjusted_loss(batch)
+
+        def private(params: PyTree, x: jax.Array, y: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
+            out, statistics = model.train(params, x, key, batch[2], at_each_token=model.is_causal)
+            loss = losses.next_token_loss(out, x, y) if model.is_causal else adjusted_loss(out, y)
+            return (loss * share).sum(), (statistics, None)
+
+        def compute_rows(params: PyTree, x: jax.Array) -> tuple[jax.Array, PyTree]:
+            out, statistics = model.train(params, x, key, batch[2])
+            return model.as_rows(out, training=True), (out, statistics)
+
+        def with_term(params: PyTree, x: jax.Array, y: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
+            assert term
+            (rows, (out, statistics)), features = call_with_features(compute_rows, params, x)
+            seen = Activations(x, y, rows, features, adjusted_loss(out, y))
+            total = ((seen.loss + term(seen)) * share).sum()
+            return total, (statistics, seen._replace(inputs=None))
+
+        return with_term if term else private
+
+    def _measure_divergence(
+        self, key: jax.Array | None, mask: Any, params: PyTree, x: jax.Array, z: jax.Array, share: jax.Array
+    ) -> tuple[jax.Array, PyTree]:
+        """Return the divergence from the targets `z`, with the soft decisions and the new running statistics."""
+        out, statistics = self.model.trained_outputs(params, x, key, mask, stream=1)
+        compared, s = self.task.compared(out, self.temperature)
+        return (self.divergence(compared, z) * share).sum(), (s, statistics)
+
+    def _weigh_examples(self, batch: tuple) -> tuple[jax.Array, jax.Array, jax.Array]:
+        """Return the inputs and the targets of a private minibatch, and each example's share `[B]` of the loss."""
+        x, y, weight = batch[:3]
+        if infer_task(y).metric != self.task.metric:
+            raise ValueError(f"a learner whose metric is {self.task.metric} was given targets of dtype {y.dtype}")
+        share = jnp.ones(x.shape[0]) if weight is None else weight
+        total = (share * (x > 0).sum(1)).sum() if self.model.is_causal else share.sum()  # one loss for each token
+        return x, y, share / total
+
+    def _evaluate_in_one_pass(
+        self, params: PyTree, key: jax.Array | None, batch: tuple, reference: jax.Array, targets: jax.Array, mask: Any
+    ) -> tuple[jax.Array, tuple[StepInfo, PyTree]]:
+        """Compute `L_n` with common batch statistics; also return the `StepInfo` and the new running statistics."""
+        x, y, share = self._weigh_examples(batch)
+        weight = _join_weights((x, batch[2]), (reference, mask))
+        out, statistics = self.model.train(params, jnp.concatenate([x, reference]), key, weight)
+        reference_out = self.model.as_rows(out, training=True)[len(x) :]
+        loss = (self._make_adjusted_loss(batch)(out[: len(x)], y) * share).sum()
+        compared, s = self.task.compared(reference_out, self.temperature)
+        distance = (self.divergence(compared, targets) * _uniform_weights(reference, mask)).sum()
+        return loss + self.distillation_weight * distance, (StepInfo(loss, distance, s), statistics)
+
+
+def _uniform_weights(reference: jax.Array, mask: jax.Array | None = None) -> jax.Array:
+    if mask is None:
+        return jnp.full(reference.shape[0], 1 / reference.shape[0])
+    return mask / jnp.maximum(mask.sum(), 1)
+
+
+def _join_weights(*minibatches: tuple[jax.Array, jax.Array | None]) -> jax.Array | None:
+    """Concatenate the weights of pairs `(inputs [B, …], weights [B])`, where `None` means that all weights are 1."""
+    if all(weight is None for _, weight in minibatches):
+        return None
+    return jnp.concatenate([jnp.ones(len(x)) if weight is None else weight for x, weight in minibatches])
