@@ -79,9 +79,11 @@ def wait_for_jobs():
 def _folder(tmp_path_factory):
     """A current folder with the manual's absl script, and with a small version of its flag file."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.chdir(folder := tmp_path_factory.mktemp("jobs"))
-        (folder / "local").mkdir()
-        patch.setenv("TMPDIR", str(folder / "local"))
+        patch.chdir(tmp_path_factory.mktemp("jobs"))
+        disk = Path(os.environ["DDJAX_TEST_CLUSTER"], "local")  # another one on each node
+        patch.setenv("TMPDIR", str(disk / "tmp"))
+        patch.setenv("XDG_CACHE_HOME", str(disk / "cache"))
+        patch.delenv("JAX_COMPILATION_CACHE_DIR", raising=False)
         patch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "True")
         flags, _ = blocks(ROOT / "docs/clusters.md", "text")
         Path("counts.flags").write_text(flags + SWEEP.replace(" ", "\n"))
@@ -110,6 +112,11 @@ def assert_same_results(url, folder):
     for name in ("-trials/results.csv", "/selection.csv", "/results.csv", "/tested.csv"):
         with fsspec.open(url + name, skip_instance_cache=True) as file:
             assert file.read() == Path(f"{folder}{name}").read_bytes(), name
+
+
+def test_the_nodes_are_different_machines():
+    describe = "hostname; cat /proc/sys/kernel/random/boot_id; stat --format=%d:%i $TMPDIR $XDG_CACHE_HOME /dev/shm"
+    assert len(set(shell(f"srun --nodes=2 sh -c '{describe}'").split())) == 10
 
 
 @pytest.mark.parametrize("size", [0, 100, 5 * 2**20])
@@ -142,8 +149,9 @@ def test_an_array_job_survives_time_limits_preemptions_kills_and_lost_disks(undi
     Path("slow").unlink()
     wait_for_jobs()
     assert "the selection waits for" in read_logs()
-    shutil.rmtree("local")
-    Path("local").mkdir()
+    for temporary in Path(os.environ["DDJAX_TEST_CLUSTER"]).glob("disks/*/tmp"):
+        shutil.rmtree(temporary)
+        temporary.mkdir()
     status = shell(f"{STATUS.strip()} | tee status.txt")
     assert re.search(r"unfinished +1 +1/2 +round [1-9]", status), status
     jobs = [submit(script, f"--array={task}") for task in (0, 1)]
@@ -165,17 +173,25 @@ def test_the_hosts_of_a_pod_divide_a_tuned_sweep_in_one_submission(undisturbed):
     assert_same_results("gs://bucket/pod", undisturbed)
 
 
-def test_a_run_on_two_nodes_requeues_itself_and_needs_no_common_disk():
-    """The undisturbed run has a local folder, and fills the cache of compiled programs."""
+@pytest.fixture(scope="module")
+def undisturbed_run(_folder):
+    shell(f"ddjax train {RUN} --devices=8 --host_devices=2 --output_dir=runs/one_machine")
+    return rows(Path("runs/one_machine"))
+
+
+@pytest.mark.parametrize(
+    ("folder", "stop", "cause"),
+    [("runs/long", "scontrol requeue", "SIGTERM"), ("gs://bucket/long", "scancel --signal=USR1", "SIGUSR1")],
+    ids=["a preemption in a shared folder", "a time limit in a bucket"],
+)
+def test_a_run_on_two_nodes_resumes(undisturbed_run, folder, stop, cause):
     script = LONG_RUN.replace("ddjax train", f"ddjax train {RUN} --devices=8")
-    submit(script)
-    wait_for_jobs()
     Path("slow").touch()
-    job = submit(script.replace("runs/long", "gs://bucket/long"))
+    job = submit(script.replace("runs/long", folder))
     wait_for_training(0, 0)
-    shell(f"scancel --signal=USR1 {job}")
-    wait_for(lambda: "interrupted (SIGUSR1)" in read_logs())
+    shell(f"{stop} {job}")
+    wait_for(lambda: f"interrupted ({cause})" in read_logs())
     Path("slow").unlink()
     wait_for_jobs()
     assert re.search("resumed +at round [1-9]", read_logs()), read_logs()
-    assert rows(ddjax.load_run("gs://bucket/long").path) == rows(Path("runs/long"))
+    assert rows(ddjax.load_run(folder).path) == undisturbed_run

@@ -27,9 +27,17 @@ _BLOCK = 2**18
 
 
 def make_device_mesh(accelerators: Sequence[jax.Device] | None = None) -> Mesh:
-    """Make a one-dimensional mesh of accelerators; by default from all accelerators of all processes."""
-    accelerators = accelerators or jax.devices()
-    return jax.make_mesh((len(accelerators),), (AXIS,), axis_types=(jax.sharding.AxisType.Auto,), devices=accelerators)
+    """Make a one-dimensional mesh of accelerators; by default from all accelerators of all processes.
+
+    The accelerators of a slice are adjacent, in the order that JAX finds best for their links. For CPUs and GPUs, XLA
+    counts each machine as a slice.
+    """
+    slices: dict[int, list[jax.Device]] = {}
+    for accelerator in accelerators or jax.devices():
+        slices.setdefault(getattr(accelerator, "slice_index", 0), []).append(accelerator)
+    axis_types = (jax.sharding.AxisType.Auto,)
+    meshes = [jax.make_mesh((len(part),), (AXIS,), axis_types, devices=part) for part in slices.values()]
+    return Mesh(np.concatenate([mesh.devices for mesh in meshes]), (AXIS,), axis_types=axis_types)
 
 
 def shard_count() -> int:
