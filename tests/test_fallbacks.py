@@ -9,7 +9,7 @@ import pytest
 from tiny_runs import base_settings
 
 import ddjax
-from ddjax.backend import fallbacks, strategies
+from ddjax.backend import fallbacks, strategies, unstable
 from ddjax.backend.sharding import make_device_mesh
 from ddjax.models.kernels import operations, primitive, threefry
 from ddjax.simulation.programs import Program
@@ -60,7 +60,7 @@ def test_options_that_xla_has_dropped_are_left_out(monkeypatch):
 
 def test_an_untested_version_of_jax_gets_no_rewrite(monkeypatch):
     monkeypatch.setattr(threefry, "TESTED_VERSIONS", [])
-    program = jax.make_jaxpr(jax.random.bits)(jax.random.key(0)).jaxpr
+    program = jax.make_jaxpr(jax.random.bits)(jax.random.key(0))
     assert threefry.substitute_random_kernel(program, sharded=False) is program
 
 
@@ -72,3 +72,20 @@ def test_a_cnn_trains_without_kernels_that_fail(monkeypatch):
         losses = [ddjax.train(**settings, convolution=kind).summary["loss"] for kind in ("", "products")]
     assert losses[0] == losses[1]
     assert sum("plain JAX" in str(warning.message) for warning in warned) == 1
+
+
+def test_built_in_models_train_without_any_unstable_interface(monkeypatch):
+    settings = base_settings("distillation", models="mlp_4", verbose=False)
+    expected = ddjax.train(**settings).summary
+    monkeypatch.setattr(unstable.Interface, "find", lambda interface: None)
+    with pytest.warns(UserWarning, match="continues in plain JAX"):
+        summary = ddjax.train(**settings).summary
+    assert summary["loss"] == pytest.approx(expected["loss"], rel=1e-6)
+    assert summary["accuracy_mean"] == expected["accuracy_mean"]
+
+
+def test_a_feature_whose_interface_is_gone_names_a_tested_version(monkeypatch):
+    assert all(value.find() for value in vars(unstable).values() if isinstance(value, unstable.Interface))
+    monkeypatch.delattr(jax.core, "eval_context")
+    with pytest.raises(ddjax.InputError, match=r"^make_run_function needs jax.core.eval_context, .* install jax==0"):
+        ddjax.make_run_function(**base_settings("local"))

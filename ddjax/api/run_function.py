@@ -10,7 +10,7 @@ import numpy as np
 
 from ddjax.api.keywords import TrainKeywords
 from ddjax.api.translation import errors_in_keywords, read_keywords
-from ddjax.backend import sharding
+from ddjax.backend import sharding, unstable
 from ddjax.backend.derivatives import find_jumps
 from ddjax.backend.strategies import tracing_for
 from ddjax.errors import InputError
@@ -67,7 +67,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
       >>> metrics["accuracy_mean"].shape, metrics["bytes_sent_total"][0].tolist()
       ((2, 3), [0.0, 208000.0, 416000.0])
     """
-    with errors_in_keywords(settings), jax.core.eval_context():  # the caller may be tracing
+    with errors_in_keywords(settings), unstable.eval_context():  # the caller may be tracing
         request = read_keywords(settings, sweeping=False)
         chosen = apply_recommended(request.take(Settings), request.present)
         chosen = apply_default_weight(chosen, request.present)

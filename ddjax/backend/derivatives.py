@@ -6,9 +6,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Literal, jaxprs_in_params
 
 from ddjax.backend.strategies import is_tracing_for
+from ddjax.backend.unstable import is_literal, list_constants, list_inner_programs, open_program
 from ddjax.types import PyTree
 
 _TINY = 1e-20  # below it, the slope of an inverse root can overflow in float32
@@ -54,12 +54,13 @@ def call_with_safe_roots(function: Callable, *arguments: PyTree) -> PyTree:
 
 
 def _evaluate_with_safe_roots(closed: Any, inputs: Sequence[Any]) -> list[Any]:
-    values = dict(zip((*closed.jaxpr.constvars, *closed.jaxpr.invars), (*closed.consts, *inputs), strict=True))
+    program = open_program(closed)
+    values = dict(zip((*program.constvars, *program.invars), (*list_constants(closed), *inputs), strict=True))
 
     def read(atom: Any) -> Any:
-        return atom.val if isinstance(atom, Literal) else values[atom]
+        return atom.val if is_literal(atom) else values[atom]
 
-    for equation in closed.jaxpr.eqns:
+    for equation in program.eqns:
         name = equation.primitive.name
         operands = [*map(read, equation.invars)]
         apply = partial(equation.primitive.bind, **equation.params)
@@ -74,7 +75,7 @@ def _evaluate_with_safe_roots(closed: Any, inputs: Sequence[Any]) -> list[Any]:
         else:
             results = apply(*operands)
         values |= zip(equation.outvars, results if equation.primitive.multiple_results else [results], strict=True)
-    return [*map(read, closed.jaxpr.outvars)]
+    return [*map(read, program.outvars)]
 
 
 def find_jumps(step: Callable[[PyTree, PyTree], PyTree], state: PyTree, hyperparameters: PyTree) -> list[str]:
@@ -83,7 +84,7 @@ def find_jumps(step: Callable[[PyTree, PyTree], PyTree], state: PyTree, hyperpar
     `step` maps a state and the hyperparameters to the next state. A comparison is found only if it chooses between
     constants; otherwise, it does not show whether a function jumps or only bends.
     """
-    program = jax.make_jaxpr(step)(state, hyperparameters).jaxpr
+    program = open_program(jax.make_jaxpr(step)(state, hyperparameters))
     jumps = set[str]()
     varying = [False] * len(program.outvars)
     while True:
@@ -98,7 +99,7 @@ def _follow_influence(program: Any, varying: Sequence[bool], jumps: set[str]) ->
     influenced = {variable for variable, varies in zip(program.invars, varying, strict=True) if varies}
 
     def varies(atom: Any, kind: Any = jnp.floating) -> bool:
-        return not isinstance(atom, Literal) and atom in influenced and jnp.issubdtype(atom.aval.dtype, kind)
+        return not is_literal(atom) and atom in influenced and jnp.issubdtype(atom.aval.dtype, kind)
 
     for equation in program.eqns:
         name = equation.primitive.name
@@ -109,7 +110,7 @@ def _follow_influence(program: Any, varying: Sequence[bool], jumps: set[str]) ->
             continue
         if name in _JUMPS:
             jumps.add(_JUMPS[name])
-        for inner in jaxprs_in_params(equation.params):
+        for inner in list_inner_programs(equation.params):
             _follow_influence(inner, inputs if name == "jit" else [True] * len(inner.invars), jumps)
         influenced.update(equation.outvars)
     return [*map(varies, program.outvars)]

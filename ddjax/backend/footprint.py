@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from jax.extend.core import Var
+from ddjax.backend.unstable import Var, is_literal, is_program, list_inner_programs
 
 KERNEL_PRIMITIVE = "ddjax_kernel"  # see `models.kernels.primitive`
 
@@ -46,13 +46,13 @@ def peak_bytes(jaxpr: Any, shards: int = 1, size: Callable[[Any], int] = unpadde
     """
     last: dict[Var, int] = {}
     for number, equation in enumerate(jaxpr.eqns):
-        last |= {variable: number for variable in equation.invars if isinstance(variable, Var)}
-    last |= {variable: len(jaxpr.eqns) for variable in jaxpr.outvars if isinstance(variable, Var)}
+        last |= {variable: number for variable in equation.invars if not is_literal(variable)}
+    last |= {variable: len(jaxpr.eqns) for variable in jaxpr.outvars if not is_literal(variable)}
     ends = [0] * (len(jaxpr.eqns) + 1)
     alive = peak = 0
     for number, equation in enumerate(jaxpr.eqns):
         outputs = {variable: size(variable.aval) for variable in equation.outvars if variable in last}
-        inner = max((peak_bytes(program, shards, size) for program in _inner_jaxprs(equation.params)), default=0)
+        inner = max((peak_bytes(program, shards, size) for program in list_inner_programs(equation.params)), default=0)
         if equation.primitive.name == "shard_map":  # its program has the shapes of one shard
             inner *= shards
         peak = max(peak, alive + max(sum(outputs.values()), inner))
@@ -63,14 +63,9 @@ def peak_bytes(jaxpr: Any, shards: int = 1, size: Callable[[Any], int] = unpadde
     return peak
 
 
-def _inner_jaxprs(params: dict[str, Any]) -> list[Any]:
-    values = [value for param in params.values() for value in (param if isinstance(param, tuple | list) else [param])]
-    return [getattr(value, "jaxpr", value) for value in values if hasattr(value, "eqns")]
-
-
 def operation_count(jaxpr: Any) -> int:
     """Count the primitive operations in a jaxpr; the body of a loop counts once."""
-    return len(jaxpr.eqns) + sum(operation_count(p) for e in jaxpr.eqns for p in _inner_jaxprs(e.params))
+    return len(jaxpr.eqns) + sum(operation_count(p) for e in jaxpr.eqns for p in list_inner_programs(e.params))
 
 
 def outline_program(jaxpr: Any) -> Iterator[tuple]:
@@ -83,7 +78,7 @@ def outline_program(jaxpr: Any) -> Iterator[tuple]:
         name = equation.primitive.name
         costly = name in ("dot_general", "conv_general_dilated", KERNEL_PRIMITIVE)
         yield name, equation.params.get("length"), [variable.aval.shape for variable in equation.invars if costly]
-        for inner in _inner_jaxprs(equation.params):
+        for inner in list_inner_programs(equation.params):
             yield from outline_program(inner)
 
 
@@ -100,5 +95,5 @@ def matmul_flops(jaxpr: Any) -> Iterator[float]:
         elif equation.primitive.name == KERNEL_PRIMITIVE and params["flops"]:
             yield params["flops"]
         for inner in params.values():
-            if hasattr(inner, "eqns"):
+            if is_program(inner):
                 yield from (params.get("length", 1) * operations for operations in matmul_flops(inner))

@@ -13,9 +13,9 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import Literal, jaxprs_in_params
 
 from ddjax.backend.eager import is_eager
+from ddjax.backend.unstable import is_literal, list_constants, list_inner_programs, open_program
 from ddjax.errors import InputError
 
 _LIBRARIES = (str(Path(__file__).parents[1]), *{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
@@ -117,10 +117,10 @@ def _explain_loop(frames: list[tuple[FrameType, int]]) -> str:
 
 
 def check_repeatable(first: Any, second: Any) -> None:
-    """Raise `InputError` if a function is impure, that is, if two of its traces (closed jaxprs) differ."""
-    constants = zip(first.jaxpr.constvars, first.consts, second.consts, strict=False)
+    """Raise `InputError` if a function is impure, that is, if two of its traces differ."""
+    constants = zip(open_program(first).constvars, list_constants(first), list_constants(second), strict=False)
     changed = {variable for variable, a, b in constants if not _is_equal(a, b)}
-    if (place := _locate_difference(first.jaxpr, second.jaxpr, changed)) is not None:
+    if (place := _locate_difference(open_program(first), open_program(second), changed)) is not None:
         raise InputError(
             f"{place or 'your code'}: this computes something else on a second call, as np.random or a Python counter "
             "does, but JAX compiles it once, so all rounds would get the same value; give the hook the parameter `key` "
@@ -135,10 +135,10 @@ def _locate_difference(first: Any, second: Any, changed: set) -> str | None:
         if a is None or b is None or a.primitive is not b.primitive:
             return _locate_equation(a or b)
         differs = [
-            not _is_equal(x.val, getattr(y, "val", None)) if isinstance(x, Literal) else x in changed
+            not _is_equal(x.val, getattr(y, "val", None)) if is_literal(x) else x in changed
             for x, y in zip(a.invars, b.invars, strict=False)
         ]
-        for inner, twin in zip(jaxprs_in_params(a.params), jaxprs_in_params(b.params), strict=False):
+        for inner, twin in zip(list_inner_programs(a.params), list_inner_programs(b.params), strict=False):
             passed = {variable for variable, flag in zip(inner.invars, differs, strict=False) if flag}
             if (inner is not twin or passed) and (place := _locate_difference(inner, twin, passed)) is not None:
                 return (_locate_equation(a) or place) if inner is twin else (place or _locate_equation(a))

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 from ddjax.backend import sharding
 from ddjax.backend.sharding import AXIS
+from ddjax.backend.unstable import is_tracer
 from ddjax.stacked import tree_shapes
 from ddjax.types import Problem
 
@@ -116,7 +117,7 @@ def as_flat_examples(x: Any) -> Examples:
     rows = (len(x), math.prod(x.shape[1:])) if x.ndim > 1 else x.shape
     if isinstance(x, jax.ShapeDtypeStruct):
         return Examples(jax.ShapeDtypeStruct(rows, x.dtype), tuple(x.shape[1:]))
-    array = x if isinstance(x, jax.core.Tracer) else np.asarray(x)  # `LazyRows` inputs are prepared here
+    array = x if is_tracer(x) else np.asarray(x)  # `LazyRows` inputs are prepared here
     return Examples(array.reshape(rows), tuple(x.shape[1:]))
 
 

@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 from jax.sharding import Mesh
 
+from ddjax.backend import unstable
 from ddjax.errors import InputError
 
 
@@ -23,7 +23,7 @@ def max_over_processes(number: float, mesh: Mesh | None = None) -> float:
     """Return the maximum of `number` over all processes, rounded to float32 in a multi-process run."""
     if not spans_processes(mesh):
         return number
-    return float(multihost_utils.process_allgather(np.float32(number)).max())
+    return float(unstable.process_allgather(np.float32(number)).max())
 
 
 def broadcast_from_first_process(function: Callable[[], str], mesh: Mesh | None = None) -> str:
@@ -37,9 +37,9 @@ def broadcast_from_first_process(function: Callable[[], str], mesh: Mesh | None 
         except InputError as error:
             answer = f"-{error}"
     encoded = np.frombuffer(answer.encode(), np.uint8)
-    buffer = np.zeros(int(multihost_utils.broadcast_one_to_all(np.int32(len(encoded)))), np.uint8)
+    buffer = np.zeros(int(unstable.broadcast_one_to_all(np.int32(len(encoded)))), np.uint8)
     buffer[: len(encoded)] = encoded
-    message = bytes(np.asarray(multihost_utils.broadcast_one_to_all(buffer))).decode()
+    message = bytes(np.asarray(unstable.broadcast_one_to_all(buffer))).decode()
     if message[0] == "-":
         raise InputError(message[1:])
     return message[1:]

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend.core import Jaxpr, Literal
+from ddjax.backend.unstable import Jaxpr, is_literal, open_program
 
 _PRODUCTS = {"dot_general", "conv_general_dilated"}
 _REARRANGING = {"reshape", "squeeze", "transpose", "broadcast_in_dim", "convert_element_type", "copy", "slice"}
@@ -23,11 +23,11 @@ def _inline_calls(program: Jaxpr, inputs: Sequence[Any], outputs: list[Any], sco
     keys = dict(zip(program.invars, inputs, strict=True))
 
     def key(variable: Any) -> Any:
-        return None if isinstance(variable, Literal) else keys.get(variable, (scope, variable))
+        return None if is_literal(variable) else keys.get(variable, (scope, variable))
 
     for place, step in enumerate(program.eqns):
         called = step.params.get("call_jaxpr", step.params.get("jaxpr"))
-        called = getattr(called, "jaxpr", called)
+        called = called and open_program(called)
         operands = [*map(key, step.invars)]
         if called is None or step.primitive.name == "scan" or len(called.invars) != len(operands):
             yield _Operation(step.primitive.name, operands, [*map(key, step.outvars)])

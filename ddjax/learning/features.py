@@ -2,12 +2,17 @@
 
 import functools
 from collections.abc import Callable
-from typing import cast
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend import unstable
+from ddjax.backend.unstable import (
+    list_constants,
+    open_program,
+)
 from ddjax.errors import InputError
 from ddjax.learning.dataflow import find_last_layer
 from ddjax.models.parameters import by_name
@@ -25,7 +30,7 @@ def call_with_features(
     library and the names of its layers do not matter. The features are `None` if the last layer is not dense.
     """
     traced, shapes = jax.make_jaxpr(model, return_shape=True)(params, x)
-    program = traced.jaxpr
+    program = open_program(traced)
     named = by_name(params)
     layer = find_last_layer(program, [*named])
     matrices = [name for name in layer if named[name].ndim > 1]
@@ -39,7 +44,7 @@ def call_with_features(
             operands = [variable for variable in step.invars if id(variable) in from_inputs]
             reads_matrix = not from_matrix.isdisjoint(map(id, step.invars))
             if operands and reads_matrix:  # a tied matrix is read earlier, too, so the last reading counts
-                shape = cast(jax.core.ShapedArray, operands[0].aval).shape
+                shape = cast(Any, operands[0].aval).shape
                 size = named[matrices[0]].size
                 classes = shapes[0].shape[-1]
                 widths = [size // classes]
@@ -52,7 +57,7 @@ def call_with_features(
     if features is not None:
         outvars.append(features)
     extended = program.replace(outvars=outvars)
-    results = jax.core.eval_jaxpr(extended, traced.consts, *jax.tree.leaves((params, x)))
+    results = unstable.eval_jaxpr(extended, list_constants(traced), *jax.tree.leaves((params, x)))
     returned = jax.tree.unflatten(jax.tree.structure(shapes), results[: len(program.outvars)])
     return returned, None if features is None else results[-1].reshape(len(x), -1)
 

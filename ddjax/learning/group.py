@@ -16,6 +16,7 @@ from ddjax.backend import sharding, strategies
 from ddjax.backend.eager import abstract_key, is_eager
 from ddjax.backend.footprint import byte_counter_for, peak_bytes, unpadded_bytes
 from ddjax.backend.sharding import map_device_shards
+from ddjax.backend.unstable import open_program
 from ddjax.models import MODELS
 from ddjax.models.sparse import SparseEntry
 from ddjax.types import Learner, PyTree
@@ -110,7 +111,7 @@ class Group(NamedTuple):
         if (platform := sharding.mesh_platform()) == "cpu":
             return devices
         shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((1, *leaf.shape[1:]), leaf.dtype), arguments)
-        program = jax.make_jaxpr(function)(*shapes).jaxpr
+        program = open_program(jax.make_jaxpr(function)(*shapes))
         return strategies.chunk_size_that_fits(platform, devices, peak_bytes(program, size=byte_counter_for(platform)))
 
 

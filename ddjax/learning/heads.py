@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.learning.dataflow import find_last_layer
 from ddjax.learning.features import exact_matmul, feature_width, pooling_matrix
@@ -54,7 +55,7 @@ class _HeadAccess:
         params = jax.eval_shape(learner.init, jax.random.key(0)).params
         example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
         named = by_name(params)
-        layer = find_last_layer(jax.make_jaxpr(learner.outputs)(params, example).jaxpr, [*named])
+        layer = find_last_layer(open_program(jax.make_jaxpr(learner.outputs)(params, example)), [*named])
         classes = jax.eval_shape(learner.outputs, params, example).shape[-1]
         *biases, self._kernel = sorted(layer, key=lambda name: named[name].ndim)
         if sorted(named[self._kernel].shape) != sorted((size, classes)) or [

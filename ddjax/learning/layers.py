@@ -7,6 +7,7 @@ from typing import Any
 import jax
 from flax import nnx
 
+from ddjax.backend.unstable import open_program
 from ddjax.errors import unknown_name_error
 from ddjax.learning.dataflow import find_last_layer
 from ddjax.models.parameters import by_name, from_names
@@ -58,7 +59,7 @@ def mark_last_layer(learner: Learner, problem: Problem, head: Collection[str] = 
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
     names = [*by_name(params)]
-    marked = find_last_layer(jax.make_jaxpr(learner.outputs)(params, example).jaxpr, names)
+    marked = find_last_layer(open_program(jax.make_jaxpr(learner.outputs)(params, example)), names)
     for layer in filter(None, head.split("+")) if isinstance(head, str) else head:
         if not (members := [name for name in names if f"{name}.".startswith(f"{layer}.")]):
             raise unknown_name_error("layer of the head", layer, {name.rpartition(".")[0] or name for name in names})

@@ -12,6 +12,7 @@ import numpy as np
 
 from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import operation_count
+from ddjax.backend.unstable import open_program
 from ddjax.errors import DivergedError
 from ddjax.simulation.programs import Program
 from ddjax.simulation.runner import Evaluation, Progress, adapt_pace, close_interval, iterate
@@ -131,7 +132,7 @@ def _compile_batch(
 
     mesh = simulation.mesh
     platform = sharding.mesh_platform(mesh)
-    operations = operation_count(simulation.traced.jaxpr.jaxpr)
+    operations = operation_count(open_program(simulation.traced))
     quick = strategies.quick_compiler_options(platform, operations)
     compiled = partial(Program, mesh=mesh, out_shardings=sharding.replicated_sharding(mesh), compiler_options=quick)
     return _Programs(

@@ -12,6 +12,7 @@ import numpy as np
 
 from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import KERNEL_PRIMITIVE, byte_counter_for, outline_program, peak_bytes, unpadded_bytes
+from ddjax.backend.unstable import open_program
 from ddjax.learning.prediction import GroupModels, find_models
 from ddjax.types import PyTree
 
@@ -322,7 +323,9 @@ def _choose_block_size(function: Callable, devices: int, *examples: jax.Array) -
     block = min(size, max(16, _BLOCK // devices))
     if (platform := sharding.mesh_platform()) != "cpu":
         sample = [jax.ShapeDtypeStruct((_SAMPLE, *example.shape[1:]), example.dtype) for example in examples]
-        peak = peak_bytes(jax.make_jaxpr(function)(*sample).jaxpr, sharding.shard_count(), byte_counter_for(platform))
+        peak = peak_bytes(
+            open_program(jax.make_jaxpr(function)(*sample)), sharding.shard_count(), byte_counter_for(platform)
+        )
         # A block takes half of the memory that a chunk of devices may take in a round; a larger block is no faster.
         block = strategies.chunk_size_that_fits(platform, size, 2 * peak / sharding.shard_count() / _SAMPLE)
     elif block > _IMAGES:

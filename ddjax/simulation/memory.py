@@ -6,6 +6,7 @@ from ddjax.backend import host, sharding
 from ddjax.backend.accelerators import current_accelerator, free_accelerator_memory
 from ddjax.backend.footprint import byte_counter_for, peak_bytes
 from ddjax.backend.memo import compute_once
+from ddjax.backend.unstable import open_program
 from ddjax.simulation.simulation import Simulation
 
 
@@ -27,7 +28,7 @@ def estimate_run_memory(simulation: Simulation) -> tuple[int, int]:
     for tree, layouts in trees:
         for leaf, layout in zip(jax.tree.leaves(tree), jax.tree.leaves(layouts), strict=True):
             total += size(leaf) / (1 if layout.is_fully_replicated else shards)
-    program = simulation.traced.jaxpr.jaxpr
+    program = open_program(simulation.traced)
     temporaries = compute_once((peak_bytes, program), lambda: peak_bytes(program, shards, size)) / shards
     return int(local_shards * total), int(local_shards * (total + temporaries))
 

@@ -7,8 +7,12 @@ from weakref import WeakValueDictionary
 import jax
 from jax.sharding import Mesh
 
-from ddjax.backend import sharding
+from ddjax.backend import sharding, unstable
 from ddjax.backend.fallbacks import report_fallback
+from ddjax.backend.unstable import (
+    list_constants,
+    open_program,
+)
 from ddjax.models.kernels.threefry import substitute_random_kernel
 
 _LARGE = 2**20  # bytes; smaller constants stay in the program
@@ -72,14 +76,14 @@ class Program:
         return getattr(self._plain, method)(*arguments)
 
     def _rewrite(self, traced: Any) -> tuple[Any, list[jax.Array]]:
-        program = traced.jaxpr.jaxpr
-        constants = traced.jaxpr.consts
+        program = open_program(traced)
+        constants = list_constants(traced)
         structure = jax.tree.structure(traced.out_info)
         if sharding.mesh_platform(self._mesh) == "cpu" and not self._mesh.is_multi_process:
             program = substitute_random_kernel(program, sharded=self._mesh.size > 1)
 
         def run(copies: list[jax.Array], *arguments: Any) -> Any:
-            results = jax.core.eval_jaxpr(program, copies or constants, *jax.tree.leaves(arguments))
+            results = unstable.eval_jaxpr(program, copies or constants, *jax.tree.leaves(arguments))
             return jax.tree.unflatten(structure, results)
 
         run.__name__ = traced.fun_name

@@ -8,10 +8,9 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 
 from ddjax.algorithms.events import Activity
-from ddjax.backend import host, sharding
+from ddjax.backend import host, sharding, unstable
 from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
@@ -242,7 +241,7 @@ def _synchronize_stop(until: int, ended: bool, mesh: jax.sharding.Mesh) -> tuple
     """
     if not mesh.is_multi_process:
         return until, ended
-    proposals = multihost_utils.process_allgather(np.array([until, ended], np.int32))
+    proposals = unstable.process_allgather(np.array([until, ended], np.int32))
     return int(proposals[0, 0]), bool(proposals[:, 1].any())
 
 

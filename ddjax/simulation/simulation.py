@@ -1,6 +1,7 @@
 """Compilation of an algorithm for a problem; all rounds between two evaluations run in one jitted loop."""
 
 import copy
+import dataclasses
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -8,14 +9,16 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import jaxpr_as_fun
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding, strategies, unstable
 from ddjax.backend.eager import abstract_key, infer_shapes, is_eager, mute_debugging
 from ddjax.backend.footprint import operation_count
 from ddjax.backend.memo import is_sharing
 from ddjax.backend.mistakes import check_repeatable, explain_mistakes
 from ddjax.backend.placement import group_sizes, place_problem
+from ddjax.backend.unstable import (
+    open_program,
+)
 from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import renamed_parameters, with_legacy_fields
 from ddjax.errors import DivergedError
@@ -131,6 +134,48 @@ class Core(NamedTuple):
     derived: dict[Any, Any]
 
 
+@dataclasses.dataclass(eq=False)
+class _AlgorithmMaker:
+    """Function from hyperparameters to the algorithm of a `Simulation`.
+
+    Compiled programs refer to this object instead of the simulation, so that they do not keep its data in memory.
+
+    Attributes:
+      source: the argument `algorithm` of the simulation.
+      values: its hyperparameters.
+      mesh: its mesh.
+      compiles_values: whether `values` replace the traced hyperparameters.
+      is_faulty: whether the network has faults.
+      built: the result of `source`, if building it again would give the same.
+    """
+
+    source: Algorithm | Callable[[Any], Algorithm]
+    values: Any
+    mesh: jax.sharding.Mesh
+    compiles_values: bool
+    is_faulty: bool
+    built: Algorithm | None = None
+
+    def __call__(self, traced: Any) -> Algorithm:
+        algorithm = self.built or self.source
+        if not isinstance(algorithm, Algorithm):
+            algorithm = algorithm(self.values if self.compiles_values else traced)
+            if self.mesh.size > 1 and sharding.mesh_platform(self.mesh) == sharding.mesh_platform() == "cpu":
+                self.built = algorithm
+        return with_faults(algorithm) if self.is_faulty else algorithm
+
+    def round(self, key: jax.Array, state: Any, problem: Problem, values: Any) -> tuple[Any, Info]:
+        """Run one round with the hyperparameters `values`."""
+        return self(values).round(key, state, problem)
+
+
+def _reuse_trace(traced: jax.stages.Traced) -> Callable:
+    """Return the function that was traced, in a form that does not run its Python code again."""
+    program = unstable.jaxpr_as_fun(traced.jaxpr)
+    structure = jax.tree.structure(traced.out_info)
+    return lambda *arguments: jax.tree.unflatten(structure, program(*jax.tree.leaves(arguments)))
+
+
 @with_legacy_fields(numbers="hyperparameters")
 class Simulation:
     """Algorithm compiled for a problem; one compilation serves any number of rounds and runs.
@@ -174,11 +219,11 @@ class Simulation:
         inspects: bool = False,
     ):
         self.mesh = mesh or sharding.make_device_mesh()
-        self._source = self._algorithm = algorithm
         self.hyperparameters = hyperparameters
-        self._faulty = isinstance(problem.network, Faulty)
         # A function that is mapped over several shards must not close over a traced value.
-        self._compiles_values = compiles_values or self.mesh.size > 1
+        compiles_values = compiles_values or self.mesh.size > 1
+        is_faulty = isinstance(problem.network, Faulty)
+        self._make = _AlgorithmMaker(algorithm, hyperparameters, self.mesh, compiles_values, is_faulty)
         with explain_mistakes():
             algorithm = self._current = self._make(hyperparameters)
             algorithm.check(problem)
@@ -204,15 +249,6 @@ class Simulation:
         """Algorithm with the current hyperparameters."""
         return self._current
 
-    def _make(self, traced: Any) -> Algorithm:
-        """Build the algorithm from the hyperparameters `traced`, unless their values are compiled in."""
-        algorithm = self._algorithm
-        if not isinstance(algorithm, Algorithm):
-            algorithm = algorithm(self.hyperparameters if self._compiles_values else traced)
-            if self.mesh.size > 1 and sharding.mesh_platform(self.mesh) == sharding.mesh_platform() == "cpu":
-                self._algorithm = algorithm  # building it again would give the same
-        return with_faults(algorithm) if self._faulty else algorithm
-
     def _trace_with_fallback(self, state: Any, inspects: bool) -> jax.stages.Traced:
         """Trace a round; if the algorithm needs the values of the hyperparameters, trace it again with these."""
 
@@ -224,14 +260,14 @@ class Simulation:
             traced = self._trace(state)
             if inspects:
                 with mute_debugging(), jax.set_mesh(self.mesh):
-                    check_repeatable(traced.jaxpr, self._trace(state).jaxpr)
+                    check_repeatable(traced, self._trace(state))
                     key = abstract_key()
                     jax.eval_shape(start_and_predict, key, tree_shapes(self.problem), self.hyperparameters)
             return traced
         except TypeError:  # as for `if` on a traced number
-            if self._compiles_values or self.hyperparameters is None:
+            if self._make.compiles_values or self.hyperparameters is None:
                 raise
-        self._compiles_values = True
+        self._make.compiles_values = True
         return self._trace_with_fallback(state, inspects)
 
     def takes(self, hyperparameters: Any) -> bool:
@@ -239,12 +275,12 @@ class Simulation:
         structure: Any = jax.tree.structure(hyperparameters)
         if structure != jax.tree.structure(self.hyperparameters):
             return False
-        agree = np.array_equal if self._compiles_values else lambda a, b: np.shape(a) == np.shape(b)
+        agree = np.array_equal if self._make.compiles_values else lambda a, b: np.shape(a) == np.shape(b)
         return jax.tree.all(jax.tree.map(agree, hyperparameters, self.hyperparameters))
 
     def _trace(self, state: Any) -> jax.stages.Traced:
         """Trace one round of the algorithm; only the shapes and dtypes of `state` are used."""
-        round = jax.jit(lambda key, state, problem, values: self._make(values).round(key, state, problem))
+        round = jax.jit(partial(self._make.round))  # a new function, for which JAX has no earlier trace
         key = abstract_key()
         with waiting_for("tracing a round"), jax.set_mesh(self.mesh):
             return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters)
@@ -254,11 +290,8 @@ class Simulation:
         make = self._make
         layout = self.layout
         replicated = sharding.replicated_sharding(self.mesh)
-        program = jaxpr_as_fun(traced.jaxpr)
-        structure = jax.tree.structure(traced.out_info)
-
-        def round(*arguments):  # reuses the trace, because tracing again would take as long as the first time
-            return jax.tree.unflatten(structure, program(*jax.tree.leaves(arguments)))
+        # Tracing a round again would take as long as the first time.
+        round = _reuse_trace(traced) if unstable.jaxpr_as_fun.find() else make.round
 
         def init(key, problem, hyperparameters):
             return make(hyperparameters).init(jax.random.fold_in(key, 0), problem)
@@ -285,7 +318,7 @@ class Simulation:
             return jax.lax.while_loop(continues, run_round, (state, totals))
 
         platform = sharding.mesh_platform(self.mesh)
-        operations = operation_count(traced.jaxpr.jaxpr)
+        operations = operation_count(open_program(traced))
         devices = traced.out_info[1].loss.size
         # Optimization costs compile time, which pays off only for a program that runs often.
         init_options = strategies.one_shot_compiler_options(platform)
@@ -293,7 +326,7 @@ class Simulation:
         watch_options = measure_options | strategies.one_shot_compiler_options(platform, level=0)
         loop_options = strategies.loop_compiler_options(platform, operations, devices)
 
-        self._core = Core(self._source, make, self._compiles_values, step, loop_options, {})
+        self._core = Core(make.source, make, make.compiles_values, step, loop_options, {})
         compiled = partial(Program, mesh=self.mesh)
         self._init = compiled(init, out_shardings=layout, compiler_options=init_options)
         watch = partial(apply, init_divergence_monitor)
@@ -358,8 +391,8 @@ class Simulation:
         messages as the current one.
         """
         clone = copy.copy(self)
-        clone._source = clone._algorithm = clone._current = algorithm
-        clone._faulty = False
+        clone._current = algorithm
+        clone._make = dataclasses.replace(self._make, source=algorithm, is_faulty=False, built=None)
         clone.shapes = self.shapes._replace(state=state)
         clone.layout = sharding.stacked_shardings(self.mesh, state)
         clone._compile(clone._trace(state))

@@ -7,8 +7,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import export
-from jax.extend.core import jaxpr_as_fun
 
+from ddjax.backend import unstable
 from ddjax.errors import InputError
 from ddjax.simulation.simulation import Simulation
 from ddjax.types import Algorithm, Info, Problem
@@ -33,7 +33,7 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
     _, info = traced.out_info
     leaves, structure = jax.tree.flatten(shapes)
     counts, counts_structure = jax.tree.flatten((info.steps, info.messages))  # the last outputs of a round
-    train = jaxpr_as_fun(traced.jaxpr)
+    train = unstable.jaxpr_as_fun(traced.jaxpr)
     inputs = jax.tree.leaves(traced.in_avals)
 
     def counting(needed: list[bool]) -> tuple[export.Exported, list[bool]]:

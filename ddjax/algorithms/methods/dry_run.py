@@ -6,11 +6,11 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import get_opaque_trace_state
 
 from ddjax.algorithms.methods.implicit import Dataflow
 from ddjax.algorithms.methods.operations import Kind, Operations, Plan, open_ledger
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query, Sampling
+from ddjax.backend import unstable
 from ddjax.errors import InputError
 from ddjax.mixing.compression import Compressor
 from ddjax.stacked import tree_shapes
@@ -52,7 +52,7 @@ class DryRun(Operations):
         self.has_read_omega = False
         self._sent: list[jax.Array] = []
         self._masks: dict[int, tuple[Any, Any]] = {}  # id of an argument → that argument, and its checked mask
-        self._trace = get_opaque_trace_state()
+        self._trace = unstable.get_opaque_trace_state()
 
     @property
     def omega(self) -> float:
@@ -127,7 +127,7 @@ class DryRun(Operations):
         self.flow.mark_scope(self._scope)
 
     def _update(self, **changes: Any) -> None:
-        if get_opaque_trace_state() != self._trace:
+        if unstable.get_opaque_trace_state() != self._trace:
             raise InputError(
                 "an operation of net cannot be counted inside jax.lax or jax.vmap; use net.cond or net.repeat"
             )

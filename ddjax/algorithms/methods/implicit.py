@@ -17,9 +17,9 @@ from typing import Any, Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
-from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from ddjax.algorithms.methods.operations import Scope, describe_message
+from ddjax.backend.unstable import Jaxpr, JaxprEqn, Var, is_literal
 
 _TAG = "ddjax method "
 # How often a scope is assumed to be entered. This only decides between cuts; the counts follow the real rounds.
@@ -182,7 +182,7 @@ class Dataflow:
         scope: Scope = ()
         result = None  # of `feed_back`, whose next mark is the input that it becomes
         for equation in program.eqns:
-            inputs = [x for x in equation.invars if isinstance(x, Var)]  # the others are constants
+            inputs: list[Any] = [x for x in equation.invars if not is_literal(x)]
             mark = self._read_mark(equation)
             if mark is None:
                 self._add_equation(graph, equation, inputs, scope)

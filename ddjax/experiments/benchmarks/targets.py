@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import jax
-from jax.experimental import topologies
 
+from ddjax.backend import unstable
 from ddjax.errors import InputError
 from ddjax.phrases import install_hint
 from ddjax.registry import Argument, Entry, Registry, number_in_range
@@ -138,7 +138,7 @@ def compile_only_devices(target: Target) -> list[jax.Device]:
     if target.platform == "tpu":
         hosts = {"chips_per_host_bounds": (1, 1, 1)} if target.chips == 1 else {}
         name = f"v5e:{_SLICES[target.chips]}"
-        return list(topologies.get_topology_desc(name, platform="tpu", **hosts).devices)
+        return list(unstable.get_topology_desc(name, platform="tpu", **hosts).devices)
     topology = f"1x1x{target.chips}"
     config = _H100.read_text("utf-8")
-    return list(topologies.get_topology_desc(platform="cuda", topology=topology, target_config=config).devices)
+    return list(unstable.get_topology_desc(platform="cuda", topology=topology, target_config=config).devices)

@@ -25,6 +25,7 @@ from ddjax.backend import host, sharding
 from ddjax.backend.accelerators import cuda_compute_capability
 from ddjax.backend.footprint import outline_program
 from ddjax.backend.processes import broadcast_from_first_process, max_over_processes
+from ddjax.backend.unstable import open_program
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction.capacity import check_and_describe_memory
 from ddjax.experiments.construction.inputs import device_groups
@@ -317,7 +318,7 @@ def _offers_cuda_graph(simulation: Simulation) -> bool:
 def _identify_program(experiment: _Experiment) -> str:
     """Return a hash of a round's operations and array shapes; hyperparameters and data values do not affect it."""
     simulation, settings = experiment.simulation, experiment.resolved.settings
-    outline = [*outline_program(simulation.traced.jaxpr.jaxpr)]
+    outline = [*outline_program(open_program(simulation.traced))]
     shapes = [(leaf.shape, str(leaf.dtype)) for leaf in jax.tree.leaves(simulation.shapes.state)]
     work = outline, shapes, settings.topology, settings.precision, settings.cuda_graph
     return hashlib.sha256(repr(work).encode()).hexdigest()

@@ -13,9 +13,8 @@ from typing import Any
 
 import jax
 import jaxlib
-from jax.experimental.compilation_cache import compilation_cache
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding, strategies, unstable
 from ddjax.backend.accelerators import cuda_compute_capability
 from ddjax.backend.host import available_cores, cache_folder
 from ddjax.errors import InputError, unknown_name_error
@@ -204,7 +203,7 @@ def _disable_compilation_cache() -> None:
     autotuning.
     """
     jax.config.update("jax_enable_compilation_cache", False)
-    compilation_cache.reset_cache()  # JAX reads that option only once
+    unstable.reset_cache()  # JAX reads that option only once
 
 
 def _extend_collective_timeout() -> None:

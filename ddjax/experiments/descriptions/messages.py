@@ -9,6 +9,7 @@ import numpy as np
 
 from ddjax.algorithms.methods.operations import COMPRESSED
 from ddjax.algorithms.variants import UNCOMPRESSED_KINDS
+from ddjax.backend.unstable import open_program
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import for_parameters
 from ddjax.experiments.formatting.units import format_bytes
@@ -168,6 +169,6 @@ def _reads_reference(simulation: Simulation) -> bool:
     reference = jax.tree.map(lambda leaf: True, problem.reference)
     numbers = jax.tree.map(lambda leaf: False, simulation.hyperparameters)
     marks = [False, *jax.tree.leaves((state, problem._replace(reference=reference), numbers))]  # the first is the key
-    program = simulation.traced.jaxpr.jaxpr
+    program = open_program(simulation.traced)
     read = {id(variable) for equation in program.eqns for variable in equation.invars}
     return any(mark and id(variable) in read for mark, variable in zip(marks, program.invars, strict=True))

@@ -6,9 +6,9 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import jaxprs_in_params
 
 from ddjax.algorithms.methods.algorithm import count_examples
+from ddjax.backend.unstable import list_inner_programs, open_program
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.learning.population import FIRST_GRADIENT, FURTHER_GRADIENT
@@ -23,7 +23,7 @@ class CostMeter:
     def __init__(self, experiment: Experiment):
         self._experiment = experiment
         self._reference = reference_bytes(experiment)
-        marks = _count_marks(experiment.simulation.traced.jaxpr.jaxpr)
+        marks = _count_marks(open_program(experiment.simulation.traced))
         self._gradients_per_step = 1 + marks[FURTHER_GRADIENT] / max(marks[FIRST_GRADIENT], 1)
         self._gradients_per_step *= 2 if experiment.resolved.settings.sam_radius else 1
         self._steps = np.zeros(experiment.population.size, np.int64)
@@ -68,6 +68,6 @@ def _count_marks(program: Any, repetitions: int = 1) -> Counter:
     for equation in program.eqns:
         if equation.primitive.name == "name":
             marks[equation.params["name"]] += repetitions
-        for inner in jaxprs_in_params(equation.params):
+        for inner in list_inner_programs(equation.params):
             marks += _count_marks(inner, repetitions * equation.params.get("length", 1))
     return marks

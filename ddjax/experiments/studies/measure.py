@@ -14,6 +14,7 @@ import numpy as np
 from ddjax.algorithms.methods.algorithm import find_outline
 from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import operation_count
+from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build
@@ -394,7 +395,7 @@ def _compile_measure(
             quantities = quantities._replace(objective=errors["objective"], gradient_norm_sq=norms)
         return errors, quantities, linear_coefficients(models.devices) if is_exact else None
 
-    operations = operation_count(simulation.traced.jaxpr.jaxpr)
+    operations = operation_count(open_program(simulation.traced))
     width = np.asarray(simulation.problem.private_counts).max()
     options = strategies.quick_compiler_options(sharding.mesh_platform(simulation.mesh), operations)
     program = open_core(simulation).derived.setdefault(

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 
 from ddjax.backend import sharding
 from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
+from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity
 from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
@@ -103,7 +104,7 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
     """Estimate the costs of a built experiment."""
     simulation, rounds = experiment.simulation, experiment.settings.rounds
     least, peak = memory.estimate_run_memory(simulation)
-    program = simulation.traced.jaxpr.jaxpr
+    program = open_program(simulation.traced)
     state = sum(map(unpadded_bytes, jax.tree.leaves(simulation.shapes.state)))
     capacity = (simulation.mesh.devices.flat[0].memory_stats() or {}).get("bytes_limit", 0)
     per_round = _EQUATION * operation_count(program) + (0 if capacity else state / _BANDWIDTH)
@@ -163,7 +164,7 @@ def estimate_flops(experiment: Experiment) -> float:
 
 def estimate_compile_seconds(experiment: Experiment) -> float:
     """Estimate an experiment's compilation time in seconds, from the number of equations in its jaxpr."""
-    return _COMPILE * (_FURTHER_EQUATIONS + operation_count(experiment.simulation.traced.jaxpr.jaxpr))
+    return _COMPILE * (_FURTHER_EQUATIONS + operation_count(open_program(experiment.simulation.traced)))
 
 
 @functools.cache

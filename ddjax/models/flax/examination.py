@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import jax
 from flax import linen, nnx
-from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
+from ddjax.backend.unstable import Jaxpr, JaxprEqn, list_inner_programs, open_program
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import FLAGS, find_prediction
 from ddjax.models.flax.functional import FunctionalModule
@@ -250,7 +250,7 @@ def _trace(split: SplitModule, params: Any, x: Any, expected: Expectation, train
     key = jax.eval_shape(jax.random.key, 0)
     with weighted_examples(None) as readers, allow_kernels(False), linen.intercept_methods(record_layer):
         traced, (returned, _) = jax.make_jaxpr(forward, return_shape=True)(params, x, key)
-    return _Trace(traced.jaxpr, returned, **details, layers=layers, uses_batch_statistics=bool(readers))
+    return _Trace(open_program(traced), returned, **details, layers=layers, uses_batch_statistics=bool(readers))
 
 
 def _list_overwritten(params: PyTree, module: nnx.Module) -> list[str]:
@@ -323,7 +323,7 @@ def _is_pair(module: nnx.Module) -> bool:
 def _list_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
     for step in program.eqns:
         yield step
-        for inner in jaxprs_in_params(step.params):
+        for inner in list_inner_programs(step.params):
             yield from _list_equations(inner)
 
 

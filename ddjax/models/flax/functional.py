@@ -9,8 +9,12 @@ import flax
 import jax
 import jax.numpy as jnp
 from flax import linen, nnx
-from jax.interpreters.partial_eval import dce_jaxpr
 
+from ddjax.backend import unstable
+from ddjax.backend.unstable import (
+    list_constants,
+    open_program,
+)
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import (
     Convention,
@@ -108,8 +112,9 @@ def _trace_once(init: Callable[[jax.Array, PyTree], PyTree]) -> Callable[[jax.Ar
     def trace(structure: Any, shapes: tuple, is_double: bool) -> tuple[Callable, Any]:
         with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
             traced, variables = jax.make_jaxpr(init, return_shape=True)(*structure.unflatten(shapes))
-        program, _ = dce_jaxpr(traced.jaxpr, [True] * len(traced.jaxpr.outvars), instantiate=True)
-        return functools.partial(jax.core.eval_jaxpr, program, traced.consts), jax.tree.structure(variables)
+        program = open_program(traced)
+        program, _ = unstable.dce_jaxpr(program, [True] * len(program.outvars), instantiate=True)
+        return functools.partial(unstable.eval_jaxpr, program, list_constants(traced)), jax.tree.structure(variables)
 
     @jax.jit
     def initialize(key: jax.Array, x: PyTree) -> PyTree:

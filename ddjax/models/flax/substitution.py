@@ -10,9 +10,16 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
+from ddjax.backend import unstable
 from ddjax.backend.fallbacks import report_fallback
+from ddjax.backend.unstable import (
+    JaxprEqn,
+    is_program,
+    list_constants,
+    map_equations,
+    open_program,
+)
 from ddjax.models.kernels import operations as kernels
 from ddjax.models.pytorch.pooling import window_maxima, window_sums
 
@@ -26,8 +33,8 @@ def call_with_substitutes(function: Callable, convolve: Callable, *arguments: An
         "reduce_window_sum": _sum_pool,
     }
     try:
-        program = _rewrite(traced.jaxpr, substitutes)
-        results = jax.core.eval_jaxpr(program, traced.consts, *jax.tree.leaves(arguments))
+        program = _rewrite(open_program(traced), substitutes)
+        results = unstable.eval_jaxpr(program, list_constants(traced), *jax.tree.leaves(arguments))
     except Exception as error:  # of any type, from a version of JAX whose programs differ
         report_fallback("the exchange of convolutions and poolings", error)
         return function(*arguments)
@@ -38,13 +45,9 @@ def _rewrite(value: Any, substitutes: dict[str, Callable]) -> Any:
     """Exchange the operations in a program, or in the programs among the parameters of an operation."""
     if type(value) is tuple:
         return tuple(_rewrite(item, substitutes) for item in value)
-    if isinstance(value, ClosedJaxpr) and value.jaxpr is not value:
-        inner = _rewrite(value.jaxpr, substitutes)
-        return value if inner is value.jaxpr else ClosedJaxpr(inner, value.consts)
-    if not isinstance(value, Jaxpr):
+    if not is_program(value):
         return value
-    equations = [_rewrite_equation(equation, substitutes) for equation in value.eqns]
-    return value if equations == value.eqns else value.replace(eqns=equations)
+    return map_equations(lambda equation: _rewrite_equation(equation, substitutes), value)
 
 
 def _rewrite_equation(equation: JaxprEqn, substitutes: dict[str, Callable]) -> JaxprEqn:

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from ddjax.backend import unstable
 from ddjax.backend.footprint import KERNEL_PRIMITIVE
 from ddjax.backend.host import available_cores
 
@@ -137,8 +138,7 @@ def _weight_moments(moments: jax.Array, mean: float, covariance: float) -> jax.A
 
 def _differentiate(primals: Any, tangents: Any, *, name: str, geometry: Geometry, flops: int) -> tuple[Any, Any]:
     """Apply the rule for forward mode. Given one operand, a kernel uses it as both of its operands."""
-    from jax.interpreters import ad
-
+    ad = unstable.ad.load()
     call = functools.partial(call_kernel, name, geometry)
     a = primals[0]
     b = primals[-1]
@@ -169,8 +169,7 @@ _TRANSPOSED = {
 
 
 def _transpose(cotangent: Any, *operands: Any, name: str, geometry: Geometry, flops: int) -> list[Any]:
-    from jax.interpreters import ad
-
+    ad = unstable.ad.load()
     linear = int(ad.is_undefined_primal(operands[1]))
     if type(cotangent) is ad.Zero:
         return [None, None]
@@ -191,14 +190,13 @@ def _map(operands: Any, axes: Any, *, name: str, geometry: Geometry, flops: int)
 @functools.cache
 def _define_primitive() -> Any:
     """Define the primitive at its first use, so that a change of JAX cannot break the import of ddjax."""
-    from jax.extend.core import Primitive
-    from jax.interpreters import ad, batching, mlir
-
-    kernel = Primitive(KERNEL_PRIMITIVE)
+    ad = unstable.ad.load()
+    mlir = unstable.mlir.load()
+    kernel = unstable.Primitive(KERNEL_PRIMITIVE)
     kernel.def_impl(_compute)
     kernel.def_abstract_eval(_infer_result)
     mlir.register_lowering(kernel, mlir.lower_fun(_compute, multiple_results=False))
     ad.primitive_jvps[kernel] = _differentiate
     ad.primitive_transposes[kernel] = _transpose
-    batching.primitive_batchers[kernel] = _map
+    unstable.batching.load().primitive_batchers[kernel] = _map
     return kernel

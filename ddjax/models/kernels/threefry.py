@@ -11,10 +11,16 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend import unstable
+from ddjax.backend.unstable import (
+    TESTED_VERSIONS,
+    Jaxpr,
+    JaxprEqn,
+    is_program,
+    map_equations,
+)
 from ddjax.models.kernels.compilation import load_kernels
 
-# The primitives for random numbers change between patch releases, so only versions that CI runs get the kernel.
-TESTED_VERSIONS = ("0.10.1", "0.10.2", "0.12.1")
 _GENERATOR = "threefry2x32"
 _REPLICATED = 4096  # random numbers that every shard may compute; XLA cannot divide a kernel's work among shards
 
@@ -24,22 +30,18 @@ def substitute_random_kernel(program: Any, sharded: bool) -> Any:
 
     `sharded` says whether XLA divides the program among several shards.
     """
+    # The primitives for random numbers change between patch releases.
     if jax.__version__ not in TESTED_VERSIONS:
         return program
-    from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
     @functools.cache  # a function that is called in several places is then still lowered once
-    def rewrite(inner: Jaxpr | ClosedJaxpr, sharded: bool) -> Any:
-        if isinstance(inner, ClosedJaxpr) and inner.jaxpr is not inner:
-            new = rewrite(inner.jaxpr, sharded)
-            return inner if new is inner.jaxpr else ClosedJaxpr(new, inner.consts)
-        equations = [rewrite_equation(equation, sharded) for equation in inner.eqns]
-        return inner if equations == inner.eqns else inner.replace(eqns=equations)
+    def rewrite(inner: Jaxpr, sharded: bool) -> Jaxpr:
+        return map_equations(lambda equation: rewrite_equation(equation, sharded), inner)
 
     def rewrite_parameter(value: Any, sharded: bool) -> Any:
         if type(value) is tuple:
             return tuple(rewrite_parameter(item, sharded) for item in value)
-        return rewrite(value, sharded) if isinstance(value, Jaxpr | ClosedJaxpr) else value
+        return rewrite(value, sharded) if is_program(value) else value
 
     def rewrite_equation(equation: JaxprEqn, sharded: bool) -> JaxprEqn:
         if _is_supported(equation, sharded):
@@ -86,17 +88,16 @@ def _draw(
 @functools.cache
 def _define_substitute(draw: Any) -> Any:
     """Define a primitive that behaves like JAX's primitive `draw`, but is lowered to a call of the kernel."""
-    from jax.extend.core import Primitive
-    from jax.interpreters import batching, mlir
 
     def map_draw(operands: Any, axes: Any, **params: Any) -> tuple[Any, Any]:
         results = jax.vmap(functools.partial(draw.bind, **params), tuple(axes))(*operands)
         return results, [0] if draw.multiple_results else 0
 
-    substitute = Primitive(f"ddjax_{draw.name}")
+    substitute = unstable.Primitive(f"ddjax_{draw.name}")
     substitute.multiple_results = draw.multiple_results
     substitute.def_impl(draw.bind)
     substitute.def_effectful_abstract_eval(draw.abstract_eval)
+    mlir = unstable.mlir.load()
     mlir.register_lowering(substitute, mlir.lower_fun(functools.partial(_draw, draw.name), multiple_results=False))
-    batching.primitive_batchers[substitute] = map_draw
+    unstable.batching.load().primitive_batchers[substitute] = map_draw
     return substitute

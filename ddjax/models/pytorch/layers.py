@@ -11,6 +11,7 @@ import numpy as np
 from jax import lax
 
 from ddjax.backend import sharding
+from ddjax.backend.unstable import is_tracer
 from ddjax.models.convolution import TORCH_LAYOUT
 from ddjax.models.kernels.operations import kernels_accept
 from ddjax.models.layers import normalize_groups
@@ -68,7 +69,7 @@ def _call_layer(function: Callable, arrays: Sequence[jax.Array | None], *argumen
     With `jax.jit`, JAX traces, differentiates and vectorizes the function only once, and reuses the result for all
     layers that have the same shapes.
     """
-    if not any(isinstance(array, jax.core.Tracer) for array in arrays):
+    if not any(is_tracer(array) for array in arrays):
         return function(*arrays, *arguments, **options)
     context = sharding.mesh_platform(), kernels_accept(cast(jax.Array, arrays[0]))  # the function reads these itself
     return _layer(arrays, function, arguments, tuple(options.items()), context)

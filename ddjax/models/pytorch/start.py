@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from ddjax.backend.unstable import is_tracer
 from ddjax.models.pytorch.layers import Tools
 from ddjax.models.pytorch.steps import Region, Step, to_working_dtype
 
@@ -33,7 +34,7 @@ class Start:
     def draw(self, key: jax.Array) -> dict[str, jax.Array]:
         """Draw all parameters as the constructor does, but with JAX's random numbers."""
         # A run traces its initialization many times, mostly for the shapes.
-        drawn = (self._traced_steps if isinstance(key, jax.core.Tracer) else self._run_steps)(key)
+        drawn = (self._traced_steps if is_tracer(key) else self._run_steps)(key)
         return {n: drawn[n] if n in drawn else to_working_dtype(cast(np.ndarray, t)) for n, t in self.tensors.items()}
 
     @functools.cached_property
