@@ -1,6 +1,7 @@
 """Results that the runs of a sweep share, such as a loaded dataset; outside a sweep, nothing is kept."""
 
 import contextlib
+import gc
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
@@ -35,6 +36,7 @@ class Memo:
         self._bytes = 0
         self._lock = threading.Lock()
         self._entries: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
+        self._constants: dict[str, int] = {}
 
     def __contains__(self, key: Hashable) -> bool:
         return key in self._entries
@@ -59,6 +61,27 @@ class Memo:
                 self._bytes -= self._entries.popitem(last=False)[1][1]
         return value
 
+    def count_constants(self, name: str, size: int) -> None:
+        """Take note of `size` bytes that results may hold inside models or programs, where no pytree shows them."""
+        with self._lock:
+            self._constants[name] = size
+
+    def trim(self) -> None:
+        """Forget all results if constants have piled up beyond the limit; it is unknown which results hold them."""
+        with self._lock:
+            if len(self._constants) < 2 or sum(self._constants.values()) <= self._limit:
+                return
+            self._constants = dict([self._constants.popitem()])  # the newest are still in use
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget all results, and free their memory."""
+        with self._lock:
+            self._entries.clear()
+            self._bytes = 0
+        if self._constants:
+            gc.collect()  # models and programs have reference cycles
+
 
 _MEMO: ContextVar[Memo | None] = ContextVar("memo", default=None)
 
@@ -81,6 +104,12 @@ def is_sharing() -> bool:
 def is_computed(key: Hashable) -> bool:
     """Return whether `compute_once` has a result for `key`."""
     return (key, jax.enable_x64.value) in (_MEMO.get() or ())
+
+
+def count_constants(name: str, size: int) -> None:
+    """Call `Memo.count_constants`, if results are kept."""
+    if memo := _MEMO.get():
+        memo.count_constants(name, size)
 
 
 def compute_once(key: Hashable, compute: Callable[[], T]) -> T:

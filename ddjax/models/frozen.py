@@ -10,6 +10,7 @@ import jax
 import numpy as np
 from flax import nnx
 
+from ddjax.backend.memo import count_constants
 from ddjax.errors import InputError
 from ddjax.types import PyTree
 
@@ -35,6 +36,7 @@ class FrozenParameters:
         # All programs share this copy. An array that is made under a mesh could not be used under another one.
         with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())), jax.ensure_compile_time_eval():
             self._constants = jax.device_put(self.arrays)
+        count_constants(self.digest, sum(array.nbytes for array in self.arrays.values()))
 
     def __hash__(self) -> int:
         return hash(self.digest)

@@ -1,15 +1,21 @@
 """A run that does not fit into memory is refused before it starts, if possible before its data are generated."""
 
+import gc
 import re
+import weakref
 
 import jax
 import pytest
+from tiny_runs import base_settings
 
+import ddjax
 from ddjax.backend import host
+from ddjax.backend.memo import Memo
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity, inputs
 from ddjax.experiments.construction.experiment import build
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.sweeps import worker
 from ddjax.simulation import memory
 
 
@@ -53,3 +59,46 @@ def test_a_run_is_refused_by_the_peak_that_the_compiler_plans(monkeypatch):
         capacity.check_and_describe_memory(simulation)
     monkeypatch.setattr(memory, "available_run_memory", lambda: state + temporaries + 10_000)  # the data are in place
     capacity.check_and_describe_memory(simulation)
+
+
+def test_a_program_does_not_keep_the_data_for_which_it_was_compiled():
+    gc.disable()
+    try:
+        simulation = build(**base_settings("local", partition="iid")).simulation
+        examples = weakref.ref(simulation.problem.x.rows)
+        traced = simulation.traced
+        simulation = build(like=simulation, **base_settings("local", partition="iid", seed=1)).simulation
+        assert simulation.traced is traced
+        assert examples() is None
+    finally:
+        gc.enable()
+
+
+FROZEN = base_settings("local", devices=2, models="mlp_1201_1201", frozen="first+second", rounds=1)
+FROZEN_BYTES = 4 * 1201 * 1201
+
+
+def count_frozen_layers():
+    return len({x.unsafe_buffer_pointer() for x in jax.live_arrays() if x.shape == (1201, 1201)})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_tight", [False, True], ids=["a full cache", "a full accelerator"])
+def test_frozen_parameters_of_finished_runs_give_way(is_tight, monkeypatch, tmp_path):
+    def report_memory(device):
+        return {"bytes_limit": 2 * FROZEN_BYTES, "bytes_in_use": count_frozen_layers() * FROZEN_BYTES}
+
+    if is_tight:
+        monkeypatch.setattr(jax.Device, "memory_stats", report_memory)
+    monkeypatch.setattr(worker, "Memo", lambda limit: Memo((100 if is_tight else 1) * FROZEN_BYTES))
+    counts = []
+    callbacks = [lambda row: counts.append(count_frozen_layers())]
+    results = ddjax.sweep(**FROZEN, seeds=3, output_dir=tmp_path, callbacks=callbacks, verbose=False)
+    assert results["cell"].nunique() == 3
+    assert max(counts) == (1 if is_tight else 2)  # a run is offered the program of the run before it
+    assert count_frozen_layers() == 0
+
+
+def test_the_estimate_includes_frozen_parameters():
+    simulation = build(**FROZEN | {"models": "mlp_1200_1200"}).simulation
+    assert memory.estimate_run_memory(simulation)[0] == pytest.approx(4 * 1200 * 1200, rel=0.05)

@@ -11,6 +11,7 @@ from ddjax.backend import host
 from ddjax.backend.accelerators import free_accelerator_memory
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.processes import max_over_processes
+from ddjax.backend.unstable import list_constants
 from ddjax.data import Dataset, find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import factory, inputs
@@ -30,6 +31,12 @@ _SMALLER_ROUND = "a smaller --device_chunk or --micro_batch, fewer devices, a sm
 
 class TooLargeError(InputError):
     """Refusal of a run that does not fit into memory."""
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Return whether ddjax has refused a run for its size, or an accelerator could not allocate an array."""
+    is_exhausted = "RESOURCE_EXHAUSTED" in str(error) and isinstance(error, jax.errors.JaxRuntimeError | ValueError)
+    return is_exhausted or isinstance(error, TooLargeError)
 
 
 def check_and_describe_memory(simulation: Simulation) -> str:
@@ -59,13 +66,14 @@ def _shards_in_one_memory(simulation: Simulation) -> list[jax.Device]:
 
 
 def _available_memory(simulation: Simulation) -> float:
-    """Return the bytes that the run can use: the free memory plus the memory that its data already occupy.
+    """Return the bytes that the run can use: the free memory plus the memory that its data and constants occupy.
 
     With several processes, the smallest of their values is returned.
     """
     shards = _shards_in_one_memory(simulation)
     free = free_accelerator_memory(shards[0])
-    parts = (part for leaf in jax.tree.leaves(simulation.problem) for part in leaf.addressable_shards)
+    arrays = jax.tree.leaves((simulation.problem, list_constants(simulation.traced)))
+    parts = (part for array in arrays if isinstance(array, jax.Array) for part in array.addressable_shards)
     placed = sum(part.data.nbytes for part in parts if part.device in shards)
     return -max_over_processes(-placed - (memory.available_run_memory() if free is None else free), simulation.mesh)
 

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from ddjax.backend.retries import is_transient
 from ddjax.errors import InputError
+from ddjax.experiments.construction.capacity import is_out_of_memory
 
 
 class Stopped(Exception):
@@ -46,6 +47,7 @@ class Outcome(NamedTuple):
       trace: traceback of an error that is not the user's mistake; otherwise empty.
       trained: seconds of training; `None` if the run did not finish.
       is_postponed: whether storage or a worker has failed for that `reason`, and not the run itself.
+      lacks_memory: whether the run has failed for lack of memory.
     """
 
     result: str
@@ -55,6 +57,7 @@ class Outcome(NamedTuple):
     trace: str = ""
     trained: float | None = None
     is_postponed: bool = False
+    lacks_memory: bool = False
 
     def to_json(self) -> dict[str, Any]:
         """Return the outcome as JSON, in which it waits in a checkpoint for the rest of its batch."""
@@ -73,7 +76,7 @@ def failed_outcome(error: Exception) -> Outcome:
     if is_transient(error):
         return Outcome(f"postponed: {reason}", reason=reason, is_postponed=True)
     trace = "" if isinstance(error, InputError) else "".join(traceback.format_exception(error))
-    return Outcome(f"failed: {reason}", reason=reason, trace=trace)
+    return Outcome(f"failed: {reason}", reason=reason, trace=trace, lacks_memory=is_out_of_memory(error))
 
 
 def describe_failure(error: Exception) -> str:
