@@ -196,6 +196,8 @@ class Learner(NamedTuple):
       augment: `(key, x [B, …]) → [B, …]`, the learner's data augmentation; it returns `x` if there is none.
       shares_pass: whether the private and the reference minibatch take one forward pass, as with BatchNorm. If so,
         `gradient` and `objective` take the keyword `separate_passes`, which gives each minibatch a pass of its own.
+      step_sizes: `(number of the step) → η`, for Polyak's limit on the distillation weight; `None` for a constant
+        weight. `Population.train` passes `η` times the steps of a round to `gradient`, as the keyword `step_size`.
     """
 
     init: Callable[[jax.Array], Device]
@@ -230,6 +232,7 @@ class Learner(NamedTuple):
     scores: tuple[str, ...] = ()
     augment: Callable[[jax.Array, jax.Array], jax.Array] = lambda key, x: x
     shares_pass: bool = False
+    step_sizes: Any = None
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.

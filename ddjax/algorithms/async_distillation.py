@@ -78,9 +78,11 @@ def async_distillation(
     size = population.size
 
     def with_own_rows(learner: Learner) -> Learner:
-        def gradient(key: jax.Array, params: PyTree, batch: Any, reference: Any, targets: Any, rows: Any) -> tuple:
+        def gradient(
+            key: jax.Array, params: PyTree, batch: Any, reference: Any, targets: Any, rows: Any, **options: Any
+        ) -> tuple:
             x = learner.augment(round_keys(key).reference, reference[rows])
-            return learner.gradient(key, params, batch, x, targets)
+            return learner.gradient(key, params, batch, x, targets, **options)
 
         return learner._replace(gradient=gradient)
 
@@ -163,7 +165,14 @@ ALGORITHMS.add(
         "async_distillation",
         async_distillation,
         settings={name: name for name in ("reference_batch_size", "consensus_step_size", "compressor")},
-        uses=(*TRAINING, *ON_GRAPH, "distillation_weight", "divergence", "consensus_step_size_schedule"),
+        uses=(
+            *TRAINING,
+            *ON_GRAPH,
+            "distillation_weight",
+            "polyak_limit",
+            "divergence",
+            "consensus_step_size_schedule",
+        ),
         weights=lambda mixer, settings: "row",
         refuses=events.REFUSED
         | {

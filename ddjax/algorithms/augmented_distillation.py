@@ -11,6 +11,7 @@ from ddjax.algorithms.parameter_exchange import merge_traffic, parameter_exchang
 from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, round_keys
+from ddjax.learning.polyak import limit_weight
 from ddjax.learning.reference_phase import check_reference_batch, compute_teacher_outputs
 from ddjax.learning.tasks import average_positions, map_positions
 from ddjax.learning.views import VIEWS, choose_views
@@ -116,10 +117,9 @@ def augmented_distillation(
             x, view_key, rate = lesson
             private, info = learner.gradient(key, params, batch)
             public, loss = learner.follow(compare, params, x, targets, None, view_key)
-            slope = rate * optax.tree.norm(learner.trained(public), squared=True) + jnp.finfo(loss.dtype).tiny
             classes = (task.width or targets.shape[-1]) if task.has_logits else 1
             weight = distillation_weight * max(1, classes / 10) ** 0.5
-            weight = jnp.where(rate > 0, jnp.clip(loss / slope, 0, weight), weight)
+            weight = limit_weight(weight, loss, learner.trained(public), rate)
             total = optax.tree.add_scale(learner.trained(private), weight, learner.trained(public))
             return fill_missing(total, private), StepInfo(info.loss, loss, targets)
 

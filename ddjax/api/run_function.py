@@ -122,6 +122,8 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         if key.shape != (() if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.PRNGKey(0).shape):
             raise InputError("the first argument must be one key, such as jax.random.key(0); for several, use jax.vmap")
         typed = jax.random.wrap_key_data(key) if key.shape else key
+        if "distillation_weight" in hyperparameters and "polyak_limit" in keys.keys() - request.present:
+            hyperparameters.setdefault("polyak_limit", 0.0)  # as in `train`, a given weight is constant
         hyperparameters = {keys[name]: value for name, value in hyperparameters.items()}
         with execution.precision_scope(chosen):
             algorithm = make_algorithm(watch_derivative(hyperparameters))

@@ -72,6 +72,8 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     for line in (*_describe_outputs(experiment), *data_lines(experiment)):
         yield (f"  {line}")
     yield (f"  training   {_describe_training(experiment)}{_describe_reference_batch(experiment)}")
+    if "polyak_limit" in experiment.resolved.entry.names:
+        yield f"  weight     {_describe_distillation_weight(experiment)}"
     if text := _describe_algorithm(experiment):
         yield (f"  algorithm  {text}")
     yield (f"  execution  {_describe_execution(experiment)}")
@@ -104,6 +106,21 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield f"  note       {IGNORED_NO_REFERENCE}"
     if unused:
         yield (f"  not used:  {', '.join(f'--{ESTABLISHED_NAMES.get(name, name)}' for name in unused)}")
+
+
+def _describe_distillation_weight(experiment: Experiment) -> str:
+    """Say whether the distillation weight is constant or has Polyak's limit, and why the limit cannot apply."""
+    _, settings, used = experiment.resolved
+    weight = f"distillation weight {settings.distillation_weight:g}"
+    if "polyak_limit" not in used:
+        return f"constant {weight}; only --optimizer=sgd, momentum and nesterov have Polyak's limit"
+    if not settings.polyak_limit:
+        return f"constant {weight}"
+    is_limited = [group.learner.step_sizes is not None for group in experiment.population.groups]
+    if not any(is_limited):
+        return f"constant {weight}; Polyak's limit does not apply to models with BatchNorm"
+    text = f"{weight}, lowered in steps that would overshoot (--polyak_limit={settings.polyak_limit:g})"
+    return text if all(is_limited) else f"{text}, but constant for models with BatchNorm"
 
 
 def _describe_clock(experiment: Experiment) -> str:

@@ -13,12 +13,14 @@ from ddjax.learning import losses
 from ddjax.learning.dp_sgd import make_clipped_gradient_sum, noisy_gradient
 from ddjax.learning.features import call_with_features
 from ddjax.learning.micro_batches import accumulate_gradients, sum_micro_batches
+from ddjax.learning.polyak import limit_weight
 from ddjax.learning.pure_model import PureModel
 from ddjax.learning.tasks import Task, infer_task
 from ddjax.types import Activations, PyTree, StepInfo
 
 # Lower bound on a class frequency in logit adjustment, because a device may hold no example of that class.
 MIN_CLASS_FREQUENCY = 1e-3
+_SMALLEST_TARGET = 1e-18
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -68,6 +70,7 @@ class DeviceObjective:
         *,
         term: Callable | None = None,
         separate_passes: bool = False,
+        step_size: Any = None,
     ) -> tuple[PyTree, StepInfo]:
         """Compute the gradient of `L_n`; this is `Learner.gradient`."""
         if term and (self.protected or self.model.is_causal):
@@ -89,6 +92,9 @@ class DeviceObjective:
             partial(self._measure_divergence, key, mask), self.micro_batch, start, reference, targets, share
         )
         weight = self.distillation_weight
+        if step_size is not None:  # reads no private example, so DP-SGD keeps its guarantee
+            excess = distance - self._measure_least_divergence(targets, share)
+            weight = limit_weight(weight, excess, self.model.trained(distillation_gradient), step_size)
         gradients = jax.tree.map(lambda a, b: a + weight * b, gradients, distillation_gradient)
         info = info._replace(distillation_loss=distance, soft_decisions=s)
         return self.model.with_change(gradients, params, statistics), info
@@ -173,6 +179,14 @@ class DeviceObjective:
         out, statistics = self.model.trained_outputs(params, x, key, mask, stream=1)
         compared, s = self.task.compared(out, self.temperature)
         return (self.divergence(compared, z) * share).sum(), (s, statistics)
+
+    def _measure_least_divergence(self, z: jax.Array, share: jax.Array) -> Any:
+        """Return the divergence of soft decisions that match the targets `z`; for cross-entropy, it is not 0."""
+        if not self.task.has_logits or self.divergence is losses.squared_euclidean:
+            return 0.0
+        log_z = jnp.log(jnp.maximum(z, _SMALLEST_TARGET))
+        compared, _ = self.task.compared(log_z, 1.0)
+        return (self.divergence(compared, z) * share).sum()
 
     def _weigh_examples(self, batch: tuple) -> tuple[jax.Array, jax.Array, jax.Array]:
         """Return the inputs and the targets of a private minibatch, and each example's share `[B]` of the loss."""

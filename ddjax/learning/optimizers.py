@@ -14,14 +14,15 @@ from ddjax.registry import Entry, Registry
 _UNUSABLE = {"lbfgs", "noisy_sgd", "optimistic_adam", "rprop", "sm3"}
 # States of the wrappers that discard some steps of an inner optimizer, without counting the others.
 SKIPPING = (optax.contrib.SAMState, optax.ConditionallyMaskState, optax.ConditionallyTransformState)
+_MOMENTUM = 0.9
 _PROBE = (1.0, 0.25, 0.5)  # gradients to which different optimizers respond differently
 
 
 # Optimizers of Optax whose first argument is a learning rate, under their Optax names; and `momentum` and `nesterov`,
 # which are SGD with heavy-ball and Nesterov momentum of 0.9.
 OPTIMIZERS: Registry[Entry] = Registry("optimizer")
-OPTIMIZERS.add(Entry("momentum", lambda learning_rate: optax.sgd(learning_rate, momentum=0.9)))
-OPTIMIZERS.add(Entry("nesterov", lambda learning_rate: optax.sgd(learning_rate, momentum=0.9, nesterov=True)))
+OPTIMIZERS.add(Entry("momentum", lambda learning_rate: optax.sgd(learning_rate, momentum=_MOMENTUM)))
+OPTIMIZERS.add(Entry("nesterov", lambda learning_rate: optax.sgd(learning_rate, momentum=_MOMENTUM, nesterov=True)))
 
 for _name, _factory in vars(optax).items():
     if not inspect.isfunction(_factory) or _name.startswith(("_", "scale_by")) or _name in _UNUSABLE:
@@ -41,6 +42,16 @@ class CountsRounds(optax.GradientTransformationExtraArgs):
 def has_own_learning_rate(optimizer: str) -> bool:
     """Return whether the optimizer with this name ignores the setting `learning_rate`."""
     return optimizer in OPTIMIZERS and isinstance(OPTIMIZERS[optimizer], CompleteOptimizer)
+
+
+def find_sgd_momentum(optimizer: str) -> float | None:
+    """Return the momentum of the optimizer with this name if it is known to be SGD, and otherwise `None`."""
+    if optimizer not in OPTIMIZERS:
+        return None
+    entry = OPTIMIZERS[optimizer]
+    if entry in (OPTIMIZERS.own["momentum"], OPTIMIZERS.own["nesterov"]):
+        return _MOMENTUM
+    return 0.0 if entry.build is optax.sgd else None
 
 
 def build_optimizer(name: str, learning_rate: optax.Schedule, weight_decay: Any = None) -> optax.GradientTransformation:

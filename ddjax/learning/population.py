@@ -346,7 +346,11 @@ class Population:
                 else:
                     step_key, rows, weight = jax.tree.map(lambda leaf: leaf[number], part.minibatches)
                     batch = x[rows], y[rows], weight, *frequencies
-                gradient, info = learner.gradient(step_key, device.params, batch, *public, **extra)
+                options = dict(extra)
+                if learner.step_sizes and part.targets is not None:
+                    # All steps of a round pull toward the same targets, so they share the limit.
+                    options["step_size"] = planned_steps * learner.step_sizes(round * most_steps + number)
+                gradient, info = learner.gradient(step_key, device.params, batch, *public, **options)
 
                 corrected = gradient
                 if correct:
@@ -357,7 +361,7 @@ class Population:
 
                 def gradient_at(params: PyTree) -> PyTree:
                     checkpoint_name(info.loss, FURTHER_GRADIENT)
-                    return learner.gradient(step_key, params, batch, *public, **extra)[0]
+                    return learner.gradient(step_key, params, batch, *public, **options)[0]
 
                 def update(model: Device, gradient: PyTree) -> Device:
                     # The model may be a second one, whose new optimizer does not yet know the number of the step.

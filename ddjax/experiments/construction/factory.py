@@ -49,12 +49,14 @@ from ddjax.learning.optimizers import (
     build_optimizer,
     build_server_optimizer,
     default_weight_decay,
+    find_sgd_momentum,
     has_own_learning_rate,
     infer_learning_rate,
 )
 from ddjax.learning.own_loss import with_scores
 from ddjax.learning.parameter_trees import ParameterTree, with_parameter_tree
 from ddjax.learning.penalties import with_penalty
+from ddjax.learning.polyak import scale_step_sizes
 from ddjax.learning.step_size import is_estimable
 from ddjax.learning.tasks import Task
 from ddjax.learning.weights import find_unmatched_weights, with_some_weights
@@ -76,7 +78,7 @@ from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
 Hyperparameters = Mapping[str, Any]
 _STEP = 0.05  # the default learning rate
 # Hyperparameters whose operations are left out at 0.
-OPTIONAL = ("weight_decay", "sam_radius", "gradient_noise", "nonconvex_penalty")
+OPTIONAL = ("weight_decay", "sam_radius", "gradient_noise", "nonconvex_penalty", "polyak_limit")
 L2_PENALTY = "L2 penalty"  # key of the weight decay among the hyperparameters if it is a part of the loss
 
 
@@ -309,11 +311,8 @@ def build_population(
         raise InputError(
             f"{settings.rounds} rounds of {steps} steps exceed the largest step count, 2^31 - 1; run fewer rounds"
         )
-    optimizer = build_optimizer(
-        settings.optimizer,
-        _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps),
-        values.get("weight_decay"),
-    )
+    learning_rates = _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps)
+    optimizer = build_optimizer(settings.optimizer, learning_rates, values.get("weight_decay"))
     if not (
         has_own_learning_rate(settings.optimizer) or schedules.is_complete_schedule(settings.learning_rate_schedule)
     ):
@@ -339,6 +338,9 @@ def build_population(
             micro_batch=settings.micro_batch or micro_batch_for(name, settings.convolution),
             protected="epsilon" in resolved.used,
         )
+        if "polyak_limit" in values and not built.shares_pass:  # one pass gives no separate gradient of the divergence
+            momentum = find_sgd_momentum(settings.optimizer) or 0.0
+            built = built._replace(step_sizes=scale_step_sizes(learning_rates, momentum, values["polyak_limit"]))
         if custom.has_full_batches:
             built = with_full_batches(built)
         if custom.scores:

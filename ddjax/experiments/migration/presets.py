@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.errors import InputError
+from ddjax.experiments.options.distillation_weight import LIMIT_PRESET
 from ddjax.experiments.options.distillation_weight import PRESET as WEIGHT_PRESET
 from ddjax.experiments.options.fields import stored_name
 from ddjax.experiments.options.grids import split_list
@@ -42,14 +43,13 @@ def restore_presets(
 
     request = _restore_zipped_lists(request, say)
     current = request.presets
-    names = request.present.union(*(grid.lists for grid in request.grids))
-    may_use_presets = current or "recommended" in names or "augment" in names
-    if current is None or not request.reread or not may_use_presets:
+    if current is None or not request.reread:
         return request
     plans = [*filter(None, map(_read_plan, folders))]
     candidates = [plan["presets"] for plan in plans if "presets" in plan]
     if plans and not try_continuing(request):  # which also adds the recommended values to `current`
         candidates += [presets for plan in plans if "presets" not in plan for presets in _list_earlier_presets(plan)]
+        candidates += [{LIMIT_PRESET: 0.0} | presets for presets in candidates]  # until 0.4.0, there was no limit
         # Until commit 294d11f4, this default did not depend on `--augment`, so no sweep recorded it.
         candidates += [{WEIGHT_PRESET: Settings.distillation_weight} | presets for presets in candidates]
     for presets in {json.dumps(presets): presets for presets in candidates}.values():

@@ -17,7 +17,8 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
 from ddjax.registry import bound_objects
 
-_ADDED_AFTER_294D11F4 = {"loss_function", "frozen"}  # a stored run without these settings needs no translation
+# A stored run without these settings needs no translation.
+_ADDED_AFTER_294D11F4 = {"loss_function", "frozen", "polyak_limit", "position_mask"}
 FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
 
 

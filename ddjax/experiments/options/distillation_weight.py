@@ -1,31 +1,44 @@
-"""The default weight of the distillation loss, which is smaller if images are augmented."""
+"""The default weight of the distillation loss, which has Polyak's limit, and is smaller if images are augmented."""
 
-import dataclasses
 from collections.abc import Collection
+from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.presets import resolve_preset
 from ddjax.experiments.options.settings import Settings
+from ddjax.learning.optimizers import find_sgd_momentum
 
 PRESET = "the default --distillation_weight with --augment"
+LIMIT_PRESET = "the default --polyak_limit"
 # Selected on validation data; see "Small CNNs" in docs/results.md.
 _WEIGHT_WITH_AUGMENTATION = 6.0
 
 
 def apply_default_weight(settings: Settings, present: Collection[str]) -> Settings:
-    """Make the default weight explicit if it depends on `augment`; `present` names the settings that the user gave.
+    """Make the default weight and its limit explicit; `present` names the settings that the user gave.
 
-    A run with an explicit weight has another name in a sweep than a stored run with the earlier default.
+    A run with explicit values has another name in a sweep than a stored run with an earlier default.
     """
-    if not settings.augment or "distillation_weight" in present:
+    if settings.algorithm.partition(":")[0] not in ALGORITHMS:  # reported when the settings are checked
         return settings
     entry = ALGORITHMS.parse(settings.algorithm).entry
-    is_papers_algorithm = entry.build is ALGORITHMS.own["distillation"].build
-    if not is_papers_algorithm or "distillation_weight" in {*entry.fixed, *entry.defaults}:
+    is_builtin = any(entry.build is builtin.build for builtin in ALGORITHMS.own.values())
+    if not is_builtin or "distillation_weight" not in entry.names:
         return settings
-    if settings.distillation_weight != Settings.distillation_weight:  # as by `--recommended`
+    # A sweep records this preset even if it has its own weight, because its absence marks an earlier release.
+    limit = resolve_preset(LIMIT_PRESET, 1.0) if "polyak_limit" in entry.names else 0.0
+    given = {*present, *entry.fixed, *entry.defaults}
+    is_recommended = settings.distillation_weight != Settings.distillation_weight
+    if "distillation_weight" in given or is_recommended:
         return settings
-    return dataclasses.replace(settings, distillation_weight=resolve_preset(PRESET, _WEIGHT_WITH_AUGMENTATION))
+    changes: dict[str, Any] = {}
+    is_sgd = find_sgd_momentum(entry.fixed.get("optimizer", settings.optimizer)) is not None
+    if limit and is_sgd and "polyak_limit" not in given:
+        changes["polyak_limit"] = limit
+    if settings.augment and entry.build is ALGORITHMS.own["distillation"].build:
+        changes["distillation_weight"] = resolve_preset(PRESET, _WEIGHT_WITH_AUGMENTATION)
+    return replace_settings(settings, changes) if changes else settings
 
 
 def describe_default_weight(settings: Settings, present: Collection[str]) -> str:

@@ -28,7 +28,7 @@ from ddjax.experiments.options.parameters import (
 )
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning.draws import count_from_fraction
-from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate, takes_epsilon
+from ddjax.learning.optimizers import default_weight_decay, find_sgd_momentum, has_own_learning_rate, takes_epsilon
 from ddjax.mixing import ATTACKS, MIXERS
 from ddjax.models import MODELS
 from ddjax.models.hub import is_pretrained
@@ -182,6 +182,8 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         idle.append("server_epsilon")
     if not any(map(_applies_activation, filter(None, (*settings.models.split("+"), effective.proxy)))):
         idle.append("activation")
+    if "polyak_limit" in names and find_sgd_momentum(effective.optimizer) is None:
+        idle.append("polyak_limit")
     if has_own_learning_rate(settings.optimizer):
         idle += ["learning_rate", "learning_rate_schedule", "learning_rate_warmup"]
     idle += [
@@ -331,6 +333,8 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
                 yield f"--{name} has no effect on a complete server optimizer; pass a function such as optax.adam"
     if settings.server_learning_rate and "server_learning_rate" in idle:
         yield "--server_learning_rate needs --server_optimizer, such as sgd or adam"
+    if settings.polyak_limit and "polyak_limit" in idle:
+        yield "--polyak_limit must know the length of a step, so it needs --optimizer=sgd, momentum or nesterov"
     for name, reason in resolved.entry.refuses.items():
         if getattr(settings, name):
             yield f"--{name} does not work with {settings.algorithm}, because {reason}"

@@ -605,9 +605,17 @@ class Settings:
     )
     distillation_weight: float = _strength(
         10.0,
-        "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data). With "
-        "--augment, the default of distillation and server_distillation is 6.",
+        "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data). If "
+        "you give no weight, --polyak_limit lowers the default in steps that would overshoot. With --augment, the "
+        "default of distillation and server_distillation is 6.",
         shared=True,
+    )
+    polyak_limit: float = _strength(
+        0.0,
+        "c: limit on the distillation weight in each step, as a multiple of Polyak's step size; 0 means the paper's "
+        "constant weight. Without --distillation_weight, the default is 1. The limit needs the optimizer sgd, "
+        "momentum or nesterov, and a model without BatchNorm.",
+        kw_only=True,
     )
     divergence: str = _distillation(
         "squared_euclidean",
