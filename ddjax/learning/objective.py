@@ -20,6 +20,9 @@ from ddjax.types import Activations, PyTree, StepInfo
 
 # Lower bound on a class frequency in logit adjustment, because a device may hold no example of that class.
 MIN_CLASS_FREQUENCY = 1e-3
+# That bound makes a missing class almost free, so devices can agree on one class for all inputs. A divergence whose
+# gradient vanishes for confident errors never corrects this. It gets this bound, as a multiple of `1 / K`.
+_MIN_RELATIVE_FREQUENCY = 0.3
 _SMALLEST_TARGET = 1e-18
 
 
@@ -53,7 +56,7 @@ class DeviceObjective:
         distills = targets is not None
         if distills and self.shares_pass and not separate_passes:
             return self._evaluate_in_one_pass(params, None, batch, reference, targets, None)[0]
-        loss, _ = self._make_private_loss(batch)(params, *self._weigh_examples(batch))
+        loss, _ = self._make_private_loss(batch, distills)(params, *self._weigh_examples(batch))
         if not distills:
             return loss
         distance, _ = self._measure_divergence(None, None, params, reference, targets, _uniform_weights(reference))
@@ -81,7 +84,7 @@ class DeviceObjective:
             differentiate = jax.grad(self._evaluate_in_one_pass, has_aux=True)
             gradients, (info, statistics) = differentiate(params, key, batch, reference, targets, mask)
             return self.model.with_change(gradients, params, statistics), info
-        gradients, statistics, info = self._differentiate_private_loss(key, params, batch, term)
+        gradients, statistics, info = self._differentiate_private_loss(key, params, batch, distills, term)
         if not distills:
             return self.model.with_change(gradients, params, statistics), info
         # The reference minibatch has a separate pass. All devices share this minibatch, so under `vmap` one matrix
@@ -123,7 +126,7 @@ class DeviceObjective:
         return self.model.with_change(gradients, params, statistics), value
 
     def _differentiate_private_loss(
-        self, key: jax.Array, params: PyTree, batch: Any, term: Callable | None
+        self, key: jax.Array, params: PyTree, batch: Any, distills: bool, term: Callable | None
     ) -> tuple[PyTree, PyTree, StepInfo]:
         """Return the gradient of the private loss plus `term`, the new running statistics, and the step's metrics."""
         if self.protected:
@@ -133,26 +136,32 @@ class DeviceObjective:
             loss, gradients = noisy_gradient(key, add_up, params, batch)
             return gradients, {}, StepInfo(loss, jnp.zeros_like(loss), None)
         x, y, share = self._weigh_examples(batch)
-        private = self._make_private_loss(batch, key, term)
+        private = self._make_private_loss(batch, distills, key, term)
         (total, (statistics, seen)), gradients = accumulate_gradients(private, self.micro_batch, params, x, y, share)
         if not term:
             return gradients, statistics, StepInfo(total, jnp.zeros_like(total), None)
         loss = (seen.loss * share).sum()
         return gradients, statistics, StepInfo(loss, total - loss, None, seen)
 
-    def _make_adjusted_loss(self, batch: tuple) -> Callable[[PyTree, jax.Array], jax.Array]:
+    def _make_adjusted_loss(self, batch: tuple, distills: bool) -> Callable[[PyTree, jax.Array], jax.Array]:
         """Make the function `(outputs, y) → [B]` that gives each private example's loss, with logit adjustment."""
         if not self.prior_adjustment:
             return self.compute_example_losses
         if len(batch) < 4:
             raise ValueError("a learner with logit adjustment needs the class frequencies of its device")
-        shift = self.prior_adjustment * jnp.log(jnp.maximum(batch[3], MIN_CLASS_FREQUENCY))
+        frequencies = batch[3]
+        least: Any = MIN_CLASS_FREQUENCY
+        if distills and self.divergence not in (losses.kl, losses.cross_entropy):
+            least = jnp.where(self.distillation_weight > 0, _MIN_RELATIVE_FREQUENCY / len(frequencies), least)
+        shift = self.prior_adjustment * jnp.log(jnp.maximum(frequencies, least))
         return lambda out, y: self.compute_example_losses(out + shift, y)
 
-    def _make_private_loss(self, batch: tuple, key: jax.Array | None = None, term: Callable | None = None) -> Callable:
+    def _make_private_loss(
+        self, batch: tuple, distills: bool, key: jax.Array | None = None, term: Callable | None = None
+    ) -> Callable:
         """Make the loss function of a private minibatch, for `accumulate_gradients`; add `term` to it if given."""
         model = self.model
-        adjusted_loss = self._make_adjusted_loss(batch)
+        adjusted_loss = self._make_adjusted_loss(batch, distills)
 
         def private(params: PyTree, x: jax.Array, y: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
             out, statistics = model.train(params, x, key, batch[2], at_each_token=model.is_causal)
@@ -205,7 +214,7 @@ class DeviceObjective:
         weight = _join_weights((x, batch[2]), (reference, mask))
         out, statistics = self.model.train(params, jnp.concatenate([x, reference]), key, weight)
         reference_out = self.model.as_rows(out, training=True)[len(x) :]
-        loss = (self._make_adjusted_loss(batch)(out[: len(x)], y) * share).sum()
+        loss = (self._make_adjusted_loss(batch, distills=True)(out[: len(x)], y) * share).sum()
         compared, s = self.task.compared(reference_out, self.temperature)
         distance = (self.divergence(compared, targets) * _uniform_weights(reference, mask)).sum()
         return loss + self.distillation_weight * distance, (StepInfo(loss, distance, s), statistics)

@@ -32,7 +32,7 @@ def test_the_default_helps_where_the_constant_weight_harms():
 def test_the_limit_follows_momentum_a_schedule_and_local_steps_as_in_a_loop():
     settings = {"algorithm": "server_distillation", "dataset": correlated_classes(60), "models": "linear", "devices": 2}
     settings |= {"examples_per_device": 10, "reference_size": 8, "batch_size": 0, "local_steps": 2, "rounds": 3}
-    settings |= {"optimizer": "momentum", "learning_rate": 0.001, "learning_rate_schedule": "exponential:0.2"}
+    settings |= {"optimizer": "momentum", "learning_rate": 0.001, "learning_rate_schedule": "exponential:0.1"}
     run = build(**settings, divergence="cross_entropy", eval_every=3)
 
     def read_weights(snapshot):
@@ -49,7 +49,7 @@ def test_the_limit_follows_momentum_a_schedule_and_local_steps_as_in_a_loop():
     reference = with_ones(np.asarray(run.problem.reference))
     velocity = 0
     weights = []
-    for rate in 0.001 * 0.2 ** np.arange(3):
+    for rate in 0.001 * 0.1 ** np.arange(3):
         z = softmax(reference @ w, -1).mean(0)
         for _ in range(2):
             s = softmax(reference @ w, -1)

@@ -36,6 +36,21 @@ def test_a_step_is_that_of_the_formula():
     assert lacking
 
 
+@pytest.mark.parametrize(
+    ("classes", "divergence", "least"), [(2, None, 0.15), (150, None, 0.002), (2, ddjax.learning.losses.kl, 0.001)]
+)
+def test_a_missing_class_is_not_free_in_distillation(classes, divergence, least):
+    """With equal logits and a single class on the device, the loss is `log(1 + (K − 1) π_min)`."""
+    model = build_model("linear", (1,), classes)
+    options = {"prior_adjustment": 1, "distillation_weight": 1, "divergence": divergence}
+    learner = ddjax.supervised_learner(model, optax.sgd(RATE), **options)
+    params = jax.tree.map(lambda leaf: np.zeros(leaf.shape), jax.eval_shape(learner.init, jax.random.key(0)).params)
+    x = np.ones((1, 1))
+    batch = x, np.zeros(1, int), None, np.eye(classes)[0]
+    loss = jit(learner.objective)(params, batch, x, np.full((1, classes), 1 / classes))
+    np.testing.assert_allclose(loss, np.log1p((classes - 1) * least), atol=1e-6)
+
+
 def test_equal_shares_adjust_nothing():
     """Adding one number to all logits leaves the softmax as it is."""
     model = build_model("linear", (DIMENSIONS,), CLASSES)

@@ -54,6 +54,11 @@ def _may_have_batch_norm(run: Mapping[str, Any]) -> bool:
     return "batch_norm" in run["models"] or _uses_own_code([run], "models", MODELS)
 
 
+def _may_collapse(run: Mapping[str, Any]) -> bool:
+    distills = run["algorithm"] in _DISTILLS_IN_STEPS and run["distillation_weight"]
+    return bool(distills and run["prior_adjustment"] and run["divergence"] not in ("kl", "cross_entropy"))
+
+
 def _with_revisions(runs: Runs, *revisions: int) -> Runs:
     return [run for run in runs if run["revision"] in revisions]
 
@@ -206,6 +211,12 @@ _CORRECTIONS[4] = [
         lambda runs: _uses_own_code(_with_revisions(runs, 2, 3), "algorithm", ALGORITHMS),
         "if its algorithm is a ddjax.method, omega was 0 for a compressor that the method names, and net.repeat took "
         "a step too many if a formula exceeded an integer by a rounding error",
+    ),
+]
+_CORRECTIONS[5] = [
+    (
+        lambda runs: any(map(_may_collapse, runs)),
+        "--logit_adjustment hardly penalized missing classes, so distillation could collapse to one class",
     ),
 ]
 
