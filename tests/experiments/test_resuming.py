@@ -43,6 +43,7 @@ FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # rel
         (THIRD, "ditto", "ditto"),
         *(("0fe83f4", name, name) for name in ("clients", "indices", "krum", "dual")),
         ("ca758137", "distillation", "distillation"),
+        ("bc3b1599", "distillation", "distillation"),
         ("294d11f4", "distillation", "distillation"),
     ],
 )
