@@ -11,6 +11,7 @@ import jax.numpy as jnp
 
 from ddjax.backend.eager import is_eager
 from ddjax.backend.mistakes import is_users_file, locate_function
+from ddjax.backend.precision import with_full_precision
 from ddjax.errors import InputError
 from ddjax.phrases import format_count
 from ddjax.stacked import add, fill_missing, subtract, weighted_sum, without_statistics
@@ -302,7 +303,7 @@ class Hooks(NamedTuple):
 
     def ask_aggregate(self, uploads: Uploads) -> Weights | Update | Parameters:
         """Call the hook `aggregate`, and return its result as one of the three result types."""
-        result = self.call("aggregate", uploads)
+        result = with_full_precision(self.call)("aggregate", uploads)
         return result if isinstance(result, Weights | Update | Parameters) else self._classify_untyped(result, uploads)
 
     def aggregate(self, uploads: Uploads) -> tuple[PyTree, PyTree]:

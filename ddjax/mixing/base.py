@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.precision import with_full_precision
 from ddjax.errors import InputError
 from ddjax.mixing.compression import Compressor
 from ddjax.networks import NetworkRound
@@ -24,6 +25,14 @@ def uncompressed_mixer(mix: Callable, init: Callable = lambda x, leading: MixerS
       truths: other attributes of the `Mixer`.
     """
     return Mixer(init, mix, lambda x, leading: Traffic({"value": stacked_bytes(x)}), **truths)
+
+
+def mix_in_full_precision(mixer: Mixer) -> Mixer:
+    """Return a mixer whose matrix multiplications ignore a lower precision of training."""
+    restrict = mixer.among
+    if restrict:
+        mixer = mixer._replace(among=lambda members: mix_in_full_precision(restrict(members)))
+    return mixer._replace(mix=with_full_precision(mixer.mix))
 
 
 def one_message_per_link(network: NetworkRound) -> Traffic:
@@ -66,7 +75,7 @@ def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree) -> PyTr
         raise InputError("the messages hold only running statistics, which are never compressed; remove the compressor")
     devices = leaves[0].shape[0]
     keys = jax.vmap(partial(jax.random.fold_in, key))(jnp.arange(devices))
-    compress_all = jax.vmap(compressor.compress)
+    compress_all = jax.vmap(with_full_precision(compressor.compress))
     if len(leaves) == 1:
         return fill_missing(jax.tree.unflatten(structure, [compress_all(keys, leaves[0])]), x)
     return fill_missing(unflatten_stacked(compress_all(keys, flatten_stacked(lossy)), lossy), x)

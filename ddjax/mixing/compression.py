@@ -17,6 +17,7 @@ import jax.numpy as jnp
 
 from ddjax.backend import sharding
 from ddjax.backend.derivatives import round_straight_through
+from ddjax.backend.precision import round_to_dtype
 from ddjax.errors import InputError
 from ddjax.registry import Argument, Entry, Registry, integer_in_range
 from ddjax.types import working_dtype
@@ -60,7 +61,8 @@ def declare_unbiased(
         If it is false, algorithms with error feedback refuse the compressor.
     """
     marked = _Unbiased(*compressor)
-    marked.variance, marked.contracts = variance, contracts
+    marked.variance = variance
+    marked.contracts = contracts
     return marked
 
 
@@ -105,7 +107,7 @@ def float16() -> Compressor:
     """Clip each entry to the range ±65,504, and round it to IEEE half precision."""
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
-        return jnp.clip(x, -65504, 65504).astype(jnp.float16).astype(x.dtype)
+        return round_to_dtype(jnp.clip(x, -65504, 65504), jnp.float16).astype(x.dtype)
 
     return Compressor(compress, lambda shape: 2 * math.prod(shape))
 
@@ -117,7 +119,8 @@ def uint8() -> Compressor:
     """
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
-        low, high = x.min(), x.max()
+        low = x.min()
+        high = x.max()
         step = jnp.maximum((high - low) / 255, jnp.finfo(x.dtype).tiny)
         return low + jnp.round((x - low) / step) * step
 
@@ -128,9 +131,11 @@ def round_to_bits(bits: int) -> Compressor:
     """Round each entry randomly and without bias to `2 ** bits` evenly spaced levels, as `uint8` has 256."""
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
-        low, top = x.min(), 2**bits - 1
+        low = x.min()
+        top = 2**bits - 1
         step = jnp.maximum((x.max() - low) / top, jnp.finfo(x.dtype).tiny)
-        return low + jnp.minimum(jnp.floor((x - low) / step + jax.random.uniform(key, x.shape, x.dtype)), top) * step
+        level = jnp.floor((x - low) / step + jax.random.uniform(key, x.shape, x.dtype))
+        return low + jnp.minimum(level, top) * step
 
     rounding = Compressor(compress, lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes())
     # The errors span two steps. From 2 bits on, the message spans at least three, so the errors shrink.
@@ -244,7 +249,8 @@ def top_k_mask_by_bits(x: jax.Array, k: int) -> jax.Array:
 
     magnitude_bits = 8 * x.dtype.itemsize - 1  # without the sign bit
     threshold = largest_satisfying(magnitude_bits, lambda candidate: count(bits >= candidate) >= k)
-    above, equal = bits > threshold, bits == threshold
+    above = bits > threshold
+    equal = bits == threshold
     needed = k - count(above)
     end = largest_satisfying(len(x).bit_length(), lambda candidate: count(equal & (positions < candidate)) <= needed)
     return above | (equal & (positions < end))
@@ -314,7 +320,7 @@ def _pass_derivatives(build: Callable[[], Compressor]) -> Callable[[], Compresso
 
 
 def _mark_contractive(build: Callable[..., Compressor]) -> Callable[..., Compressor]:
-    """Wrap a function for the registry; a change of its own code would change the digests in stored runs."""
+    """Wrap a function for the registry, so that its compressors are declared as contractions."""
     return functools.wraps(build)(lambda *arguments: declare_contractive(build(*arguments)))
 
 

@@ -6,6 +6,7 @@ from typing import Any
 import jax
 
 from ddjax.backend import sharding
+from ddjax.backend.precision import with_full_precision
 from ddjax.mixing.base import one_message_per_link, uncompressed_mixer
 from ddjax.networks import NetworkRound
 from ddjax.stacked import flatten_stacked, unflatten_stacked
@@ -36,7 +37,7 @@ def mixer_from_rule(rule: Callable[[jax.Array, jax.Array], jax.Array], **truths:
 
     def aggregate(flat: jax.Array, senders: jax.Array, weights: jax.Array) -> jax.Array:
         def aggregate_inbox(inbox: tuple[jax.Array, jax.Array]) -> jax.Array:
-            return rule(flat[inbox[0]], inbox[1])
+            return with_full_precision(rule)(flat[inbox[0]], inbox[1])
 
         if senders.size * flat.shape[1] <= _MAX_VECTORIZED_SIZE:
             return jax.vmap(aggregate_inbox)((senders, weights))

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.precision import with_full_precision
 from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.byzantine import Attack, apply_attack
 from ddjax.mixing.compression import Compressor
@@ -126,7 +127,8 @@ class _Receiver:
         values = flatten_stacked(x)
         arrived = jnp.ones(len(values), bool) if reached is None else reached[senders]
         order = jnp.argsort(~arrived)  # a rule assumes that the first value has arrived
-        return unflatten_stacked(jnp.broadcast_to(self.rule(values[order], arrived[order]), values.shape), x)
+        aggregate = with_full_precision(self.rule)(values[order], arrived[order])
+        return unflatten_stacked(jnp.broadcast_to(aggregate, values.shape), x)
 
 
 def split_receiver(heard: Callable[..., PyTree]) -> tuple[Callable[..., PyTree], Callable[..., PyTree] | None]:

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 
 from ddjax.backend import sharding
+from ddjax.backend.unstable import open_program
 from ddjax.learning import Group, Population, supervised_learner
 from ddjax.models import build_model
 from ddjax.simulation import Simulation
@@ -58,7 +59,7 @@ def check_algorithm(
     algorithm = make(_small_population(model))
     mesh = sharding.make_device_mesh(jax.devices()[:1])
     simulation = Simulation(algorithm, problem, mesh)
-    program = str(simulation.traced.jaxpr)
+    program = str(open_program(simulation.traced))
     calls = any(word in program for word in ("callback", "debug_print"))
     assert not calls, "a round calls back to the host; move work that cannot be compiled to `start`"
     _check_info(simulation.shapes.totals.info)

@@ -107,6 +107,11 @@ def check_backend(settings: Settings) -> None:
     """Raise `InputError` if the settings ask for a precision or for CUDA graphs that this backend lacks."""
     if settings.cuda_graph and jax.default_backend() in ("cpu", "tpu"):
         raise InputError(f"--cuda_graph is only for GPUs, but this run is on a {jax.default_backend().upper()}")
+    if settings.precision == "float64" and jax.default_backend() == "tpu":
+        raise InputError(
+            "precision 'float64' is not available on TPUs, which only emulate a part of its operations; use "
+            "--precision=float32, or compute on the CPU with JAX_PLATFORMS=cpu"
+        )
     if settings.precision not in ("tf32", "bfloat16"):
         return
     if jax.default_backend() == "cpu":

@@ -1,6 +1,5 @@
 """The objective of a run in a convergence study: its model, its optimum, its constants and its formula."""
 
-import contextlib
 import math
 from collections.abc import Iterator
 from functools import partial
@@ -14,6 +13,7 @@ from threadpoolctl import threadpool_limits
 from ddjax.backend import sharding, strategies
 from ddjax.backend.memo import compute_once
 from ddjax.backend.muting import share_between_threads
+from ddjax.backend.precision import prefer_float64_hardware
 from ddjax.data import digest_arrays
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
@@ -160,8 +160,7 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     state = jax.device_get(simulation.init(jax.random.key(settings.seed)))
     arrays = jax.tree.map(_to_double, (extract_model(state), objective))
     key = _solve, _identify_model(experiment), digest_arrays(jax.tree.leaves(arrays))
-    place = jax.default_device("cpu") if jax.default_backend() == "tpu" else contextlib.nullcontext()  # for float64
-    with place, _use_one_blas_thread():
+    with prefer_float64_hardware(), _use_one_blas_thread():
         optimum, constants, scales = compute_once(key, lambda: _solve(experiment, learner, *arrays))
     relative = relative_resolution(settings.precision)
     minimum = constants.get("minimum", math.nan)

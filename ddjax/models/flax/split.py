@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import linen, nnx
 
+from ddjax.backend.precision import round_to_dtype
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import (
     FLAGS,
@@ -96,7 +97,7 @@ class SplitModule:
             if path in discrete:
                 return leaf.round().astype(discrete[path])
             if path in self.narrow_types:
-                return leaf.astype(self.narrow_types[path])
+                return round_to_dtype(leaf, self.narrow_types[path])
             return leaf
 
         return jax.tree_util.tree_map_with_path(restore, params)
