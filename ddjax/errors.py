@@ -6,6 +6,10 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+_CAUSES = (
+    "a label or a token id beyond the model's range, NaN in the data or the weights, or a division by 0 in the loss"
+)
+
 
 class InputError(ValueError):
     """Invalid input from the user; the message says in one line what is wrong, what was given and what is accepted."""
@@ -20,23 +24,32 @@ class DivergedError(FloatingPointError):
       loss: private loss of this device, smoothed over its optimizer steps; NaN if a loss or soft decision is not
         finite.
       start: private loss of this device at the start of the run (see `simulation.divergence.DivergenceMonitor`).
+      is_untrained: whether the loss was computed before the device's first step, as it always is in round 0.
     """
 
-    def __init__(self, round: int, device: int, loss: float = math.nan, start: float = math.nan):
-        if math.isnan(loss):
+    def __init__(
+        self, round: int, device: int, loss: float = math.nan, start: float = math.nan, *, is_untrained: bool = False
+    ):
+        self._is_untrained = is_untrained or not round
+        if self._is_untrained:
+            reason = f"a loss or soft decision of device {device} is not finite before any step; look for {_CAUSES}"
+        elif math.isnan(loss):
             reason = f"a loss or soft decision of device {device} is no longer finite in round {round}"
         else:
             reason = (
                 f"the private loss of device {device} is {loss:.3g} in round {round}, but was {start:.3g} at the start"
             )
-        super().__init__(f"{reason}; try a smaller learning rate")
+        super().__init__(reason)
         self.round, self.device, self._reason = round, device, reason
+        self.advise(["learning_rate"])
 
     def advise(self, settings: Sequence[str]) -> None:
         """Change the error message so that it suggests smaller values for the hyperparameters named in `settings`.
 
         If `settings` is empty, the message only says why the run counts as diverged.
         """
+        if self._is_untrained:
+            return
         names = [name.replace("_", " ") for name in settings]
         listing = f"{', '.join(names[:-1])} or {names[-1]}" if len(names) > 1 else "".join(names)
         self.args = (f"{self._reason}; try a smaller {listing}" if names else self._reason,)

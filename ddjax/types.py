@@ -198,6 +198,7 @@ class Learner(NamedTuple):
         `gradient` and `objective` take the keyword `separate_passes`, which gives each minibatch a pass of its own.
       step_sizes: `(number of the step) → η`, for Polyak's limit on the distillation weight; `None` for a constant
         weight. `Population.train` passes `η` times the steps of a round to `gradient`, as the keyword `step_size`.
+      joint_scores: name and function of the user's loss and metrics that do not treat each example alone.
     """
 
     init: Callable[[jax.Array], Device]
@@ -233,6 +234,7 @@ class Learner(NamedTuple):
     augment: Callable[[jax.Array, jax.Array], jax.Array] = lambda key, x: x
     shares_pass: bool = False
     step_sizes: Any = None
+    joint_scores: tuple[tuple[str, Any], ...] = ()
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.

@@ -119,6 +119,7 @@ VARIATIONS = {
 UNCHECKED = {
     "algorithm": "every check is repeated for each algorithm",
     **dict.fromkeys(("include", "recommended"), "it changes a run only through other settings"),
+    "position_mask": "it needs a user's model with positions; see tests/api/test_batch_losses.py",
     "adapters": "it needs PyTorch",
     **dict.fromkeys(("eval_every", "target_accuracy"), "it acts on the host, in the same way for all algorithms"),
     **dict.fromkeys(

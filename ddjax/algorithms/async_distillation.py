@@ -170,6 +170,7 @@ ALGORITHMS.add(
             *ON_GRAPH,
             "distillation_weight",
             "polyak_limit",
+            "position_mask",
             "divergence",
             "consensus_step_size_schedule",
         ),

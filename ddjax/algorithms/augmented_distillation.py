@@ -189,7 +189,7 @@ ALGORITHMS.add(
                 "parameters_every",
             )
         },
-        uses=(*TRAINING, *MIXING, "parameter_mixing", "parameter_compressor"),
+        uses=(*TRAINING, *MIXING, "parameter_mixing", "parameter_compressor", "position_mask"),
         refuses={"audit": "its attacker does not model soft decisions on random views"},
         mixes="soft_decisions",
         parameter_mixer="parameter_mixer",

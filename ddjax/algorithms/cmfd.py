@@ -137,7 +137,7 @@ ALGORITHMS.add(
         cmfd,
         (Argument("degree", _parse_degree, optional=True),),
         settings={name: name for name in ("reference_batch_size", "sharing_rate", "divergence")},
-        uses=(*ATTACKABLE, *OVER_LINKS),
+        uses=(*ATTACKABLE, *OVER_LINKS, "position_mask"),
         traits={"digests"},
         sends="soft_decisions",
         contents={"value": "{batch} {decisions}"},

@@ -112,7 +112,7 @@ ALGORITHMS.add(
         "ds_fl",
         ds_fl,
         settings={name: name for name in ("reference_batch_size", "distillation_epochs", "sharpening_temperature")},
-        uses=WITH_SERVER,
+        uses=(*WITH_SERVER, "position_mask"),
         sends="soft_decisions",
         contents={
             "soft decisions": "{batch} {decisions}",

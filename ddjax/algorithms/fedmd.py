@@ -177,7 +177,7 @@ ALGORITHMS.add(
             "pretraining_steps": "pretraining_steps",
             "warmup_steps": "warmup_steps",
         },
-        uses=WITH_SERVER,
+        uses=(*WITH_SERVER, "position_mask"),
         sends="logits",
         contents={
             "logits": "{logits} for {batch} reference examples",

@@ -10,6 +10,7 @@ from ddjax.algorithms import dsgd
 from ddjax.algorithms.registry import ALGORITHMS, DETECTORS, MIXING, TRAINING, AlgorithmEntry
 from ddjax.errors import check_number
 from ddjax.learning import Population, round_keys, single_group
+from ddjax.learning.draws import pad_with_own_example
 from ddjax.learning.reference_phase import check_reference_training, map_devices, train_on_union
 from ddjax.mixing import check_mixing
 from ddjax.mixing.registry import ON_GRAPH
@@ -135,7 +136,7 @@ def idkd(
 
         def compare_scores(learner: Learner, shared: tuple, device: Device, n, indices, count):
             x, reference = shared
-            private = score(learner, device, x[indices])
+            private = score(learner, device, x[pad_with_own_example(indices, count)])
             public = score(learner, device, reference[:])
             return device, public >= roc_threshold(private, count, public)
 

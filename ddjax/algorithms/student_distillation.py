@@ -281,7 +281,7 @@ ALGORITHMS.add(
             ),
             "damping": Parameter("λ: damping of a student's fit, relative to the mean eigenvalue of J Jᵀ.", 0),
         },
-        uses=(*TRAINING, "mixing", "compressor"),
+        uses=(*TRAINING, "mixing", "compressor", "position_mask"),
         refuses={
             "audit": "its attacker does not model messages that are projections of updates",
             "message_delay": SAME_MEAN,

@@ -102,6 +102,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     consensus_step_size_schedule: Texts
     distillation_weight: Numbers
     polyak_limit: Numbers
+    position_mask: Texts
     divergence: Texts
     temperature: Numbers
     parameters_every: Integers

@@ -139,6 +139,10 @@ def _check_purity(experiment: Experiment, request: GivenSettings) -> None:
     fields = setting_fields(Settings)
     if "start" in experiment.algorithm.extras:
         raise InputError(f"{settings.algorithm} solves equations outside of JAX, so it cannot be a pure function")
+    for name, score in experiment.customization.scores:
+        is_compiled = score is experiment.customization.loss and experiment.problem.private_test is None
+        if score.is_joint and not is_compiled:
+            raise InputError(f"the host computes {name} from whole test sets, so it cannot be part of a pure function")
     if (settings.precision == "float64") != jax.enable_x64.value:
         raise InputError("give --precision=float64 and set JAX's option jax_enable_x64, or do neither")
     present = request.present - request.inherited - {"recommended", "include"}

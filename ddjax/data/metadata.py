@@ -135,7 +135,8 @@ class Metadata(TypedDict):
       weights: mismatches between each model and the `--weights` file, by model name: the parameters that the file
         lacks, and the weights in the file that the model does not use.
       own_loss: present with a user's loss. `outputs` says what the models return: `logits`, `values`, or `several`
-        arrays. `shape` is that of one example's output, or `None`.
+        arrays. `shape` is that of one example's output, or `None`. `has_other_outputs` is present if that output is
+        the entry `logits` of a dictionary.
     """
 
     task: str

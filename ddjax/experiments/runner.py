@@ -104,6 +104,22 @@ class MetricsLogger(Callback):
             self._function(run.metrics)
 
 
+class UndefinedScoreWarner(Callback):
+    """Callback that passes one text to `warn` for each of a user's metrics that is NaN after training began."""
+
+    def __init__(self, warn: Callable[[str], None]):
+        self._warn = warn
+        self._warned: set[str] = set()
+
+    def on_evaluation(self, run: RunState) -> None:
+        """Warn of the metrics that have undefined values for the first time."""
+        if run.evaluation.round == 0 < run.experiment.settings.rounds:
+            return
+        for name in sorted(run.evaluation.undefined.keys() - self._warned):
+            self._warned.add(name)
+            self._warn(f"the metric {name} is undefined (NaN) for some examples or devices, which its mean leaves out")
+
+
 class Run:
     """Course of one run, alone or in a batch: its rows, its summary, and the events of its callbacks.
 

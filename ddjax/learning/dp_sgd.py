@@ -69,7 +69,7 @@ def make_poisson_sampler(
 
         def part(start: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
             numbers = start + jnp.arange(width)
-            rows = indices[jnp.minimum(jnp.searchsorted(counts, numbers, side="right"), n_max - 1)]
+            rows = indices[jnp.minimum(jnp.searchsorted(counts, numbers, side="right"), size - 1)]
             return x[rows], y[rows], (numbers < counts[-1]).astype(float)
 
         return step_key, Sample(part, counts[-1], protection.rate * size, protection)

@@ -88,6 +88,11 @@ class Minibatch(NamedTuple):
     weight: jax.Array | None
 
 
+def pad_with_own_example(indices: jax.Array, size: jax.Array) -> jax.Array:
+    """Replace the padding of one device's `indices` `[n_max]`, which may name any example, by its first example."""
+    return jnp.where(jnp.arange(len(indices)) < size, indices, indices[0])
+
+
 def make_minibatch_sampler(
     key: jax.Array, indices: jax.Array, size: jax.Array, batch_size: int, epochs: int
 ) -> Callable[[jax.Array], Minibatch]:
@@ -109,7 +114,8 @@ def make_minibatch_sampler(
         return Minibatch(step_key, indices[jax.random.randint(sample_key, (batch,), 0, size)], None)
 
     def full_batch(number):
-        return Minibatch(jax.random.fold_in(key, number), indices, (jnp.arange(n_max) < size).astype(float))
+        is_example = jnp.arange(n_max) < size
+        return Minibatch(jax.random.fold_in(key, number), pad_with_own_example(indices, size), is_example.astype(float))
 
     if not epochs:
         return with_replacement if batch_size else full_batch
@@ -122,7 +128,7 @@ def make_minibatch_sampler(
         epoch = number // per_epoch
         batch_index = number % per_epoch
         positions = batch_index * batch + jnp.arange(batch)
-        rows = indices[orders[epoch, jnp.minimum(positions, n_max - 1)]]
+        rows = indices[orders[epoch, jnp.minimum(positions, size - 1)]]
         return Minibatch(jax.random.fold_in(steps_key, number), rows, (positions < size).astype(float))
 
     return shuffled

@@ -10,9 +10,11 @@ import jax.numpy as jnp
 
 from ddjax.errors import InputError
 from ddjax.learning import losses
+from ddjax.learning.batch_axes import crop_outputs
 from ddjax.learning.dp_sgd import make_clipped_gradient_sum, noisy_gradient
 from ddjax.learning.features import call_with_features
 from ddjax.learning.micro_batches import accumulate_gradients, sum_micro_batches
+from ddjax.learning.own_loss import NEEDS_EXAMPLE_LOSSES
 from ddjax.learning.polyak import limit_weight
 from ddjax.learning.pure_model import PureModel
 from ddjax.learning.tasks import Task, infer_task
@@ -24,6 +26,14 @@ MIN_CLASS_FREQUENCY = 1e-3
 # gradient vanishes for confident errors never corrects this. It gets this bound, as a multiple of `1 / K`.
 _MIN_RELATIVE_FREQUENCY = 0.3
 _SMALLEST_TARGET = 1e-18
+
+
+class _JointActivations(Activations):
+    """The activations under a loss that has no value for a single example."""
+
+    @property
+    def loss(self) -> jax.Array:  # type: ignore[override]
+        raise InputError(NEEDS_EXAMPLE_LOSSES)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -59,7 +69,7 @@ class DeviceObjective:
         loss, _ = self._make_private_loss(batch, distills)(params, *self._weigh_examples(batch))
         if not distills:
             return loss
-        distance, _ = self._measure_divergence(None, None, params, reference, targets, _uniform_weights(reference))
+        distance, _ = self._measure_divergence(None, None, params, reference, targets, self._weigh_reference(reference))
         return loss + self.distillation_weight * distance
 
     def differentiate(
@@ -89,7 +99,7 @@ class DeviceObjective:
             return self.model.with_change(gradients, params, statistics), info
         # The reference minibatch has a separate pass. All devices share this minibatch, so under `vmap` one matrix
         # multiplication serves all devices.
-        share = _uniform_weights(reference, mask)
+        share = self._weigh_reference(reference, mask)
         start = self.model.with_statistics(params, statistics)
         (distance, (s, statistics)), distillation_gradient = accumulate_gradients(
             partial(self._measure_divergence, key, mask), self.micro_batch, start, reference, targets, share
@@ -117,6 +127,7 @@ class DeviceObjective:
         weight = None if share is None else share / share.max()
         if share is None:
             share = _uniform_weights(x)
+        share = self.model.discount_masked_positions(share, x)
 
         def loss(params: PyTree, x: jax.Array, targets: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
             out, statistics = self.model.trained_outputs(params, x, key, weight)
@@ -137,14 +148,18 @@ class DeviceObjective:
             return gradients, {}, StepInfo(loss, jnp.zeros_like(loss), None)
         x, y, share = self._weigh_examples(batch)
         private = self._make_private_loss(batch, distills, key, term)
-        (total, (statistics, seen)), gradients = accumulate_gradients(private, self.micro_batch, params, x, y, share)
+        (total, (statistics, example_losses, seen)), gradients = accumulate_gradients(
+            private, self.micro_batch, params, x, y, share
+        )
         if not term:
             return gradients, statistics, StepInfo(total, jnp.zeros_like(total), None)
-        loss = (seen.loss * share).sum()
+        loss = (example_losses * share).sum()
         return gradients, statistics, StepInfo(loss, total - loss, None, seen)
 
     def _make_adjusted_loss(self, batch: tuple, distills: bool) -> Callable[[PyTree, jax.Array], jax.Array]:
         """Make the function `(outputs, y) → [B]` that gives each private example's loss, with logit adjustment."""
+        if self.model.has_joint_loss:
+            return partial(self.model.loss, mask=self.model.loss.make_mask(batch[2]))
         if not self.prior_adjustment:
             return self.compute_example_losses
         if len(batch) < 4:
@@ -166,18 +181,19 @@ class DeviceObjective:
         def private(params: PyTree, x: jax.Array, y: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
             out, statistics = model.train(params, x, key, batch[2], at_each_token=model.is_causal)
             loss = losses.next_token_loss(out, x, y) if model.is_causal else adjusted_loss(out, y)
-            return (loss * share).sum(), (statistics, None)
+            return (loss * share).sum(), (statistics, None, None)
 
         def compute_rows(params: PyTree, x: jax.Array) -> tuple[jax.Array, PyTree]:
             out, statistics = model.train(params, x, key, batch[2])
-            return model.as_rows(out, training=True), (out, statistics)
+            return model.as_rows(out, x, training=True), (out, statistics)
 
         def with_term(params: PyTree, x: jax.Array, y: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
             assert term
             (rows, (out, statistics)), features = call_with_features(compute_rows, params, x)
-            seen = Activations(x, y, rows, features, adjusted_loss(out, y))
-            total = ((seen.loss + term(seen)) * share).sum()
-            return total, (statistics, seen._replace(inputs=None))
+            loss = adjusted_loss(out, y)
+            seen = (_JointActivations if model.has_joint_loss else Activations)(x, y, rows, features, loss)
+            total = ((loss + term(seen)) * share).sum()
+            return total, (statistics, loss, seen._replace(inputs=None))
 
         return with_term if term else private
 
@@ -206,17 +222,25 @@ class DeviceObjective:
         total = (share * (x > 0).sum(1)).sum() if self.model.is_causal else share.sum()  # one loss for each token
         return x, y, share / total
 
+    def _weigh_reference(self, reference: jax.Array, mask: jax.Array | None = None) -> jax.Array:
+        return self.model.discount_masked_positions(_uniform_weights(reference, mask), reference)
+
     def _evaluate_in_one_pass(
         self, params: PyTree, key: jax.Array | None, batch: tuple, reference: jax.Array, targets: jax.Array, mask: Any
     ) -> tuple[jax.Array, tuple[StepInfo, PyTree]]:
         """Compute `L_n` with common batch statistics; also return the `StepInfo` and the new running statistics."""
         x, y, share = self._weigh_examples(batch)
         weight = _join_weights((x, batch[2]), (reference, mask))
-        out, statistics = self.model.train(params, jnp.concatenate([x, reference]), key, weight)
-        reference_out = self.model.as_rows(out, training=True)[len(x) :]
-        loss = (self._make_adjusted_loss(batch, distills=True)(out[: len(x)], y) * share).sum()
+        inputs = jnp.concatenate([x, reference])
+        out, statistics = self.model.train(params, inputs, key, weight)
+        reference_out = self.model.as_rows(out, inputs, training=True)[len(x) :]
+        if isinstance(out, jax.Array):
+            private_out = out[: len(x)]
+        else:
+            private_out = crop_outputs(out, jax.eval_shape(self.model.train, params, x, key)[0])
+        loss = (self._make_adjusted_loss(batch, distills=True)(private_out, y) * share).sum()
         compared, s = self.task.compared(reference_out, self.temperature)
-        distance = (self.divergence(compared, targets) * _uniform_weights(reference, mask)).sum()
+        distance = (self.divergence(compared, targets) * self._weigh_reference(reference, mask)).sum()
         return loss + self.distillation_weight * distance, (StepInfo(loss, distance, s), statistics)
 
 

@@ -6,6 +6,7 @@ all positions, such as pixels or tokens, side by side in one row.
 
 import dataclasses
 import functools
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -13,10 +14,16 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend.memo import Identity
+from ddjax.errors import InputError
 from ddjax.learning import losses
 from ddjax.learning.tasks import CLASSIFICATION, OWN_TASK, REGRESSION, Task, average_positions, map_positions
 from ddjax.models.packing import Packing
 from ddjax.types import Device, Learner, PyTree
+
+TEST_MINIBATCH = 64  # examples that a loss of a whole minibatch gets in an evaluation
+UNDEFINED = "undefined "  # prefix of the score that is the fraction of a metric's values that are NaN
+JOINT_LOSS = "the loss returns a scalar or depends on the other examples of its minibatch"
+NEEDS_EXAMPLE_LOSSES = f"this algorithm needs the loss of each example alone, but {JOINT_LOSS}"
 
 
 class Metric(NamedTuple):
@@ -25,9 +32,11 @@ class Metric(NamedTuple):
     A plain function in `metrics` counts as a metric for which higher is better.
 
     Attributes:
-      function: JAX function `(outputs, y) → [B, …]`, which gets what the model returns for `B` examples, and their
-        targets. The score of a device is the mean over all examples and all further axes.
+      function: function `(outputs, y)` of what the model returns, and of the targets. If it returns values `[B, …]` for
+        each example, the score of a device is the mean of those that are not NaN. If it returns a scalar, it gets the
+        outputs of one model on the whole test set.
       higher_is_better: whether sweeps select the highest score, and the worst device is that with the lowest.
+      numpy: whether the function needs NumPy arrays, as the metrics of scikit-learn do; it must then return a scalar.
 
     Examples:
       >>> absolute_error = ddjax.Metric(lambda outputs, y: abs(outputs - y), higher_is_better=False)
@@ -37,6 +46,7 @@ class Metric(NamedTuple):
 
     function: Callable[[Any, Any], Any]
     higher_is_better: bool = True
+    numpy: bool = False
 
 
 @jax.tree_util.register_dataclass
@@ -64,20 +74,67 @@ class Score(NamedTuple):
     """A user's loss or metric as a function of the targets that a problem holds; equal scores share compiled programs.
 
     Attributes:
-      function: the function `(outputs, y) → [B, …]`.
+      function: the function `(outputs, y)`, which returns `[B, …]` or a scalar.
       targets: layout of the packed targets; `None` if they are not packed.
+      is_numpy: whether the function needs NumPy arrays.
+      is_joint: whether it returns a scalar, or the value of an example depends on the other examples.
+      has_separable_outputs: whether the models' outputs can be computed in blocks of examples.
+      takes_mask: whether it gets the keyword `mask`, `[B]` bool, which is false for padding.
+      ignores_padding: whether a joint loss has been seen to leave the padding out.
+      unpadded_sizes: sizes of the run's minibatches that never have padding.
     """
 
     function: Identity
     targets: Packing | None
+    is_numpy: bool = False
+    is_joint: bool = False
+    has_separable_outputs: bool = True
+    takes_mask: bool = False
+    ignores_padding: bool = False
+    unpadded_sizes: tuple[int, ...] = ()
 
-    def compute_values(self, outputs: PyTree, y: jax.Array) -> Any:
+    def compute_values(self, outputs: PyTree, y: Any, mask: jax.Array | None = None) -> Any:
         """Return the result of the user's function as it is."""
-        return self.function.value(outputs, self.targets.unpack(y) if self.targets else y)
+        keywords = {}
+        if self.takes_mask:
+            keywords["mask"] = jnp.ones(len(y), bool) if mask is None else mask
+        return self.function.value(outputs, self.targets.unpack(y) if self.targets else y, **keywords)
 
-    def __call__(self, outputs: PyTree, y: jax.Array) -> jax.Array:
-        """Return the score `[B]` of each example."""
-        return self.compute_values(outputs, y).astype(float).reshape(len(y), -1).mean(1)
+    def __call__(self, outputs: PyTree, y: jax.Array, mask: jax.Array | None = None) -> jax.Array:
+        """Return the score `[B]` of each example; a scalar counts as the score of all examples."""
+        values = jnp.asarray(self.compute_values(outputs, y, mask), float)
+        scores = values.reshape(len(y), -1).mean(1) if values.ndim else jnp.full(len(y), values)
+        return scores if mask is None else jnp.where(mask, scores, 0)
+
+    def make_mask(self, weight: jax.Array | None) -> jax.Array | None:
+        """Return the mask that a joint loss needs for a minibatch with the weights `[B]`; `None` without padding.
+
+        Raises:
+          InputError: the minibatch may have padding, which would change the loss.
+        """
+        if weight is None or len(weight) in self.unpadded_sizes:
+            return None
+        if self.ignores_padding:
+            return weight > 0
+        remedy = "give it the argument mask, bool[B], which is false for padding"
+        if self.takes_mask:
+            remedy = "its value still depends on the examples whose mask is false, so leave them out of every term"
+        raise InputError(
+            f"{JOINT_LOSS}, but short minibatches are padded; {remedy}, or use --local_steps with a --batch_size "
+            "above 0, which needs no padding"
+        )
+
+    def split_undefined(self, outputs: PyTree, y: jax.Array) -> tuple[jax.Array, jax.Array]:
+        """Return each example's mean `[B]` with 0 in place of NaN, and the fraction `[B]` of NaN in its values."""
+        values = self.compute_values(outputs, y).astype(float).reshape(len(y), -1)
+        is_undefined = jnp.isnan(values)
+        return jnp.where(is_undefined, 0, values).mean(1), is_undefined.astype(float).mean(1)
+
+
+def divide_test_set(size: int) -> list[slice]:
+    """List the minibatches in which a joint loss gets `size` test examples; the last one also takes the remainder."""
+    starts = range(0, max(size - TEST_MINIBATCH, 0) + 1, TEST_MINIBATCH)
+    return [slice(*bounds) for bounds in itertools.pairwise([*starts, size])]
 
 
 def make_task(shape: tuple[int, ...] | None, has_logits: bool) -> Task:
@@ -112,15 +169,23 @@ def with_scores(
 ) -> Learner:
     """Wrap a learner so that `predict` appends a column for each of the named `scores` if its inputs are `Labeled`.
 
-    `shape` is that of the model's output for one example, as in `make_task`.
+    A metric has a second column for its undefined values, and a metric of a whole test set has none. `shape` is that of
+    the model's output for one example; `None` if the loss gets more than one such array.
     """
     task = learner.task
+    loss = dict(scores).get(OWN_TASK.metric)
+    metrics = {name: score for name, score in scores if name != OWN_TASK.metric and not score.is_joint}
+    names = [OWN_TASK.metric] if loss else []
+    names += [prefix + name for name in metrics for prefix in ("", UNDEFINED)]
 
     def predict(device: Device, examples: Any) -> jax.Array:
         if not isinstance(examples, Labeled):
             return learner.predict(device, examples)
         outputs, decisions = learner.forward(device.params, examples.x)
-        return jnp.column_stack([decisions, *(score(outputs, examples.y) for _, score in scores)])
+        columns = [decisions, loss(outputs, examples.y)] if loss else [decisions]
+        for metric in metrics.values():
+            columns += metric.split_undefined(outputs, examples.y)
+        return jnp.column_stack(columns)
 
     def measure_ensemble(s: jax.Array, y: jax.Array) -> jax.Array:
         """Compute the loss of a model that has the soft decisions `s` `[B, K]`."""
@@ -132,4 +197,5 @@ def with_scores(
 
     if task.metric == OWN_TASK.metric:
         task = task._replace(measure=measure_ensemble)
-    return learner._replace(predict=predict, task=task, scores=tuple(name for name, _ in scores))
+    joint = tuple((name, score) for name, score in scores if score.is_joint)
+    return learner._replace(predict=predict, task=task, scores=tuple(names), joint_scores=joint)

@@ -498,7 +498,7 @@ def _compute_term(loss: Callable, arrays: PyTree, seen: Activations) -> jax.Arra
     except TypeError:
         raise InputError(f"{locate_function(loss)}: a loss term must take the two arguments (batch, arrays)") from None
     values = call_on_values_first(loss, seen, arrays)
-    if values is None or jnp.shape(values) not in ((), (1,), seen.loss.shape):
+    if values is None or jnp.shape(values) not in ((), (1,), seen.labels.shape[:1]):
         got = "None" if values is None else f"the shape {list(values.shape)}"
         raise InputError(f"{locate_function(loss)}: a loss term must return one number per example, got {got}")
     return values

@@ -9,6 +9,8 @@ import jax.numpy as jnp
 from ddjax.backend.placement import gather_device_examples
 from ddjax.errors import InputError
 from ddjax.learning.group import Group
+from ddjax.learning.own_loss import NEEDS_EXAMPLE_LOSSES
+from ddjax.learning.tasks import OWN_TASK
 from ddjax.types import Problem, PyTree
 
 _BLOCK = 64  # examples at a time
@@ -23,6 +25,8 @@ def compute_private_losses(group: Group, params: PyTree, problem: Problem, ids: 
     learner = group.learner
     if learner.protected:
         raise InputError("the privacy guarantee epsilon does not cover the losses that this algorithm computes")
+    if OWN_TASK.metric in dict(learner.joint_scores):
+        raise InputError(NEEDS_EXAMPLE_LOSSES)
     losses = learner.example_losses or (lambda params, x, y: learner.task.loss(learner.outputs(params, x), y))
 
     def evaluate(data: tuple, carry: tuple, params: PyTree, indices: jax.Array, count: jax.Array) -> tuple:

@@ -88,6 +88,7 @@ def with_proxy(learner: Learner, proxy: Learner) -> Learner:
         shares_pass=learner.shares_pass or proxy.shares_pass,
         outputs=lambda params, x: learner.outputs(params.model, x),
         features=lambda params, x: learner.features(params.model, x),
+        forward=lambda params, x: learner.forward(params.model, x),
         example_losses=None,
         proxy=proxy,
         trained=lambda params: Pair(learner.trained(params.model), proxy.trained(params.proxy)),

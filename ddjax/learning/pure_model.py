@@ -1,7 +1,7 @@
 """Flax modules as pure functions of their parameters, their running statistics, and a key."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -45,6 +45,10 @@ from ddjax.stacked import fill_missing
 from ddjax.types import Device, PyTree, working_dtype
 
 _SMALLEST_PROBABILITY = 1e-18  # whose reciprocal, the slope of the logarithm, can still be squared in float32
+NEEDS_ONE_ARRAY = (
+    "this algorithm needs a model that returns one array [B, …, K], or a dictionary with such an entry 'logits'; for "
+    "other outputs, use an algorithm that only averages parameters, such as --algorithm=fedavg or dsgd"
+)
 
 
 class PureModel:
@@ -69,6 +73,7 @@ class PureModel:
       frozen: hash of the module's frozen parameters, which are not part of `params`; empty if there are none.
       loss: the module's replacement for `Task.loss`; usually `None`.
       has_own_loss: whether `loss` is a user's function, which gets whatever the module returns.
+      has_joint_loss: whether that function must get a whole minibatch at once.
       num_outputs: number `K` of outputs; `None` if only a trace would show it.
       starts: the module's value of `Learner.starts`; usually `None`.
       normalization: names of the module's normalization layers; `None` if they are not known.
@@ -94,13 +99,15 @@ class PureModel:
         self._paths = [*list_parameters(module)]
         layers = [layer for _, layer in nnx.iter_modules(module)]
         # Tracing takes time, and the models of ddjax return logits.
-        self._inspected = classifies and any(map(_is_foreign, layers))
+        names_logits = self._behavior and isinstance(self._behavior.returned[0], Mapping)
+        self._inspected = classifies and not names_logits and any(map(_is_foreign, layers))
         if self._inspected and self._behavior:
             in_evaluation, in_training = map(returns_probabilities, self._behavior.programs)
             self._probabilities = {False: in_evaluation, True: in_training}
         self.is_causal = hasattr(module, "at_each_token") or bool(self._behavior and self._behavior.causal)
         self.has_own_loss = self._model.loss is not None
-        self.loss = self._model.loss or getattr(module, "_ddjax_loss", None)
+        self.has_joint_loss = getattr(self._model.loss, "is_joint", False)
+        self.loss: Any = self._model.loss or getattr(module, "_ddjax_loss", None)
         self.starts = getattr(module, "_ddjax_starts", None)
         self.normalization = find_normalization_layers(module, self._behavior.layers if self._behavior else ())
         self.frozen = "".join(layer.frozen for layer in layers if isinstance(layer, TorchModule))
@@ -197,23 +204,37 @@ class PureModel:
 
     def outputs(self, params: PyTree, x: jax.Array) -> jax.Array:
         """Compute the outputs `[B, K]` in evaluation mode."""
-        return self.as_rows(self.evaluate(params, x), training=False)
+        return self.as_rows(self.evaluate(params, x), x, training=False)
 
-    def as_rows(self, outputs: PyTree, training: bool) -> jax.Array:
+    def as_rows(self, outputs: PyTree, x: jax.Array, training: bool) -> jax.Array:
         """Convert what the loss takes into logits or plain values `[B, K]`, with all positions side by side.
+
+        The result is 0 at the positions that the inputs `x` mask, so all models agree there.
 
         Raises:
           InputError: the module returns several arrays to a user's loss.
         """
         if not self._keeps_outputs:
             return outputs
+        outputs = select_logits(outputs)
         if not isinstance(outputs, jax.Array):
-            raise InputError(
-                "this algorithm needs a model that returns one array [B, …, K]; for several outputs, use an algorithm "
-                "that only averages parameters, such as --algorithm=fedavg or dsgd"
-            )
-        rows = outputs.astype(float).reshape(len(outputs), -1)
-        return jnp.log(jnp.maximum(rows, _SMALLEST_PROBABILITY)) if self._probabilities.get(training) else rows
+            raise InputError(NEEDS_ONE_ARRAY)
+        outputs = outputs.astype(float)
+        if self._probabilities.get(training):
+            outputs = jnp.log(jnp.maximum(outputs, _SMALLEST_PROBABILITY))
+        if self._model.position_mask:
+            outputs = jnp.where(self._read_position_mask(x)[..., None], outputs, 0)
+        return outputs.reshape(len(outputs), -1)
+
+    def discount_masked_positions(self, share: jax.Array, x: jax.Array) -> jax.Array:
+        """Scale the weights `[B]` of the inputs `x`, so that a mean over positions counts only unmasked ones."""
+        if not self._model.position_mask:
+            return share
+        mask = self._read_position_mask(x).reshape(len(x), -1)
+        return share * mask.shape[1] / jnp.maximum(mask.sum(1), 1)
+
+    def _read_position_mask(self, x: jax.Array) -> jax.Array:
+        return by_name(self._prepare_inputs(x))[self._model.position_mask] != 0
 
     def _outputs_for_clipping(self, params: PyTree, x: jax.Array, squares: jax.Array | None) -> jax.Array:
         if self._split.statistics:  # running statistics must not add to the norm of a gradient
@@ -256,7 +277,7 @@ class PureModel:
     ) -> tuple[jax.Array, PyTree]:
         """Compute the outputs `[B, K]` in training mode, and the new running statistics; see `train`."""
         outputs, statistics = self.train(params, x, key, weight, stream)
-        return self.as_rows(outputs, training=True), statistics
+        return self.as_rows(outputs, x, training=True), statistics
 
     def train(
         self,
@@ -316,6 +337,11 @@ class PureModel:
     def trained(self, params: PyTree) -> PyTree:
         """Return only the trainable parameters: `params` with each running statistic replaced by `None`."""
         return _replace_leaves(dict.fromkeys(self._split.statistics), params)
+
+
+def select_logits(outputs: PyTree) -> PyTree:
+    """Return the entry `logits` of a dictionary of outputs, and any other outputs as they are."""
+    return outputs.get("logits", outputs) if isinstance(outputs, Mapping) else outputs
 
 
 def make_pure_model(build: Callable[[nnx.Rngs], nnx.Module], classifies: bool) -> PureModel:

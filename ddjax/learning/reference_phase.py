@@ -213,7 +213,7 @@ def train_on_union(
         )
 
         def examples(positions: jax.Array) -> tuple[jax.Array, jax.Array]:
-            rows = indices[jnp.minimum(positions, n_max - 1)]
+            rows = indices[jnp.minimum(positions, count - 1)]
             public = order[jnp.clip(positions - count, 0, size - 1)]
             private = x[rows]
             reference_inputs = reference[public]

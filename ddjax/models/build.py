@@ -46,6 +46,7 @@ class Constructor:
       loss: `(outputs, y) → [B]`, a user's loss, which a learner uses in place of that of its task; usually `None`.
       predicts_padding: whether output `k` of a language model stands for the token id `k`, so that its first output,
         for the padding, is left out.
+      position_mask: name of the input that is 0 at the positions which distillation leaves out; usually empty.
       pure_models: what `learning.pure_model.make_pure_model` has made of this constructor.
     """
 
@@ -58,6 +59,7 @@ class Constructor:
     frozen: FrozenParameters | None = None
     loss: Callable[[Any, jax.Array], jax.Array] | None = None
     predicts_padding: bool = False
+    position_mask: str = ""
     pure_models: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False, repr=False)
 
     @property

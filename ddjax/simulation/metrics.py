@@ -11,11 +11,15 @@ import numpy as np
 
 from ddjax.backend import sharding, strategies
 from ddjax.learning import CLASSIFICATION, infer_task
+from ddjax.learning.own_loss import TEST_MINIBATCH, UNDEFINED, divide_test_set
 from ddjax.learning.tasks import OWN_TASK
 from ddjax.simulation.blocks import DeviceBlocks, Predict, divide_devices, map_in_blocks
 from ddjax.simulation.scoring import Scorer, find_scorer
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Problem, working_dtype
+
+# Ending of the names of scores on a test set → the attribute of `Measures` with its main score.
+MAIN_SCORES = {"": "score", "_extra": "extra_score", "_private": "private_score"}
 
 
 class Measures(NamedTuple):
@@ -46,6 +50,7 @@ class Measures(NamedTuple):
         for a Byzantine device; `None` without a backdoor.
       own_scores: name → `[N]` scores by a user's loss and metrics, other than `score`; NaN for a Byzantine device. The
         names of scores on local test sets and on `Problem.extra_test` end with `_private` and `_extra`.
+      undefined: name → `[]` fraction of the values of a user's metric that are NaN, and that its scores leave out.
     """
 
     score: jax.Array
@@ -59,6 +64,7 @@ class Measures(NamedTuple):
     extra_score: jax.Array | None = None
     attack_success: jax.Array | None = None
     own_scores: dict[str, jax.Array] = {}  # noqa: RUF012 (never written to)
+    undefined: dict[str, Any] = {}  # noqa: RUF012
 
 
 def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weights: jax.Array | None) -> Measures:
@@ -96,8 +102,7 @@ def evaluate_devices(
     )
     measures = _evaluate_on_test_and_reference(scorer, blocks, problem, scored, weights)
     if average:
-        scores = map_in_blocks(lambda x, y: scorer.assess(average, x, y)[1], 1, problem.x_test, problem.y_test)
-        measures = measures._replace(average_score=scores.sum() / problem.x_test.shape[0])
+        measures = measures._replace(average_score=_score_average_model(scorer, average, problem))
     if problem.extra_test:
         measures = _add_extra_scores(measures, scorer, blocks, problem.extra_test, scored)
     if problem.triggered_test:
@@ -106,7 +111,37 @@ def evaluate_devices(
     if problem.private_test is not None:
         measures = _add_local_scores(measures, scorer, blocks, problem.private_test, scored)
     own_scores = {name: mask_unscored(score, scored) for name, score in measures.own_scores.items()}
-    return measures._replace(own_scores=own_scores)
+    return _leave_out_undefined(measures._replace(own_scores=own_scores), scorer.task.metric)
+
+
+def _score_average_model(scorer: Scorer, average: Predict, problem: Problem) -> jax.Array:
+    score_examples = partial(_score_examples, scorer, average)
+    if scorer.has_joint_loss:
+        score, further = _average_minibatches(score_examples, problem.x_test, problem.y_test)
+    else:
+        values = map_in_blocks(score_examples, 1, problem.x_test, problem.y_test)
+        score, further = jax.tree.map(lambda leaf: leaf.sum() / len(leaf), values)
+    return _rescale_to_defined(score, further.get(UNDEFINED + scorer.task.metric, 0))
+
+
+def _leave_out_undefined(measures: Measures, metric: str) -> Measures:
+    """Turn the means of a user's metrics, in which NaN has counted as 0, into means over the defined values."""
+    main_scores = {metric + ending: attribute for ending, attribute in MAIN_SCORES.items()}
+    scores = dict(measures.own_scores)
+    changes: dict[str, Any] = {}
+    undefined = {}
+    for name in [key.removeprefix(UNDEFINED) for key in scores if key.startswith(UNDEFINED)]:
+        fraction = scores.pop(UNDEFINED + name)
+        undefined[name] = jnp.nanmean(fraction)
+        if attribute := main_scores.get(name):
+            changes[attribute] = _rescale_to_defined(getattr(measures, attribute), fraction)
+        else:
+            scores[name] = _rescale_to_defined(scores[name], fraction)
+    return measures._replace(**changes, own_scores=scores, undefined=undefined)
+
+
+def _rescale_to_defined(mean: jax.Array, undefined: Any) -> jax.Array:
+    return jnp.where(undefined < 1 - 1e-6, mean / (1 - undefined), jnp.nan)
 
 
 class _Moments(NamedTuple):
@@ -174,7 +209,10 @@ def _evaluate_on_test_and_reference(
         )
 
     tests = problem.x_test.shape[0]
-    sums = _sum_over_examples(examine, problem, blocks.choose_example_block(problem.x_test))
+    if scorer.has_joint_loss:
+        sums = _sum_without_padding(examine, problem)
+    else:
+        sums = _sum_over_examples(examine, problem, blocks.choose_example_block(problem.x_test))
     measures = Measures(
         score=mask_unscored(sums.score / tests, scored),
         ensemble_score=sums.ensemble_score / tests,
@@ -192,7 +230,11 @@ def _add_extra_scores(
     measures: Measures, scorer: Scorer, blocks: DeviceBlocks, extra_test: tuple, scored: jax.Array | None
 ) -> Measures:
     """Add the scores of all devices on the extra test set `(x, y)`."""
-    score, further = blocks.average(partial(_score_examples, scorer), *extra_test)
+    score_examples = partial(_score_examples, scorer)
+    if scorer.has_joint_loss:
+        score, further = blocks.map(lambda predict: _average_minibatches(partial(score_examples, predict), *extra_test))
+    else:
+        score, further = blocks.average(score_examples, *extra_test)
     own_scores = {f"{name}_extra": values for name, values in further.items()}
     return measures._replace(
         finite=measures.finite & jnp.isfinite(score),
@@ -210,8 +252,9 @@ def _add_local_scores(
     scores, further = blocks.map_held(partial(_score_examples, scorer), holders, x, y)
     total, count = _sum_by_holder(scores, holders, devices)
     own_scores = {f"{name}_private": _sum_by_holder(further[name], holders, devices)[0] / count for name in further}
+    # These blocks mix the examples of several devices, so `set_scores` replaces the values of a joint loss.
     return measures._replace(
-        finite=measures.finite & jnp.isfinite(total),
+        finite=measures.finite & (scorer.has_joint_loss or jnp.isfinite(total)),
         private_score=mask_unscored(total / count, scored),
         private_measures=scores,
         own_scores=measures.own_scores | own_scores,
@@ -253,6 +296,37 @@ def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block
     if (test.shape[1:], test.dtype) != (reference.shape[1:], reference.dtype):  # such as texts of another length
         return jax.tree.map(jnp.add, add_up(take_test, 0, tests), add_up(take_reference, first, first + references))
     return add_up(take_either, 0, first + references)
+
+
+def _sum_without_padding(examine: Callable[..., Measures], problem: Problem) -> Measures:
+    """Do the work of `_sum_over_examples` in the minibatches that a joint loss needs."""
+    tests = problem.x_test.shape[0]
+    references = problem.reference.shape[0]
+    sums = _sum_minibatches(lambda rows: examine(problem.x_test[rows], rows, True, not references), tests)
+    if not references:
+        return sums
+    shared = _sum_minibatches(lambda rows: examine(problem.reference[rows], rows % tests, False, True), references)
+    return jax.tree.map(jnp.add, sums, shared)
+
+
+def _sum_minibatches(function: Callable[[jax.Array], Any], size: int) -> Any:
+    """Add up `function(rows)` over the minibatches of `divide_test_set(size)`."""
+    start = divide_test_set(size)[-1].start
+    total = function(jnp.arange(start, size))
+    if not start:
+        return total
+    others = jax.lax.map(function, jnp.arange(start).reshape(-1, TEST_MINIBATCH))
+    return jax.tree.map(lambda last, rest: last + rest.sum(0), total, others)
+
+
+def _average_minibatches(score_examples: Callable, x: Any, y: Any) -> Any:
+    """Average `score_examples(x, y) → […, B]` over the examples, in the minibatches that a joint loss needs."""
+    size = x.shape[0]
+
+    def contribute(rows: jax.Array) -> Any:
+        return jax.tree.map(lambda scores: scores.sum(-1) / size, score_examples(x[rows], y[rows]))
+
+    return _sum_minibatches(contribute, size)
 
 
 def class_weights(y: Any) -> Any:
@@ -298,8 +372,11 @@ def score_local_test_sets(
     """
     scorer = scorer or Scorer(infer_task(y))
     blocks = divide_devices(predict, devices, x, num_outputs=scorer.num_outputs)
-    scores, _ = blocks.map_held(partial(_score_examples, scorer), holders, x, y)
-    return *_sum_by_holder(scores, holders, devices), scores
+    scores, further = blocks.map_held(partial(_score_examples, scorer), holders, x, y)
+    total, count = _sum_by_holder(scores, holders, devices)
+    if (undefined := further.get(UNDEFINED + scorer.task.metric)) is not None:
+        count -= _sum_by_holder(undefined, holders, devices)[0]
+    return total, count, scores
 
 
 def _score_examples(

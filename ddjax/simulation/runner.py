@@ -61,6 +61,7 @@ class Evaluation(NamedTuple):
         for each device, the number of jobs whose results were used.
       attack_success_rate: fraction of the triggered test examples that the honest devices assign to the attacker's
         target class; `None` without a backdoor attack.
+      undefined: name → fraction of the values that are NaN, for each of a user's metrics that has such values.
     """
 
     round: int
@@ -81,6 +82,7 @@ class Evaluation(NamedTuple):
     further_scores: Mapping[str, np.ndarray] = {}
     activity: Mapping[str, Any] = {}
     attack_success_rate: float | None = None
+    undefined: Mapping[str, float] = {}
 
 
 class Progress(NamedTuple):
@@ -279,7 +281,10 @@ def _evaluate_state(
         average_score=None if measures.average_score is None else float(measures.average_score),
         further_scores=additional_scores(measures, simulation.problem),
         attack_success_rate=None if measures.attack_success is None else float(np.nanmean(measures.attack_success)),
+        undefined={name: float(fraction) for name, fraction in measures.undefined.items() if float(fraction) > 0},
     )
+    if evaluation.metric in evaluation.undefined and np.isnan(evaluation.score).all():
+        raise InputError(f"your metric {evaluation.metric} is the main score, but it is NaN for every device")
     return add_simulated_time(simulation, state, evaluation, last, totals)
 
 

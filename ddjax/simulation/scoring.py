@@ -5,8 +5,8 @@ from typing import Any, NamedTuple
 
 import jax
 
-from ddjax.learning.own_loss import Labeled
-from ddjax.learning.tasks import Task, infer_task
+from ddjax.learning.own_loss import Labeled, Score
+from ddjax.learning.tasks import OWN_TASK, Task, infer_task
 from ddjax.types import Algorithm, Problem
 
 
@@ -18,11 +18,18 @@ class Scorer(NamedTuple):
       names: names of the scores that the learners append to their predictions (see `own_loss.with_scores`). One with
         the name of the task's metric replaces that metric.
       num_outputs: number `K` of values in a soft decision; `None` if only a trace would show it.
+      joint: name and function of the scores that do not treat each example alone.
     """
 
     task: Task
     names: tuple[str, ...] = ()
     num_outputs: int | None = None
+    joint: tuple[tuple[str, Score], ...] = ()
+
+    @property
+    def has_joint_loss(self) -> bool:
+        """Whether the examples must come in the minibatches of `own_loss.divide_test_set`."""
+        return OWN_TASK.metric in dict(self.joint)
 
     def assess(
         self, predict: Callable[[Any], jax.Array], x: jax.Array, y: jax.Array
@@ -45,4 +52,5 @@ def find_scorer(algorithm: Algorithm, problem: Problem) -> Scorer:
     if population is None:
         return Scorer(infer_task(problem.y))
     learner = population.groups[0].learner
-    return Scorer(learner.task if learner.scores else infer_task(problem.y), learner.scores, learner.num_outputs)
+    task = learner.task if learner.scores else infer_task(problem.y)
+    return Scorer(task, learner.scores, learner.num_outputs, learner.joint_scores)

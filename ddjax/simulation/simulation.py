@@ -25,6 +25,7 @@ from ddjax.simulation.divergence import DivergenceMonitor, init_divergence_monit
 from ddjax.simulation.faults import with_faults
 from ddjax.simulation.metrics import Measures, class_weights, evaluate_algorithm
 from ddjax.simulation.programs import Program
+from ddjax.simulation.set_scores import add_set_scores
 from ddjax.simulation.timing import Timing
 from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Info, Problem, Traffic
@@ -66,7 +67,8 @@ class Totals(NamedTuple):
             device = int(failed.argmax())
             level, start = (float(np.asarray(losses)[device]) for losses in self.watch)
             if not np.isfinite(level):
-                raise DivergedError(int(round), device)
+                is_first_step = int(round) == 1 and np.asarray(self.info.steps)[device] == 1
+                raise DivergedError(int(round), device, is_untrained=is_first_step)
             raise DivergedError(int(round), device, level, start)
 
 
@@ -404,7 +406,7 @@ class Simulation:
             measures = self._measure(self._place(state, self.layout), self.problem, self.hyperparameters, self._weights)
         if not (finite := np.asarray(measures.finite)).all():
             raise DivergedError(int(state.round), int(finite.argmin()))
-        return measures
+        return add_set_scores(measures, self, state)
 
     def zeros(self) -> Totals:
         """Return `Totals` whose sums are zero, and whose divergence monitor accepts any finite loss."""

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.learning import Population
+from ddjax.learning.draws import pad_with_own_example
 from ddjax.learning.supervised import with_separate_passes
 from ddjax.types import Device, Mixer, MixerState, Problem, PyTree
 
@@ -153,6 +154,7 @@ def full_batch_gradients(
         learner: Any, shared: PyTree, carry: tuple, device: Device, indices: jax.Array, mask: jax.Array, target: Any
     ):
         x, y, reference = shared
+        indices = pad_with_own_example(indices, mask.sum(dtype=int))
         batch = x[indices], y[indices], mask, (y[indices], mask)
         return carry, jax.value_and_grad(learner.objective)(device.params, batch, reference, target)
 

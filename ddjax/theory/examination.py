@@ -7,6 +7,7 @@ import jax
 
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.learning import Population
+from ddjax.learning.draws import pad_with_own_example
 from ddjax.theory.convergence import measure_averaging, measure_distillation, private_example_mask
 from ddjax.theory.endpoint import EndPoint, classify_stationary_point
 from ddjax.types import Problem, PyTree
@@ -40,7 +41,7 @@ def examine_devices(
     weights = private_example_mask(problem)
 
     def batch(n: Any) -> tuple:
-        indices = problem.private_indices[n]
+        indices = pad_with_own_example(problem.private_indices[n], problem.private_counts[n])
         labels = problem.y[indices]
         return problem.x[indices], labels, weights[n], (labels, weights[n])
 

@@ -281,7 +281,7 @@ AUTOENCODING = {"dataset": (X, {"clean": X, "weight": X[:, 0]}), "models": Autoe
         (TAGGING | {"algorithm": "fedproto"}, "needs class labels"),
         (TAGGING | {"algorithm": "ds_fl"}, "needs one array of logits"),
         (TAGGING | {"algorithm": "distillation", "divergence": "kl"}, "the outputs are no logits"),
-        (TAGGING | {"loss": lambda outputs, y: outputs.mean()}, "ddjax takes the mean itself"),
+        (TAGGING | {"loss": lambda outputs, y: outputs.mean(0)}, "must return a scalar, or one array"),
         (TAGGING | {"loss": None}, "give your own loss"),
         (TAGGING | {"dataset": (X, X[:, 0]), "loss": lambda outputs, y: outputs - y}, "each pair of examples"),
         (TAGGING | {"metrics": {"typo": lambda outputs, y: y["tags"]}}, r"the metric typo fails .* bool\[B, 3\]"),

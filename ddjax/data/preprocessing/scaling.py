@@ -113,9 +113,7 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
     x: Any = dataset.x_train
     if standardize == "columns" and x.ndim != 2:
         raise InputError(f"--standardize=columns needs inputs [examples, columns], but the inputs are {list(x.shape)}")
-    how = standardize
-    if not how and (dataset.columns or x.dtype.kind in "iu" or (not dataset.scaled and _is_badly_scaled(x))):
-        how = "columns" if x.ndim == 2 else "whole"
+    how = standardize or choose_input_scaling(dataset)
     if how == "columns":
         return by_column(np.asarray(x))
     if how == "pixels":
@@ -132,6 +130,14 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
             deviation = 1
         return Scaling("whole", np.array(mean), np.array(deviation))
     return _NONE
+
+
+def choose_input_scaling(dataset: Dataset) -> str:
+    """Return the value of `standardize` that `input_scaling` takes by default."""
+    x: Any = dataset.x_train
+    if dataset.columns or x.dtype.kind in "iu" or (not dataset.scaled and _is_badly_scaled(x)):
+        return "columns" if x.ndim == 2 else "whole"
+    return "none"
 
 
 def white_level(images: Any) -> int:

@@ -52,6 +52,8 @@ class Customization(NamedTuple):
       outputs_by_id: whether output `k` of a language model that has an output for each token id stands for the id `k`.
       shape: shape of the output for one example if the task is the user's own; `None` for several outputs.
       has_logits: whether these outputs are logits of classes.
+      has_other_outputs: whether these outputs are the entry `logits` of a dictionary.
+      position_mask: name of the input that masks positions in distillation; usually empty.
       loss: the user's loss; `None` for that of the task.
       scores: name and function of each score that an evaluation measures with a user's function.
       has_full_batches: whether no private minibatch has padding, so that the models may pool its examples in any way.
@@ -67,6 +69,8 @@ class Customization(NamedTuple):
     outputs_by_id: bool = False
     shape: tuple[int, ...] | None = None
     has_logits: bool = False
+    has_other_outputs: bool = False
+    position_mask: str = ""
     loss: Score | None = None
     scores: tuple[tuple[str, Score], ...] = ()
     has_full_batches: bool = False
@@ -91,6 +95,7 @@ class Customization(NamedTuple):
             has_labels=metadata["classes"] is not None or AS_GIVEN not in inputs,
             shape=None if record.get("shape") is None else tuple(record["shape"]),
             has_logits=record.get("outputs") == "logits",
+            has_other_outputs=record.get("has_other_outputs", False),
         )
 
     def adapt_task(self, task: Task) -> Task:
@@ -118,6 +123,7 @@ class Customization(NamedTuple):
         changes: dict[str, Any] = {
             "frozen": dict(self.frozen).get(architecture),
             "loss": self.loss,
+            "position_mask": self.position_mask,
             "predicts_padding": self.outputs_by_id and has_output_for_each_id(plain),
         }
         if not any(changes.values()):

@@ -344,7 +344,8 @@ def build_population(
         if custom.has_full_batches:
             built = with_full_batches(built)
         if custom.scores:
-            built = with_scores(built, custom.scores, values["temperature"], custom.shape)
+            shape = None if custom.has_other_outputs else custom.shape
+            built = with_scores(built, custom.scores, values["temperature"], shape)
         if L2_PENALTY in values or "nonconvex_penalty" in values:
             built = with_penalty(built, values.get(L2_PENALTY), values.get("nonconvex_penalty"))
         if "sam_radius" in values:

@@ -20,6 +20,7 @@ from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.padding import Padding, fit_length
 from ddjax.data.preprocessing.pretrained import raw_examples
+from ddjax.data.preprocessing.scaling import choose_input_scaling
 from ddjax.data.preprocessing.tokens import apply_tokenizers
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
@@ -178,15 +179,20 @@ def _count_token_ids(model: str, dataset: data.Dataset) -> int:
     )
 
 
-def _scale_for_trained_weights(settings: Settings, dataset: data.Dataset) -> tuple[str, list[str]]:
-    """Return the value of `standardize` for a run, and a note if a model with trained weights has determined it."""
-    if settings.standardize or dataset.tokens or dataset.keeps_inputs:
+def _choose_scaling(settings: Settings, dataset: data.Dataset) -> tuple[str, list[str]]:
+    """Return the value of `standardize` for a run, and a note if a user's model has determined it."""
+    if settings.standardize or dataset.tokens or INPUT_FIELDS in dataset.source:
         return settings.standardize, []
+    if dataset.keeps_inputs:
+        are_builtin = [MODELS.is_builtin(name) and not is_pretrained(name) for name in _model_names(settings)]
+        if not all(are_builtin):
+            note = "with --loss, your model gets unscaled inputs, and so do the built-in models; see --standardize"
+            return "", [note] if any(are_builtin) else []
     pixels = dataset.x_train.dtype.kind in "iu" and dataset.x_train.ndim > 2
     if not any(MODELS[name].scales for name in _model_names(settings)):
         return "pixels" if pixels else "none", []
     if not (trained := [name for name in _model_names(settings) if inspect_model(name).has_trained_weights]):
-        return "", []
+        return choose_input_scaling(dataset) if dataset.keeps_inputs else "", []
     scale = "pixels run from 0 to 1, as after ToTensor" if pixels else "the data are taken as they are"
     note = f"{trained[0]} brings its own weights, so nothing is standardized, and {scale}; --standardize changes this"
     return "pixels" if pixels else "none", [note]
@@ -334,7 +340,7 @@ def prepare_inputs(
         choices["standardize"] = "pixels"
         notes = list[str]()
     else:
-        choices["standardize"], notes = _scale_for_trained_weights(settings, dataset)
+        choices["standardize"], notes = _choose_scaling(settings, dataset)
     if MATRIX in dataset.source:  # the inputs are row numbers
         choices["standardize"] = "none"
     choices |= {

@@ -1,29 +1,32 @@
 """Attachment of a user's loss and metrics to a run, with the checks that they fit the models and the targets."""
 
-import functools
+import itertools
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend.memo import Identity
-from ddjax.backend.mistakes import explain_mistakes
+from ddjax.backend.eager import abstract_key
+from ddjax.backend.memo import Identity, compute_once
 from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
+from ddjax.experiments.construction.own_functions import examine_function, examine_loss
 from ddjax.experiments.options.functions import find_loss, find_metrics
 from ddjax.experiments.options.measurements import MEASUREMENTS
+from ddjax.experiments.options.resolution import learns_from_reference, resolve_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.learning.own_loss import Score
-from ddjax.learning.tasks import CLASSIFICATION, OWN_TASK, REGRESSION
+from ddjax.learning.batch_axes import LARGER_BATCH, OutputShapes
+from ddjax.learning.own_loss import JOINT_LOSS, TEST_MINIBATCH, Metric, Score
+from ddjax.learning.pure_model import NEEDS_ONE_ARRAY, make_pure_model, select_logits
+from ddjax.learning.tasks import CLASSIFICATION, OWN_TASK, REGRESSION, infer_task
 from ddjax.models.build import Constructor
 from ddjax.models.flax.examination import TRACED_BATCH, format_arrays
 from ddjax.models.packing import Packing
 from ddjax.types import Problem, PyTree, working_dtype
-
-_OTHER_BATCH = 11  # the shapes for two sizes of a batch show which axes list examples
 
 
 def attach_own_task(
@@ -42,26 +45,88 @@ def attach_own_task(
     """
     custom = Customization.from_metadata(facts)
     loss = find_loss(settings)
-    functions = {name: metric.function for name, metric in find_metrics(settings, MEASUREMENTS).items()}
+    metrics = find_metrics(settings, MEASUREMENTS)
     _check_settings(settings, facts)
-    if not (loss or functions):
+    if not (loss or metrics):
         return problem, custom
-    returned = [_describe_outputs(model, facts["outputs"], bool(loss)) for model in build_models(custom)]
+    models = build_models(custom)
+    returned = [_describe_outputs(model, problem, facts["outputs"], bool(loss)) for model in models]
     if loss:
-        problem = _interpret_outputs(settings, problem, facts, [shapes for shapes, _ in returned], functions)
-        functions = {OWN_TASK.metric: loss} | functions
-    elif facts["task"] == "regression" and REGRESSION.metric in functions:
-        raise InputError(f"a regression always reports {REGRESSION.metric}; give your metric another name")
+        problem = _interpret_outputs(settings, problem, facts, [modes[0] for modes in returned], metrics)
+        _check_position_mask(settings, facts)
+    elif facts["task"] == "regression":
+        _check_regression_metrics(facts, metrics)
     targets = _find_packing(facts)
-    scores = {name: Score(Identity(function), targets) for name, function in functions.items()}
-    for evaluation, training in returned:
-        for name, score in scores.items():
-            is_loss = name == OWN_TASK.metric
-            _check_score("the loss" if is_loss else f"the metric {name}", score, evaluation, problem.y)
-            if is_loss and training != evaluation:
-                _check_score("the loss", score, training, problem.y)
-    custom = Customization.from_metadata(facts)
+    y = np.asarray(problem.y)
+    scores = {}
+    if loss:
+        score = Score(Identity(loss), targets)
+        for outputs in itertools.chain(*returned):
+            score = _examine_once(examine_loss, score, outputs, y)
+        scores[OWN_TASK.metric] = _fit_joint_loss(settings, problem, facts, score) if score.is_joint else score
+    for name, metric in metrics.items():
+        scores[name] = Score(Identity(metric.function), targets, is_numpy=metric.numpy)
+        for outputs, *_ in returned:
+            scores[name] = _examine_once(partial(examine_function, f"the metric {name}"), scores[name], outputs, y)
+    main = scores.get(infer_task(problem.y).metric)
+    if settings.personal_steps and main and main.is_joint:
+        raise InputError("--personal_steps needs a main score that treats each example alone; leave it out")
+    custom = Customization.from_metadata(facts)._replace(position_mask=settings.position_mask)
     return problem, custom._replace(loss=scores.get(OWN_TASK.metric), scores=tuple(scores.items()))
+
+
+def _examine_once(examine: Callable[..., Score], score: Score, outputs: OutputShapes, y: np.ndarray) -> Score:
+    """Examine a function once for all runs of a sweep that give it arrays of these shapes."""
+    key = examine is examine_loss, score, str(outputs), y.shape[1:], y.dtype
+    return compute_once(key, lambda: examine(score, outputs, y))
+
+
+def _add_note(facts: Any, note: str) -> None:
+    facts["notes"] = [*facts["notes"], note]  # the runs of a sweep share the earlier list
+
+
+def _fit_joint_loss(settings: Settings, problem: Problem, facts: Any, loss: Score) -> Score:
+    """Tell a loss of a whole minibatch which minibatches have no padding, and refuse settings that would split them."""
+    if settings.epsilon:
+        raise InputError(f"--epsilon clips the gradient of each example alone, but {JOINT_LOSS}")
+    if settings.micro_batch:
+        raise InputError(f"--micro_batch splits a minibatch, but {JOINT_LOSS}; leave it out")
+    _add_note(
+        facts, f"{JOINT_LOSS}, so it gets whole minibatches; those of the test set have {TEST_MINIBATCH} examples"
+    )
+    counts = np.asarray(problem.private_counts)
+    batch_size = settings.batch_size
+    if "pooled" in resolve_settings(settings).entry.traits:
+        batch_size *= len(counts)
+        counts = counts.sum(keepdims=True)
+    sizes = [size for size in (batch_size, int(counts.max())) if size and not (counts % size).any()]
+    return loss._replace(unpadded_sizes=tuple(sizes))
+
+
+def _check_regression_metrics(facts: Any, metrics: dict[str, Metric]) -> None:
+    if REGRESSION.metric in metrics:
+        raise InputError(f"a regression always reports {REGRESSION.metric}; give your metric another name")
+    if facts["standardized"]["targets"]["how"] != "none":
+        remedy = "for the original units, set --standardize=none or give your own --loss"
+        _add_note(facts, f"your metrics get standardized predictions and targets; {remedy}")
+
+
+def _check_position_mask(settings: Settings, facts: Any) -> None:
+    """Refuse a `position_mask` that does not fit the outputs, and note an `attention_mask` that goes unused."""
+    positions = (facts["own_loss"]["shape"] or [])[:-1]
+    fields = facts["inputs"].get(INPUT_FIELDS, ())
+    names = [".".join(field["path"]) for field in fields if positions and field["shape"] == positions]
+    if settings.position_mask and settings.position_mask not in names:
+        raise InputError(
+            f"--position_mask={settings.position_mask} must name an input [B, …] for the outputs [B, …, K]; the inputs "
+            f"of this shape are: {', '.join(names) or 'none'}"
+        )
+    entry = resolve_settings(settings).entry
+    if "attention_mask" in names and not settings.position_mask and learns_from_reference(entry):
+        remedy = "--position_mask=attention_mask leaves them out"
+        if "position_mask" not in entry.names:
+            remedy = "it cannot use attention_mask"
+        _add_note(facts, f"{settings.algorithm} also learns from padded positions; {remedy}")
 
 
 def _check_settings(settings: Settings, facts: Any) -> None:
@@ -70,19 +135,36 @@ def _check_settings(settings: Settings, facts: Any) -> None:
         if getattr(settings, name) != getattr(Settings, name):
             raise InputError(f"--{name} needs inputs that are one array of numbers [examples, …]; leave it out")
     if settings.augment and TARGET_FIELDS in facts["inputs"]:
-        raise InputError("--augment would move the images but not their targets, which are no class labels")
+        pixels = math.prod(sorted(facts["inputs"]["shape"])[-2:])
+        shapes = [field["shape"] for field in facts["inputs"][TARGET_FIELDS]]
+        if any(len(shape) > 1 or math.prod(shape) % pixels == 0 for shape in shapes):
+            raise InputError("--augment would move the images but not their targets, which have positions")
+        _add_note(facts, "--augment leaves the targets as they are, so they must not be coordinates in the image")
+    if settings.position_mask and not settings.loss_function:
+        raise InputError("--position_mask is for outputs [B, …, K] with positions, which need your own --loss")
     if settings.loss_function and settings.prior_adjustment:
         raise InputError(
             "--logit_adjustment changes ddjax's cross-entropy, which --loss replaces; leave out one of them"
         )
 
 
-def _describe_outputs(model: Constructor, outputs: int, has_own_loss: bool) -> tuple[PyTree, PyTree]:
-    """Return the shapes of what a user's functions get from a model, in evaluation and in training."""
-    if model.behavior and has_own_loss:
-        return model.behavior.returned
-    rows = jax.ShapeDtypeStruct((TRACED_BATCH, outputs), working_dtype())
-    return rows, rows
+def _describe_outputs(model: Constructor, problem: Problem, outputs: int, has_own_loss: bool) -> list[OutputShapes]:
+    """Return the shapes of what a user's functions get from a model: in evaluation and, if they differ, in training."""
+    if not (model.behavior and has_own_loss):
+        rows = (jax.ShapeDtypeStruct((size, outputs), working_dtype()) for size in (TRACED_BATCH, LARGER_BATCH))
+        return [OutputShapes(*rows)]
+    evaluation, training = model.behavior.returned
+    x: Any = jax.ShapeDtypeStruct((LARGER_BATCH, *problem.x.shape[1:]), jax.dtypes.canonicalize_dtype(problem.x.dtype))
+
+    def trace() -> list[OutputShapes]:
+        pure = make_pure_model(model, classifies=False)
+        params = jax.eval_shape(pure.init, abstract_key())
+        shapes = [OutputShapes(evaluation, jax.eval_shape(pure.evaluate, params, x))]
+        if training != evaluation:
+            shapes.append(OutputShapes(training, jax.eval_shape(pure.train, params, x)[0]))
+        return shapes
+
+    return compute_once((_describe_outputs, Identity(model)), trace)
 
 
 def _find_packing(facts: Any) -> Packing | None:
@@ -91,26 +173,41 @@ def _find_packing(facts: Any) -> Packing | None:
 
 
 def _interpret_outputs(
-    settings: Settings, problem: Problem, facts: Any, returned: list[PyTree], functions: dict[str, Callable]
+    settings: Settings, problem: Problem, facts: Any, returned: list[OutputShapes], metrics: dict[str, Metric]
 ) -> Problem:
-    """Record what the outputs are, and add the accuracy to the metrics `functions` if it needs a function."""
+    """Record what the outputs are, and add the accuracy to the `metrics` if it needs a function."""
+    distills = learns_from_reference(resolve_settings(settings).entry)
+    has_other_outputs = distills and any(select_logits(outputs.small) is not outputs.small for outputs in returned)
+    if has_other_outputs:
+        returned = [OutputShapes(*map(select_logits, outputs)) for outputs in returned]
     shape = _find_common_shape(returned)
+    if distills and not all(outputs.has_rows is True for outputs in returned):
+        raise InputError(NEEDS_ONE_ARRAY)
     labels = _find_labels(problem, facts, shape)
     if settings.task == "classification" and not (shape and shape[-1] > 1):
+        texts = dict.fromkeys(format_arrays(outputs.small) for outputs in returned)
         raise InputError(
             "--task=classification says that all models return one array [B, …, K] with the logits of at least two "
-            f"classes, but they return {'; '.join(dict.fromkeys(map(format_arrays, returned)))}; leave it out"
+            f"classes, but they return {'; '.join(texts)}; leave it out"
         )
     has_logits = settings.task == "classification" if settings.task else labels is not None
     kind = "logits" if has_logits else "values"
     facts["own_loss"] = {"outputs": "several" if shape is None else kind, "shape": None if shape is None else [*shape]}
+    if has_other_outputs:
+        facts["own_loss"]["has_other_outputs"] = True
     has_accuracy = False
     if has_logits and shape and labels is not None:
         has_accuracy = labels.min() >= 0 and labels.max() < shape[-1]
-    if facts["task"] == "classification" and has_accuracy:
+        if labels.max() >= shape[-1] and not settings.task:
+            mismatch = f"the targets reach {labels.max()}, but the outputs are taken for logits of {shape[-1]} classes"
+            _add_note(facts, f"{mismatch}; if they are plain values, set --task=regression")
+        if has_accuracy and labels.ndim > 1 and CLASSIFICATION.metric not in metrics:
+            _add_note(facts, "accuracy counts all positions, including padding; a metric named accuracy replaces it")
+    # With other outputs, the main score is the test loss, as it is for the algorithms that do not distill.
+    if facts["task"] == "classification" and has_accuracy and not has_other_outputs:
         return problem
     if has_accuracy:
-        functions.setdefault(CLASSIFICATION.metric, _is_correct)
+        metrics.setdefault(CLASSIFICATION.metric, Metric(_is_correct))
     if facts["task"] != "classification":
         return problem
     packing = Packing.from_examples(np.asarray(problem.y))
@@ -119,11 +216,10 @@ def _interpret_outputs(
     return _pack_labels(problem, packing)
 
 
-def _find_common_shape(returned: list[PyTree]) -> tuple[int, ...] | None:
+def _find_common_shape(returned: list[OutputShapes]) -> tuple[int, ...] | None:
     """Return the shape of one example's output if all models return one array of this shape; otherwise `None`."""
-    shapes = {getattr(outputs, "shape", ()) for outputs in returned}
-    shape = shapes.pop()
-    return shape[1:] if shape[:1] == (TRACED_BATCH,) and not shapes else None
+    shapes = {outputs.small.shape[1:] if outputs.has_rows is True else None for outputs in returned}
+    return shapes.pop() if len(shapes) == 1 else None
 
 
 def _find_labels(problem: Problem, facts: Any, shape: tuple[int, ...] | None) -> np.ndarray | None:
@@ -136,8 +232,8 @@ def _find_labels(problem: Problem, facts: Any, shape: tuple[int, ...] | None) ->
     return y if isinstance(y, np.ndarray) and y.dtype.kind in "iu" and y.shape[1:] == shape[:-1] else None
 
 
-def _is_correct(outputs: jax.Array, y: jax.Array) -> jax.Array:
-    return outputs.argmax(-1) == y
+def _is_correct(outputs: PyTree, y: jax.Array) -> jax.Array:
+    return select_logits(outputs).argmax(-1) == y
 
 
 def _pack_labels(problem: Problem, packing: Packing) -> Problem:
@@ -153,36 +249,3 @@ def _pack_labels(problem: Problem, packing: Packing) -> Problem:
         if examples := getattr(problem, name):
             changes[name] = examples[0], pack(examples[1]), *examples[2:]
     return problem._replace(**changes)
-
-
-def _check_score(name: str, score: Score, outputs: PyTree, y: Any) -> None:
-    """Raise `InputError` unless a user's function returns values `[B, …]` for `outputs` and targets like `y`."""
-
-    def trace(size: int) -> Any:
-        batch = jax.tree.map(functools.partial(_resize_batch, size), outputs)
-        return jax.eval_shape(score.compute_values, batch, jax.ShapeDtypeStruct((size, *y.shape[1:]), y.dtype))
-
-    targets = score.targets or format_arrays(jax.ShapeDtypeStruct((TRACED_BATCH, *y.shape[1:]), y.dtype))
-    arguments = f"the outputs {format_arrays(outputs)} and the targets {targets}"
-    try:
-        with explain_mistakes():
-            values = trace(TRACED_BATCH)
-            resized = trace(_OTHER_BATCH)
-    except Exception as error:  # of any type, from the user's code
-        reason = " ".join(str(error).split())[:400].removesuffix("; --debug shows the traceback")
-        raise InputError(f"{name} fails for {arguments}: {reason}") from error
-    is_array = isinstance(values, jax.ShapeDtypeStruct) and not jnp.issubdtype(values.dtype, jnp.complexfloating)
-    if not is_array or values.shape[:1] != (TRACED_BATCH,):
-        raise InputError(
-            f"{name} must return one array of real values for each example, [B] or [B, …], but it returns "
-            f"{format_arrays(values) or None}; ddjax takes the mean itself"
-        )
-    if resized.shape[1:] != values.shape[1:]:
-        raise InputError(
-            f"{name} returns a value for each pair of examples, because {arguments} broadcast against each other; give "
-            "both the same axes"
-        )
-
-
-def _resize_batch(size: int, leaf: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
-    return leaf.update(shape=(size, *leaf.shape[1:])) if leaf.shape[:1] == (TRACED_BATCH,) else leaf

@@ -22,16 +22,17 @@ def describe_own_loss(experiment: Experiment) -> Iterator[str]:
     if record["shape"] is None:
         yield "outputs    not one array of the same shape in all models, so there are no soft decisions and no ensemble"
         return
-    shape = ", ".join(map(str, ("B", *record["shape"])))
+    sizes = ", ".join(map(str, ("B", *record["shape"])))
+    shape = f"the entry logits [{sizes}]" if record.get("has_other_outputs") else f"[{sizes}]"
     if record["outputs"] == "logits":
         meaning = f"logits of {record['shape'][-1]:,} classes"
         alternative = "--task=regression says plain values"
     else:
         meaning, alternative = "plain values", "--task=classification says logits of classes"
     yield (
-        f"outputs    [{shape}], {meaning}"
+        f"outputs    {shape}, {meaning}"
         if settings.task
-        else f"outputs    [{shape}], assumed to be {meaning}; {alternative}"
+        else f"outputs    {shape}, assumed to be {meaning}; {alternative}"
     )
 
 
@@ -50,6 +51,8 @@ def describe_own_metrics(experiment: Experiment) -> Iterator[str]:
         yield f"metrics    {', '.join(texts)}; ddjax.Metric(function, higher_is_better=False) says the opposite"
     elif metrics:
         yield f"metrics    {', '.join(texts)}"
+    if joint := [name for name, score in experiment.customization.scores if score.is_joint and name in metrics]:
+        yield f"note       these metrics get the outputs on a whole test set at once: {', '.join(joint)}"
 
 
 def describe_frozen_parameters(experiment: Experiment) -> Iterator[str]:

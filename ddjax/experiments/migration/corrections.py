@@ -59,6 +59,10 @@ def _may_collapse(run: Mapping[str, Any]) -> bool:
     return bool(distills and run["prior_adjustment"] and run["divergence"] not in ("kl", "cross_entropy"))
 
 
+def _has_unscaled_builtin_models(run: Mapping[str, Any]) -> bool:
+    return bool(run["loss_function"] and not run["standardize"] and not _uses_own_code([run], "models", MODELS))
+
+
 def _with_revisions(runs: Runs, *revisions: int) -> Runs:
     return [run for run in runs if run["revision"] in revisions]
 
@@ -217,6 +221,15 @@ _CORRECTIONS[5] = [
     (
         lambda runs: any(map(_may_collapse, runs)),
         "--logit_adjustment hardly penalized missing classes, so distillation could collapse to one class",
+    ),
+    (
+        lambda runs: any(map(_has_unscaled_builtin_models, runs)),
+        "if its inputs are pixels or a table, --loss kept them from being scaled for the built-in models",
+    ),
+    (
+        lambda runs: any(run["loss_function"] or (run["metrics"] and run["has_code"]) for run in runs),
+        "if its loss or a metric depends on the other examples of a batch, it also got padding from another device, or "
+        "test batches that shrank with the number of devices",
     ),
 ]
 

@@ -124,6 +124,10 @@ def _translate_values(values: Mapping[str, Any], config: Mapping[str, Any]) -> d
     has_code = config.get("include") or config.get("objects")
     if data.get(_OLD_INPUTS) and has_code and not (values["standardize"] or data.get("inputs", {}).get("tokens")):
         changes["standardize"] = data.get("standardized", {}).get("inputs", {}).get("how", "")
+    # With a user's loss, built-in models got unscaled inputs.
+    inputs = data.get("inputs", {})
+    if config.get("revision", 0) < 5 and inputs.get("as_given") and not (values["standardize"] or inputs["tokens"]):
+        changes["standardize"] = data["standardized"]["inputs"]["how"]
     return changes
 
 

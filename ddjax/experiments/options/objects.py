@@ -147,6 +147,12 @@ def _list_options(layer: nnx.Module) -> list[Any]:
 
 def _read_arrays(weights: Any) -> dict[str, np.ndarray]:
     """Return name → array for a pytree of arrays, or for the variables of an NNX module or state."""
+    fields = weights if isinstance(weights, Mapping) else getattr(weights, "__dict__", {})
+    if {"params", "opt_state"} <= fields.keys():  # a `TrainState`, which Orbax restores as a dictionary
+        raise InputError(
+            "weights takes the variables of a model, not a TrainState; pass {'params': state.params}, and add "
+            "'batch_stats' if the model has them"
+        )
     if isinstance(weights, nnx.Module | nnx.State):
         state = weights if isinstance(weights, nnx.State) else nnx.state(weights)
         weights = nnx.to_pure_dict(nnx.filter_state(state, nnx.Not(nnx.RngState)))

@@ -617,6 +617,12 @@ class Settings:
         "momentum or nesterov, and a model without BatchNorm.",
         kw_only=True,
     )
+    position_mask: str = _distillation(
+        "",
+        "Name of the input, such as attention_mask, that is 0 at the positions which distillation leaves out. It needs "
+        "--loss and a dictionary of inputs.",
+        kw_only=True,
+    )
     divergence: str = _distillation(
         "squared_euclidean",
         "Distillation loss: the divergence between a device's soft decisions and their targets; regression allows "
@@ -724,9 +730,9 @@ class Settings:
 
     loss_function: str = _training(
         "",
-        "Your own loss, a function (outputs, y) that returns a value for each example: its name in a file of --include "
-        "or, in Python, the function itself. The model and the loss then get the data as they are. Default: "
-        "cross-entropy for classification, and the squared error for regression.",
+        "Your own loss, a function (outputs, y) that returns a scalar or a value for each example: its name in a file "
+        "of --include or, in Python, the function itself. Your model and the loss then get the data as they are. "
+        "Default: cross-entropy for classification, and the squared error for regression.",
         kw_only=True,
         alters="loss",
         yields=True,

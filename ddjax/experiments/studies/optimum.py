@@ -47,6 +47,7 @@ def gather_objective(problem: Problem, penalties: tuple[Any, Any], l1: float, by
     rows = to_host(problem.private_indices)[:, : counts.max()]
     shares = counts if by_examples else np.ones(len(counts))
     mask = (np.arange(counts.max()) < counts[:, None]).astype(float)
+    rows = np.where(mask, rows, rows[:, :1])  # a device pads with an example of its own
     return Objective(
         (np.asarray(problem.x)[rows], np.asarray(problem.y)[rows], mask), shares / shares.sum(), penalties, l1
     )

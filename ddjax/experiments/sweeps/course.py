@@ -310,7 +310,10 @@ def select(
         )
         return Selected(0, path, [], pd.DataFrame())
     trials = store.cells
-    choices = selection.choose_best_settings(trials, store.read_results(), column, settings)
+    validation = store.read_results()
+    if warning := selection.describe_undefined_trials(trials, validation, column):
+        reporter.warn(warning)
+    choices = selection.choose_best_settings(trials, validation, column, settings)
     choices = selection.restore_audit(choices, cells)
     seeds = selection.seeds_of(cells)
     reporter.say(f"selected settings on the test set, written to {locate(path)}")

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
+from ddjax.data.labels import join_names
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, find_main_metrics, find_own_scores
@@ -149,6 +150,23 @@ def choose_best_settings(
     if not choices:
         raise InputError(f"no trial ran to its end with a value of {column}; see failures.csv of the trials")
     return choices
+
+
+def describe_undefined_trials(cells: Sequence[SweepRun], results: pd.DataFrame, column: str) -> str:
+    """Return a warning if finished trials lack a value of `column`, which keeps them from being selected."""
+    if column not in results:
+        return ""
+    trained = results[(results["status"] == "done") & (results["round"] > 0)]
+    is_last = trained["round"] == trained.groupby("cell")["round"].transform("max")
+    is_own = column.rpartition("_")[0] in find_own_scores(results.columns, metric_of(column, results.columns))
+    is_expected = is_last | is_own  # measurements after training exist only in the last round
+    lacking = {*trained.loc[trained[column].isna() & is_expected, "cell"]}
+    labels = [run.label or run.name for run in cells if run.name in lacking]
+    if not labels:
+        return ""
+    return (
+        f"the selection passes over evaluations in which {column} is undefined, in these trials: {join_names(labels)}"
+    )
 
 
 def _list_varying_settings(cells: Sequence[SweepRun]) -> set[str]:

@@ -19,7 +19,7 @@ from ddjax.experiments.construction.experiment import Experiment, build
 from ddjax.experiments.formatting.scores import summarize_evaluation
 from ddjax.experiments.options.resolution import destabilizing_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.runner import Callback, Run, RunState, SaveTimer
+from ddjax.experiments.runner import Callback, Run, RunState, SaveTimer, UndefinedScoreWarner
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text
 from ddjax.experiments.sweeps.batches import RunBatch, divide_into_batches
@@ -175,7 +175,7 @@ class _Training:
         if "outcome" in saved:
             self._outcomes[cell.name] = Outcome.from_json(saved["outcome"])
             return Run(experiment, name=cell.name)
-        callbacks: list[Callback] = []
+        callbacks: list[Callback] = [UndefinedScoreWarner(self._channel.warn)]
         if cell.settings.tensorboard:
             callbacks.append(_RowSender(self._channel, position))
         if self._job.make_callbacks:

@@ -9,6 +9,8 @@ import numpy as np
 
 from ddjax.data.examples import object_array
 from ddjax.errors import InputError
+from ddjax.learning.batch_axes import OutputShapes
+from ddjax.learning.pure_model import select_logits
 from ddjax.models import by_name
 from ddjax.types import Learner, PyTree
 
@@ -18,7 +20,7 @@ _BLOCK = 256  # examples at a time
 def predict_outputs(models: Sequence[tuple[Learner, PyTree]], x: np.ndarray, mean: bool) -> PyTree:
     """Return the predictions of `n` models on the inputs `x` `[M, …]`, as their outputs with arrays `[n, M, …]`.
 
-    Logits become probabilities. An output without an axis for the examples becomes `None`.
+    Logits become probabilities. An output without one row per example becomes `None`.
 
     Args:
       models: the learner and the parameters of each model.
@@ -45,8 +47,11 @@ def predict_outputs(models: Sequence[tuple[Learner, PyTree]], x: np.ndarray, mea
 def _predict_block(learner: Learner, params: PyTree, x: jax.Array) -> PyTree:
     outputs, decisions = learner.forward(params, x)
     if learner.task.has_decisions:
-        return decisions.reshape(outputs.shape)
-    return jax.tree.map(lambda leaf: leaf.astype(float) if leaf.shape[:1] == x.shape[:1] else None, outputs)
+        return decisions.reshape(select_logits(outputs).shape)
+    shapes = OutputShapes.trace(lambda params, x: learner.forward(params, x)[0], params, x)
+    if not any(jax.tree.leaves(shapes.has_rows)):
+        raise InputError("no output of this model has one row per example; apply the model to run.variables() yourself")
+    return jax.tree.map(lambda leaf, has_rows: leaf.astype(float) if has_rows else None, outputs, shapes.has_rows)
 
 
 def tabulate_outputs(predictions: PyTree, has_logits: bool) -> dict[str, Any]:

@@ -1,11 +1,13 @@
 """What a user's model does, as one trace in each mode reveals it."""
 
+import contextlib
 import functools
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 from flax import linen, nnx
 from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
@@ -19,6 +21,7 @@ from ddjax.models.parameters import by_name
 from ddjax.types import PyTree, working_dtype
 
 TRACED_BATCH = 7  # a prime, which the size of another axis is unlikely to equal
+_NOT_IN_LOSS = "which is not added to the loss; to train on it, return it to your own --loss"
 
 
 class Behavior(NamedTuple):
@@ -85,6 +88,7 @@ class _Trace(NamedTuple):
       overwritten: names of the parameters to which the call assigns.
       layers: path → names of the classes, for each Linen layer that was called.
       uses_batch_statistics: whether a layer asked for the weights of the examples, as BatchNorm does.
+      sown_scalars: names of the scalars among the intermediates, which may be auxiliary losses.
     """
 
     program: Jaxpr
@@ -94,6 +98,7 @@ class _Trace(NamedTuple):
     overwritten: list[str]
     layers: dict[tuple[str, ...], tuple[str, ...]]
     uses_batch_statistics: bool
+    sown_scalars: list[str]
 
     @property
     def changes(self) -> Sequence[Any]:
@@ -230,11 +235,13 @@ def _trace(split: SplitModule, params: Any, x: Any, expected: Expectation, train
     """Trace one call of a model, and record what its program does not show."""
     details: dict[str, Any] = {}  # a traced function can return only arrays
     layers = {}
+    sown: list[str] = []
 
     def record_layer(call: Callable, arguments: Any, keywords: Any, context: Any) -> Any:
         if context.module.scope is not None:
             layers[context.module.path] = tuple(kind.__name__ for kind in type(context.module).__mro__)
-        return call(*arguments, **keywords)
+        with _record_sown_scalars(context.module, sown):
+            return call(*arguments, **keywords)
 
     def forward(params: Any, x: jax.Array, key: jax.Array) -> tuple[PyTree, list[jax.Array]]:
         params = split.restore_types(params)
@@ -244,13 +251,34 @@ def _trace(split: SplitModule, params: Any, x: Any, expected: Expectation, train
             prediction = find_prediction(results, TRACED_BATCH, expected.outputs)
             results = by_name(results)[prediction]
         details.update(prediction=prediction, module=module, overwritten=_list_overwritten(params, module))
+        intermediates = by_name(nnx.to_pure_dict(nnx.state(module, nnx.Intermediate)))
+        sown.extend(name.removesuffix(".0") for name, value in intermediates.items() if jnp.shape(value) == ())
         _check_shapes_of_statistics(split, statistics)
         return results, jax.tree.leaves(statistics)
 
     key = jax.eval_shape(jax.random.key, 0)
     with weighted_examples(None) as readers, allow_kernels(False), linen.intercept_methods(record_layer):
         traced, (returned, _) = jax.make_jaxpr(forward, return_shape=True)(params, x, key)
-    return _Trace(traced.jaxpr, returned, **details, layers=layers, uses_batch_statistics=bool(readers))
+    return _Trace(
+        traced.jaxpr, returned, **details, layers=layers, uses_batch_statistics=bool(readers), sown_scalars=sown
+    )
+
+
+@contextlib.contextmanager
+def _record_sown_scalars(module: linen.Module, names: list[str]) -> Iterator[None]:
+    """Add the name of each scalar that a Linen layer sows to `names`; Flax's interceptors do not see `sow`."""
+
+    def sow(col: str, name: str, value: Any, *rest: Any, **keywords: Any) -> bool:
+        if getattr(value, "shape", None) == ():
+            names.append(name)
+        return type(module).sow(module, col, name, value, *rest, **keywords)
+
+    is_outermost = vars(module).setdefault("sow", sow) is sow
+    try:
+        yield
+    finally:
+        if is_outermost:
+            del vars(module)["sow"]
 
 
 def _list_overwritten(params: PyTree, module: nnx.Module) -> list[str]:
@@ -307,7 +335,9 @@ def _describe_variables(module: nnx.Module, split: SplitModule, training: _Trace
     if created:
         # `FunctionalModule` adds the prefix, and `sow` stores its values in a tuple.
         first = min(name.removeprefix("sown_").removesuffix(".0") for name in created)
-        yield f"sows {first}, which is not added to the loss"
+        yield f"sows {first}, {_NOT_IN_LOSS}"
+    elif training.sown_scalars:
+        yield f"sows {training.sown_scalars[0]}, {_NOT_IN_LOSS}"
 
 
 def _name_variables(module: nnx.Module) -> set[str]:
