@@ -9,6 +9,7 @@ import optax
 
 from ddjax.algorithms import events
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
+from ddjax.algorithms.weaknesses import warn_of_rare_draws
 from ddjax.learning import Population, draw_without_replacement, round_keys
 from ddjax.learning.reference_phase import check_reference_batch
 from ddjax.mixing import Compressor
@@ -186,7 +187,8 @@ ALGORITHMS.add(
         family="asynchronous",
         contents={"value": "estimates of {batch} {decisions}"},
         title="Asynchronous distillation",
-        # With the default loss, several local steps overshoot their targets. A higher temperature flattens the loss.
+        warnings=(warn_of_rare_draws,),
+        # A higher temperature flattens the loss, so that several local steps do not overshoot with a constant weight.
         recommended={
             "divergence": "kl",
             "temperature": 2.0,

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+_MIN_DRAWS = 20
+
 
 def count_local_steps(run: Any) -> tuple[int, int]:
     """Return the fewest and the most steps that a device takes in a round."""
@@ -26,3 +28,34 @@ def warn_of_common_test_set(run: Any) -> str:
         return ""
     name = run.resolved.entry.name
     return f"{name} is meant for each device's own classes; add --private_test=0.25 to test it on these"
+
+
+def warn_of_rare_draws(run: Any) -> str:
+    """Warn if the stored targets of distillation stay near their start, because their examples are rarely drawn."""
+    _, settings, used = run.resolved
+    size = len(run.problem.reference)
+    batch_size = settings.reference_batch_size or size
+    draws = settings.rounds * batch_size / size
+    if settings.consensus == "neighbors" or batch_size >= size or not 0 < draws < _MIN_DRAWS:
+        return ""
+    remedy = "raise --rounds or --reference_batch_size, or lower --reference_size"
+    if "consensus" in used:
+        remedy += ", or use --consensus=neighbors, which stores no targets"
+    return (
+        f"{settings.algorithm} draws each reference example fewer than {_MIN_DRAWS} times, so its distillation targets "
+        f"lag far behind; {remedy}"
+    )
+
+
+def warn_of_short_local_training(run: Any) -> str:
+    """Warn if a round has fewer steps on private examples than on reference examples, and less than an epoch."""
+    settings = run.resolved.settings
+    size = len(run.problem.reference)
+    drawn = min(settings.reference_batch_size or size, size)
+    trained = settings.local_steps * settings.batch_size
+    if settings.local_epochs or not 0 < trained < min(drawn, run.facts["examples"]["private_least"]):
+        return ""
+    return (
+        f"{settings.algorithm} trains on fewer private than reference examples in a round, and can then fall below "
+        "local training; add --recommended, or set --local_epochs"
+    )

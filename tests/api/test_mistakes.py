@@ -171,13 +171,13 @@ def test_debug_allows_python_numbers_and_names_the_first_nan():
     ({"algorithm": "dfedavgm"}, "dfedavgm equals dsgd"),
     ({"algorithm": "fednova", "local_steps": 3}, "fednova equals fedavg"),
     ({"algorithm": "fed_distill"}, "private_test=0.25"),
-    ({"algorithm": "ds_fl", "sharpening_temperature": 0.5}, "flattens the targets"),
+    ({"algorithm": "ds_fl", "local_epochs": 1, "sharpening_temperature": 0.5}, "flattens the targets"),
     ({"algorithm": "distillation", "models": "cnn"}, None),
     ({"algorithm": "dual_distillation", "models": "mlp", "optimizer": "adamw"}, "with Adam"),
     ({"algorithm": "dual_distillation", "models": "linear", "optimizer": "adam"}, None),
     ({"algorithm": "dual_distillation", "models": "mlp"}, None),
     ({"algorithm": "fedprox", "recommended": True}, None),
-    ({"algorithm": "ds_fl"}, None),
+    ({"algorithm": "ds_fl", "local_epochs": 1}, None),
 ])  # fmt: skip
 def test_a_run_warns_of_settings_that_defeat_its_algorithm(options, text):
     with warnings.catch_warnings(record=True) as caught:

@@ -67,6 +67,21 @@ def test_a_released_sweep_keeps_its_recommended_values(tmp_path, monkeypatch, ca
     assert sweep(*flags, "--rounds=21") == 2
 
 
+def test_a_released_sweep_keeps_its_constant_weight_and_a_new_one_is_not_mistaken_for_it(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    flags = f"{IRIS} --rounds=20 --host_devices=1 --reference_batch_size=8 --private_test=0.3".split()
+    folder = copied("bc3b1599", "sweeps/recommended", tmp_path)
+    stored = "--algorithm=distillation,async_distillation", "--recommended", "--seeds=2", f"--sweep_dir={folder}"
+    for _ in range(2):
+        assert sweep(*flags, *stored) == 0
+        said = " ".join(capsys.readouterr().out.split())
+        assert "4 runs; 4 done already" in said
+        assert "the default --polyak_limit" in said
+    assert sweep(*flags, *stored, "--polyak_limit=1") == 2
+    assert sweep(*flags, "--sweep_dir=new", "--distillation_weight=10") == 0
+    assert sweep(*flags, "--sweep_dir=new") == 2
+
+
 def test_a_released_sweep_keeps_its_packaged_flag_file(tmp_path, capsys):
     _, folder = (copied("9ea86058", f"sweeps/{name}", tmp_path) for name in ("packaged-trials", "packaged"))
     flags = "--flagfile=soft_decisions_1024 --devices=4 --topology=ring --dataset=digits --reference_size=80 --seeds=1"

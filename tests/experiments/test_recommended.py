@@ -3,11 +3,12 @@
 import dataclasses
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from commands import cells
 
 from ddjax.experiments import Settings, build
-from ddjax.experiments.descriptions.weaknesses import suggest_variant
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
 
 
 def recommended(name, *flags):
@@ -28,6 +29,28 @@ def test_a_tree_is_recommended_only_without_a_chosen_graph_and_without_faults(fl
 def test_regression_gets_no_loss_for_classes():
     flags = "--algorithm=async_distillation", "--dataset=synthetic_classification,synthetic_regression"
     assert recommended("divergence", *flags) == ["kl", "squared_euclidean"]
+
+
+def test_distillation_gets_tracking_for_exact_messages_and_kl_for_many_classes(tmp_path):
+    np.savez(path := tmp_path / "many.npz", x=np.random.default_rng(0).normal(size=(600, 2)), y=np.arange(600) % 60)
+    datasets = f"--dataset=synthetic_regression,digits,{path}"
+    assert recommended("divergence", datasets) == ["squared_euclidean", "squared_euclidean", "kl"]
+    assert recommended("consensus", datasets) == ["tracking"] * 3
+    assert recommended("consensus", "--mixing=median") == ["gradient"]
+
+
+@pytest.mark.parametrize(
+    ("weak", "remedy", "words"),
+    [
+        ({"rounds": 50}, {"reference_size": 100}, "fewer than 20 times"),
+        ({"algorithm": "fedmd"}, {"recommended": True}, "add --recommended"),
+        ({"algorithm": "ds_fl"}, {"recommended": True}, "add --recommended"),
+    ],
+)
+def test_a_weak_setting_has_a_warning_that_its_remedy_removes(weak, remedy, words):
+    first, second = (build(devices=2, models="linear", **weak, **change) for change in ({}, remedy))
+    assert words in "".join(describe_weaknesses(first))
+    assert not [*describe_weaknesses(second)]
 
 
 def test_distillation_names_the_recommended_variant_only_where_it_has_won():

@@ -19,8 +19,13 @@ _DISPLACED = {
     "epsilon": ("local_epochs",),
     "optimizer": ("learning_rate", "weight_decay"),
     "learning_rate": ("optimizer",),
-    # A tree all-reduce would hide the effect of the graph, and does not support the other settings.
-    **dict.fromkeys(("topology", "mixing_weights", "link_rates", "liars", *FAULTS), ("mixing",)),
+    # A tree all-reduce would hide the effect of the graph, and does not support faults and attacks.
+    **dict.fromkeys(("topology", "mixing_weights"), ("mixing",)),
+    # The rule `tracking` has no step size, and never forgets an error in a message.
+    **dict.fromkeys(("link_rates", "liars", *FAULTS), ("mixing", "consensus")),
+    **dict.fromkeys(
+        ("mixing", "compressor", "message_delay", "consensus_step_size", "consensus_step_size_schedule"), ("consensus",)
+    ),
 }
 
 
@@ -32,7 +37,15 @@ def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, 
     if values.get("divergence") == "kl" and _is_regression(settings):  # these values are only for classification
         return {}
     fixed = {*present, *(name for cause in present for name in _DISPLACED.get(cause, ()))}
-    return {name: value for name, value in values.items() if name not in fixed}
+    chosen = {}
+    for name, value in values.items():
+        if name in fixed:
+            continue
+        if not (isinstance(value, dict) and "min_classes" in value):
+            chosen[name] = value
+        elif _count_classes(settings) >= value["min_classes"]:
+            chosen[name] = value["value"]
+    return chosen
 
 
 def _resolve_recommended(settings: Settings) -> dict[str, Any]:
@@ -53,8 +66,18 @@ def _resolve_recommended(settings: Settings) -> dict[str, Any]:
 def _is_regression(settings: Settings) -> bool:
     if settings.loss_function and settings.task:
         return settings.task == "regression"
-    key = _is_regression, settings.dataset, settings.task, settings.target_column, bool(settings.loss_function)
-    return compute_once(key, lambda: not load_device_dataset(settings).has_labels)
+    return not _count_classes(settings)
+
+
+def _count_classes(settings: Settings) -> int:
+    """Return the number of classes of the dataset; 0 if its targets are no class labels."""
+
+    def count() -> int:
+        dataset = load_device_dataset(settings)
+        return dataset.outputs if dataset.has_labels else 0
+
+    key = _count_classes, settings.dataset, settings.task, settings.target_column, bool(settings.loss_function)
+    return compute_once(key, count)
 
 
 def apply_recommended(settings: Settings, present: Collection[str] | None = None) -> Settings:
