@@ -14,6 +14,7 @@ MAIN = (  # settings that most runs need, in any command
     *("topology", "learning_rate", "batch_size", "local_steps", "output_dir", "eval_every", "seeds", "sweep_dir"),
     *("megabytes_per_day", "days", "work", "target", "output", "target_error"),
 )
+_EXAMPLE_ALGORITHMS = ["distillation", "student_distillation", "fedavg", "scaffold", "dsgd", "local"]
 _FEW = 6  # `--help` shows all flags of a command that has at most this many
 
 
@@ -66,12 +67,13 @@ def main_help(summary: str, fields: Mapping[str, Field]) -> str:
 def _brief_choices(field: Field) -> str:
     """Format the values that a flag accepts, for `--help`.
 
-    A long list is cut to a few examples, unless it lists the algorithms or includes a component that the user
-    registered.
+    A long list is cut to a few examples, unless it includes a component that the user registered.
     """
-    if field.registry is None or field.name == "algorithm" or field.registry.additions() or len(field.registry) <= 8:
+    if field.registry is None or field.registry.additions() or len(field.registry) <= 8:
         return field.choices
     first = [entry.name for entry in field.registry.entries() if entry.usage == entry.name][:6]
+    if field.name == "algorithm":
+        first = _EXAMPLE_ALGORITHMS
     return f" For example {', '.join(first)}; --help={field.flag} lists all."
 
 

@@ -147,7 +147,7 @@ def _describe_algorithm(experiment: Experiment) -> str:
     """List the values of the settings that are specific to the algorithm, including values that the algorithm fixes."""
     entry, settings, used = experiment.resolved
     fields = setting_fields(settings)
-    elsewhere = {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy", "head"}
+    elsewhere = {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy", "head", "reference_known"}
     return ", ".join(
         f"{fields[name].name} {value}"
         for name in dict.fromkeys(entry.names)
