@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from flax import linen, nnx
-from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
+from ddjax.backend.unstable import Jaxpr, JaxprEqn, list_inner_programs, open_program
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import FLAGS, find_prediction
 from ddjax.models.flax.functional import FunctionalModule
@@ -260,7 +260,7 @@ def _trace(split: SplitModule, params: Any, x: Any, expected: Expectation, train
     with weighted_examples(None) as readers, allow_kernels(False), linen.intercept_methods(record_layer):
         traced, (returned, _) = jax.make_jaxpr(forward, return_shape=True)(params, x, key)
     return _Trace(
-        traced.jaxpr, returned, **details, layers=layers, uses_batch_statistics=bool(readers), sown_scalars=sown
+        open_program(traced), returned, **details, layers=layers, uses_batch_statistics=bool(readers), sown_scalars=sown
     )
 
 
@@ -353,7 +353,7 @@ def _is_pair(module: nnx.Module) -> bool:
 def _list_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
     for step in program.eqns:
         yield step
-        for inner in jaxprs_in_params(step.params):
+        for inner in list_inner_programs(step.params):
             yield from _list_equations(inner)
 
 
