@@ -54,7 +54,7 @@ from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
 from ddjax.simulation.debugging import EagerSimulation
 from ddjax.simulation.simulation import open_core
 from ddjax.stacked import tree_shapes
-from ddjax.types import Algorithm, Problem
+from ddjax.types import Algorithm, Mixer, Problem
 
 
 class Experiment(NamedTuple):
@@ -212,68 +212,79 @@ def _build_experiment(
     topology = factory.build_run_topology(resolved, mixer)
     groups = device_groups(settings)
     profiles = load_profiles(effective.clock, settings.devices, settings.seed)
-    mesh = mesh or sharding.make_device_mesh()
-    if settings.debug:
-        mesh = sharding.make_device_mesh(jax.local_devices()[:1])
-    elif sharding.mesh_platform(mesh) == "cpu" and not mesh.is_multi_process:  # the kernels use the remaining cores
-        mesh = sharding.make_device_mesh(list(mesh.devices.flat)[: 1 if "pooled" in entry.traits else settings.devices])
+    mesh = _choose_mesh(mesh, settings, is_pooled="pooled" in entry.traits)
     capacity.check_memory_before_loading(resolved, topology, groups)
+
     entering("data")
     problem, facts = inputs.prepare_inputs(settings, topology, mesh.size, resolved)
     groups = attach_sparse_models(groups, facts)
     host.release_freed_memory()
-    facts.update(cast(data.Metadata, pretrained.record_models(settings)))
-    for name, model in facts.get("pretrained", {}).items():
-        if model["prefix"]:
-            facts["notes"] = [*facts["notes"], f"each text gets the prefix {model['prefix']!r}, which {name} asks for"]
+    _record_pretrained_models(settings, facts)
+
     entering("compiling")
-    problem, groups = _customize_task(effective, problem, facts, groups)
-    if "views" in entry.taken and not effective.views:
-        convolutional = all(MODELS[group.model].convolutional for group in groups)
-        signals = "sample_rate" in facts["inputs"] or inputs.find_signal_model(settings)
-        views = choose_views(problem, convolutional and not signals)
-        effective = dataclasses.replace(effective, views=views)
-        resolved = resolved._replace(settings=effective)
     outputs = facts["outputs"]
-    black = factory.black_pixel(facts) if settings.augment else 0.0
+    problem, groups = _customize_task(effective, problem, facts, groups)
+    resolved = _with_default_views(resolved, problem, facts, groups)
+    effective = resolved.settings
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)
     if settings.weights:
         hyperparameters["weights"] = _match_weights(effective, problem, facts, groups, hyperparameters["weights"])
     if effective.frozen:
         groups = _freeze_parameters(effective, problem, outputs, groups, hyperparameters.get("weights", {}))
     if "pooled" in entry.traits:
-        if len(groups) > 1:
-            raise InputError(
-                f"{settings.algorithm} trains one model, but --models={settings.models} and "
-                f"--feature_views={settings.feature_views} make {len(groups)} groups of devices"
-            )
-        problem = data.pool(problem)
-        groups = [groups[0]._replace(size=1)]
-    step_size = factory.consensus_step_size(resolved, mixer, topology)
+        problem, groups = _pool_devices(settings, problem, groups)
+
     # The compiled program gets only shapes, so that it does not keep the data in memory.
-    data_shapes = tree_shapes(problem)
-    trial = hyperparameters | {"consensus_step_size": step_size or 0.0, "learning_rate": 1.0}
-    build_models = functools.partial(factory.build_models, effective, data_shapes, outputs, groups)
-    trees, optimizer_notes = optimizers.fit_parameter_trees(resolved, trial, build_models)
-    groups = _customize_groups(groups, trees=trees)
-    build_trial = functools.partial(factory.build_population, resolved, data_shapes, outputs, groups, trial)
-    optimizers.check_steps(resolved, trial, build_trial, dict(trees))
+    shapes = tree_shapes(problem)
+    step_size = factory.consensus_step_size(resolved, mixer, topology)
+    hyperparameters["consensus_step_size"] = step_size or 0.0
+    groups = _fit_optimizers(resolved, shapes, facts, groups, hyperparameters)
     rate = settings.learning_rate or factory.learning_rate(resolved, problem, outputs, groups, hyperparameters)
-    hyperparameters |= {"consensus_step_size": step_size or 0.0, "learning_rate": rate}
+    hyperparameters["learning_rate"] = rate
 
-    facts["notes"] = [
-        *facts["notes"],
-        *factory.describe_models(effective, data_shapes, outputs, groups),
-        *optimizer_notes,
-    ]
-
-    def population(values: Hyperparameters, resolved: ResolvedSettings = resolved) -> Population:
-        return factory.build_population(resolved, data_shapes, outputs, groups, values, black=black)
-
+    assembler = _Assembler(requested, settings, shapes, facts, groups, hyperparameters, step_size, profiles, mesh, like)
     if settings.epsilon:
-        problem = calibrate_dp_noise(
+        problem = assembler.calibrate_noise(resolved, problem)
+    experiment = assembler.assemble(resolved, topology, problem, None)
+    assembler.examine(experiment)
+    if not settings.autotune:
+        return experiment
+    rebuild = functools.partial(assembler.change_strategies, experiment, problem, mixer)
+    fastest, tuning = autotune(experiment, rebuild, tuning_options)
+    return fastest._replace(tuning=tuning)
+
+
+class _Assembler(NamedTuple):
+    """What stays the same while an experiment is assembled with different execution strategies.
+
+    `requested` are the settings as given, and `settings` also have the defaults of the algorithm.
+    """
+
+    requested: Settings
+    settings: Settings
+    shapes: Problem
+    facts: data.Metadata
+    groups: list[DeviceGroup]
+    hyperparameters: Hyperparameters
+    consensus_step_size: float | None
+    profiles: Any
+    mesh: jax.sharding.Mesh
+    like: Simulation | None
+
+    @property
+    def _black(self) -> float:
+        return factory.black_pixel(self.facts) if self.settings.augment else 0.0
+
+    def _build_population(self, resolved: ResolvedSettings) -> Population:
+        arguments = self.shapes, self.facts["outputs"], self.groups, self.hyperparameters
+        return factory.build_population(resolved, *arguments, black=self._black)
+
+    def calibrate_noise(self, resolved: ResolvedSettings, problem: Problem) -> Problem:
+        """Return the problem with the parameters of DP-SGD."""
+        settings = self.settings
+        return calibrate_dp_noise(
             problem,
-            population(hyperparameters),
+            self._build_population(resolved),
             rounds=settings.rounds,
             epsilon=settings.epsilon,
             delta=settings.delta,
@@ -281,89 +292,143 @@ def _build_experiment(
         )
 
     def assemble(
-        resolved: ResolvedSettings, topology: Topology, problem: Problem, placed: Problem | None
+        self, resolved: ResolvedSettings, topology: Topology, problem: Problem, placed: Problem | None
     ) -> Experiment:
         """Build the experiment; `placed` is a copy of `problem` that is already on the accelerators, or `None`."""
         speeds = None
-        if profiles:  # the operations of a convolution do not depend on its execution strategy
-            plain = resolved._replace(settings=dataclasses.replace(effective, convolution="native"))
-            speeds = build_timing(resolved, problem, population(hyperparameters, plain), profiles)
-        if resolution.is_timed(entry, settings):
+        if self.profiles:  # the operations of a convolution do not depend on its execution strategy
+            plain = resolved._replace(settings=dataclasses.replace(resolved.settings, convolution="native"))
+            speeds = build_timing(resolved, problem, self._build_population(plain), self.profiles)
+        if resolution.is_timed(resolved.entry, self.settings):
             problem = problem._replace(timing=speeds)
             speeds = None
-        debug, precision = settings.debug, settings.precision
-        context = mesh, tree_shapes(speeds), resolved.settings.cuda_graph, debug, precision
-        make = Blueprint(resolved, data_shapes, outputs, groups, black, context)
-        source = like and open_core(like).source
-        reused = source if isinstance(source, Blueprint) and source.serves(make) and not settings.autotune else None
-        if is_sharing() and not (
-            settings.autotune
-            or groups[0].customization.has_full_batches
-            or any(enabled_measurements(settings))
-            or _runs_users_code(effective)
-        ):
-            problem = pad_indices(problem, reused or make, hyperparameters)
-        if like and reused and like.fits(problem) and like.takes(hyperparameters):
-            make = reused
-            simulation = like.with_problem(problem, hyperparameters, speeds)
-        else:  # raises errors for a wrong combination of settings before any file is written
-            with strategies.loop_in_cuda_graph(resolved.settings.cuda_graph):
-                simulation = (EagerSimulation if debug else Simulation)(
-                    make,
-                    placed or problem,
-                    mesh,
-                    hyperparameters,
-                    speeds,
-                    inspects=_runs_users_code(effective),
-                )
-        algorithm = make(hyperparameters)
-        devices = make.build_population(hyperparameters)
-        placed_problem = simulation.problem  # on the accelerators, so that the copy on the host can be freed
+        make, simulation = self._find_simulation(resolved, problem, placed, speeds)
         return Experiment(
-            requested,
-            algorithm,
-            placed_problem,
+            self.requested,
+            make(self.hyperparameters),
+            simulation.problem,  # on the accelerators, so that the copy on the host can be freed
             simulation,
-            devices,
+            make.build_population(self.hyperparameters),
             topology,
-            step_size,
-            rate,
-            facts,
+            self.consensus_step_size,
+            self.hyperparameters["learning_rate"],
+            self.facts,
             resolved,
-            customization=groups[0].customization,
+            customization=self.groups[0].customization,
         )
 
-    experiment = assemble(resolved, topology, problem, None)
-    if frozen := {
-        group.model: built.learner.frozen
-        for group, built in zip(groups, experiment.population.groups, strict=True)
-        if built.learner.frozen
-    }:
-        facts["frozen"] = frozen
-    rebuild_algorithm = functools.partial(
-        factory.build_algorithm, problem=data_shapes, outputs=outputs, groups=groups, values=hyperparameters
-    )
-    facts["notes"] = [
-        *facts["notes"],
-        *optimizers.check_state(resolved, experiment.population, experiment.problem, rebuild_algorithm),
-    ]
-    for choice in enabled_measurements(settings):
-        choice.entry.check(experiment)
-    if not settings.autotune:
-        return experiment
+    def _find_simulation(
+        self, resolved: ResolvedSettings, problem: Problem, placed: Problem | None, speeds: Any
+    ) -> tuple[Blueprint, Simulation]:
+        """Reuse the compiled programs of `like` if they serve this run, and otherwise make a new simulation."""
+        settings = self.settings
+        values = self.hyperparameters
+        like = self.like
+        context = self.mesh, tree_shapes(speeds), resolved.settings.cuda_graph, settings.debug, settings.precision
+        make = Blueprint(resolved, self.shapes, self.facts["outputs"], self.groups, self._black, context)
+        source = like and open_core(like).source
+        reused = source if isinstance(source, Blueprint) and source.serves(make) and not settings.autotune else None
+        runs_users_code = _runs_users_code(resolved.settings)
+        if is_sharing() and not (
+            settings.autotune
+            or self.groups[0].customization.has_full_batches
+            or any(enabled_measurements(settings))
+            or runs_users_code
+        ):
+            problem = pad_indices(problem, reused or make, values)
+        if like and reused and like.fits(problem) and like.takes(values):
+            return reused, like.with_problem(problem, values, speeds)
+        simulate = EagerSimulation if settings.debug else Simulation
+        # This raises errors for a wrong combination of settings before any file is written.
+        with strategies.loop_in_cuda_graph(resolved.settings.cuda_graph):
+            return make, simulate(make, placed or problem, self.mesh, values, speeds, inspects=runs_users_code)
 
-    def rebuild(changes: Strategies) -> Experiment:
-        """Build the experiment with other execution strategies."""
-        changed = resolved._replace(settings=dataclasses.replace(effective, **changes))
+    def examine(self, experiment: Experiment) -> None:
+        """Record the digests of frozen parameters, and run the checks that need the assembled experiment."""
+        facts = self.facts
+        pairs = zip(self.groups, experiment.population.groups, strict=True)
+        if frozen := {group.model: built.learner.frozen for group, built in pairs if built.learner.frozen}:
+            facts["frozen"] = frozen
+
+        def rebuild_algorithm(resolved: ResolvedSettings) -> Algorithm:
+            return factory.build_algorithm(resolved, self.shapes, facts["outputs"], self.groups, self.hyperparameters)
+
+        notes = optimizers.check_state(
+            experiment.resolved, experiment.population, experiment.problem, rebuild_algorithm
+        )
+        facts["notes"] = [*facts["notes"], *notes]
+        for choice in enabled_measurements(self.settings):
+            choice.entry.check(experiment)
+
+    def change_strategies(
+        self, experiment: Experiment, problem: Problem, mixer: Mixer | None, changes: Strategies
+    ) -> Experiment:
+        """Build the experiment again with other execution strategies; `problem` is its copy on the host."""
+        changed = experiment.resolved._replace(settings=dataclasses.replace(experiment.resolved.settings, **changes))
         if "mixing_product" not in changes:
-            return assemble(changed, topology, problem, experiment.problem)
+            return self.assemble(changed, experiment.topology, problem, experiment.problem)
         graph = factory.build_run_topology(changed, mixer)
-        network = sharding.place_on_mesh(graph.network, sharding.replicated_sharding(mesh))
+        network = sharding.place_on_mesh(graph.network, sharding.replicated_sharding(self.mesh))
         placed = experiment.problem._replace(network=network)
-        return assemble(changed, graph, problem._replace(network=graph.network), placed)
+        return self.assemble(changed, graph, problem._replace(network=graph.network), placed)
 
-    fastest, tuning = autotune(experiment, rebuild, tuning_options)
-    return fastest._replace(tuning=tuning)
+
+def _choose_mesh(mesh: jax.sharding.Mesh | None, settings: Settings, is_pooled: bool) -> jax.sharding.Mesh:
+    if settings.debug:
+        return sharding.make_device_mesh(jax.local_devices()[:1])
+    mesh = mesh or sharding.make_device_mesh()
+    if sharding.mesh_platform(mesh) != "cpu" or mesh.is_multi_process:
+        return mesh
+    devices = 1 if is_pooled else settings.devices
+    return sharding.make_device_mesh(list(mesh.devices.flat)[:devices])  # the kernels use the remaining cores
+
+
+def _record_pretrained_models(settings: Settings, facts: data.Metadata) -> None:
+    facts.update(cast(data.Metadata, pretrained.record_models(settings)))
+    for name, model in facts.get("pretrained", {}).items():
+        if model["prefix"]:
+            facts["notes"] = [*facts["notes"], f"each text gets the prefix {model['prefix']!r}, which {name} asks for"]
+
+
+def _with_default_views(
+    resolved: ResolvedSettings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup]
+) -> ResolvedSettings:
+    """Choose the setting `views` from the data and the models, if the algorithm needs it and the user gave none."""
+    entry, settings, _ = resolved
+    if "views" not in entry.taken or settings.views:
+        return resolved
+    convolutional = all(MODELS[group.model].convolutional for group in groups)
+    signals = "sample_rate" in facts["inputs"] or inputs.find_signal_model(settings)
+    views = choose_views(problem, convolutional and not signals)
+    return resolved._replace(settings=dataclasses.replace(settings, views=views))
+
+
+def _pool_devices(settings: Settings, problem: Problem, groups: list[DeviceGroup]) -> tuple[Problem, list[DeviceGroup]]:
+    if len(groups) > 1:
+        raise InputError(
+            f"{settings.algorithm} trains one model, but --models={settings.models} and "
+            f"--feature_views={settings.feature_views} make {len(groups)} groups of devices"
+        )
+    return data.pool(problem), [groups[0]._replace(size=1)]
+
+
+def _fit_optimizers(
+    resolved: ResolvedSettings,
+    shapes: Problem,
+    facts: data.Metadata,
+    groups: list[DeviceGroup],
+    values: Hyperparameters,
+) -> list[DeviceGroup]:
+    """Attach the trees that the user's optimizers need, try a step, and note how models and optimizers are called."""
+    outputs = facts["outputs"]
+    trial = {**values, "learning_rate": 1.0}
+    build_models = functools.partial(factory.build_models, resolved.settings, shapes, outputs, groups)
+    trees, notes = optimizers.fit_parameter_trees(resolved, trial, build_models)
+    groups = _customize_groups(groups, trees=trees)
+    build_trial = functools.partial(factory.build_population, resolved, shapes, outputs, groups, trial)
+    optimizers.check_steps(resolved, trial, build_trial, dict(trees))
+    facts["notes"] = [*facts["notes"], *factory.describe_models(resolved.settings, shapes, outputs, groups), *notes]
+    return groups
 
 
 def _customize_groups(groups: list[DeviceGroup], **changes: Any) -> list[DeviceGroup]:
