@@ -246,18 +246,14 @@ class NamedObject(NamedTuple):
       entry: registry entry that holds the component's name and builds the component.
       digest: hash of the content or code of an object that was passed as a setting. The hash distinguishes runs that
         use different objects with the same name. Empty for a registered component.
-      fingerprint: hash like `digest` that also covers the values that the component's code reads from other modules and
-        objects, such as `args.width`. Empty if `digest` or the hash of an `--include` file already covers everything.
-      configuration: hash like `fingerprint` that also covers fields that code does not name, as in `asdict(config)`.
-      contents: hash like `configuration` that also covers the objects of libraries, such as jitted functions.
+      identity: the `Identity` of the component's code; `None` for data, and if the hash of an `--include` file covers
+        the code.
     """
 
     registry: "Registry"
     entry: Entry
     digest: str = ""
-    fingerprint: str = ""
-    configuration: str = ""
-    contents: str = ""
+    identity: Any = None
 
 
 class _Detached(Entry):
@@ -343,13 +339,12 @@ def _pack_entry(named: NamedObject) -> Entry | bytes:
 
 def _unpickle_spec(text: str, objects: Collection[tuple]) -> BoundSpec:
     registries = {registry.kind: registry for registry in reversed(_registries)}
-    return BoundSpec(
-        text,
-        [
-            NamedObject(registries[kind], pickle.loads(entry) if isinstance(entry, bytes) else entry, *hashes)
-            for kind, entry, *hashes in objects
-        ],
-    )
+    components = []
+    for kind, packed, digest, identity, *_ in objects:
+        entry = pickle.loads(packed) if isinstance(packed, bytes) else packed
+        is_hash = isinstance(identity, str)  # in a pickle of commit bc3b1599 or earlier
+        components.append(NamedObject(registries[kind], entry, digest, None if is_hash else identity))
+    return BoundSpec(text, components)
 
 
 def as_spec(value: Any) -> str:

@@ -16,7 +16,7 @@ from flax import nnx
 import ddjax
 from ddjax import registry
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.code_digests import fingerprint_code
+from ddjax.experiments.options.identity import identify
 from ddjax.mixing.compression import uint8
 from ddjax.mixing.median import median
 
@@ -92,12 +92,12 @@ def test_a_module_that_registers_an_algorithm_can_be_reloaded(monkeypatch):
     assert build(first.settings).resolved.entry.build is ddjax.dsgd
 
 
-def test_a_fingerprint_covers_the_attributes_that_the_code_reads(monkeypatch):
-    before = fingerprint_code(from_args)
+def test_an_identity_covers_the_attributes_that_the_code_reads(monkeypatch):
+    before = identify(from_args)
     monkeypatch.setattr(ARGS, "rounds", 2)
-    assert fingerprint_code(from_args) == before
+    assert identify(from_args) == before
     monkeypatch.setattr(ARGS, "width", 4)
-    assert fingerprint_code(from_args) != before
+    assert identify(from_args) != before
 
 
 @pytest.mark.slow

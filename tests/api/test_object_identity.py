@@ -2,7 +2,6 @@
 
 import copy
 import dataclasses
-import json
 import pickle
 import sys
 import threading
@@ -17,9 +16,10 @@ from flax import nnx
 
 import ddjax
 from ddjax.experiments import Settings
-from ddjax.experiments.options.code_digests import fingerprint_contents
-from ddjax.experiments.options.objects import bind_components, code_fingerprints
+from ddjax.experiments.options.identity import identify
+from ddjax.experiments.options.objects import bind_components, list_code
 from ddjax.learning import OPTIMIZERS
+from ddjax.mixing import compression
 from ddjax.models import MODELS
 from ddjax.models.modules import module_entry
 
@@ -88,7 +88,7 @@ class Computed:
 
 
 def hashes(config, read):
-    return code_fingerprints(Settings(models=lambda: read(config)).values())
+    return list_code(Settings(models=lambda: read(config)).values())
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_a_field_that_no_code_reads_may_change():
 
 
 @pytest.mark.slow
-def test_a_sweep_notices_a_changed_slot_and_continues_released_runs(tmp_path):
+def test_a_sweep_notices_a_changed_slot(tmp_path):
     def sweep(config):
         ddjax.sweep(
             models=lambda rngs: nnx.Linear(4, 2, use_bias=config.width, rngs=rngs), dataset=(X, Y), algorithm="local",
@@ -121,12 +121,8 @@ def test_a_sweep_notices_a_changed_slot_and_continues_released_runs(tmp_path):
         )  # fmt: skip
 
     sweep(Slots(True))
-    with pytest.raises(ddjax.InputError, match=r"configuration of the model lambda.* has changed"):
+    with pytest.raises(ddjax.InputError, match=r"model lambda.* has changed .*Slots.width"):
         sweep(Slots(False))
-    config = json.loads((path := next(tmp_path.glob("cells/*/config.json"))).read_text())
-    del config["revision"], config["code"]["configuration of the model lambda"]
-    del config["code"]["content of the model lambda"]
-    path.write_text(json.dumps(config))
     sweep(Slots(True))
 
 
@@ -153,12 +149,15 @@ HIDDEN = {
     "digits": lambda n: ((1, 23), (12, 3))[n - 1],
     "set of pairs": lambda n: {(n, 0)},
     "optimizer": optax.adamw,
+    "namesakes": lambda n: (jax.scipy.stats.norm.logpdf, jax.scipy.stats.laplace.logpdf)[n - 1],
+    "compressor": lambda n: (compression.top_k, compression.random_k)[n - 1](0.5),
+    "repetition": lambda n: (mlp, repickle, (mlp, repickle)[n - 1]),
 }
 
 
 @pytest.mark.parametrize("make", HIDDEN.values(), ids=HIDDEN)
-def test_a_fingerprint_looks_into_the_objects_of_libraries(make):
-    first, again, second = (fingerprint_contents(reading(make(n))) for n in (1, 1, 2))
+def test_an_identity_looks_into_the_objects_of_libraries(make):
+    first, again, second = (identify(reading(make(n))) for n in (1, 1, 2))
     assert first == again != second
 
 
@@ -176,6 +175,18 @@ def test_a_stored_sweep_never_takes_hidden_code_for_unchanged(tmp_path, values, 
     sweep(values[0])
     with pytest.raises(ddjax.InputError, match=message):
         sweep(values[1])
+
+
+class Unreadable:
+    def __array__(self, *arguments, **options):
+        raise RuntimeError("the buffer was donated")
+
+
+def test_an_object_that_cannot_be_hashed_is_named():
+    deep = []
+    for _ in range(5000):
+        deep = [deep]
+    assert [identify(value).opaque for value in (reading(Unreadable()), deep, mlp)] == ["Unreadable", "list", ""]
 
 
 def test_public_functions_can_be_sent_to_a_process_pool():

@@ -18,7 +18,7 @@ import ddjax
 from ddjax.api.keywords import SweepKeywords, TrainKeywords
 from ddjax.api.translation import in_keywords
 from ddjax.cli import predict
-from ddjax.experiments.options.code_digests import digest_code
+from ddjax.experiments.options.identity import identify
 from ddjax.models import MODELS
 
 SMALL = {"rounds": 6, "eval_every": 3, "devices": 4, "models": "linear", "verbose": False}
@@ -218,11 +218,11 @@ def test_the_digest_of_a_model_follows_its_code_and_its_helpers():
 
     def digest(text):
         exec(text, namespace := {"__name__": "notebook"})
-        return digest_code(namespace["Net"])
+        return identify(namespace["Net"])
 
     assert digest(source) == digest(f"# a comment\n{source}\nunrelated = 1")
     assert len({digest(text) for text in (source, source.replace("3", "4"), source.replace("'a'", "'b'"))}) == 3
-    assert digest_code(optax.adam(0.1)) == digest_code(optax.adam(0.1)) != digest_code(optax.adam(0.2))
+    assert identify(optax.adam(0.1)) == identify(optax.adam(0.1)) != identify(optax.adam(0.2))
 
 
 def test_the_command_predicts_with_a_run_from_python_into_a_new_file(capsys):

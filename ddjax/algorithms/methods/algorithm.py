@@ -42,8 +42,6 @@ _ADVICE = {
 class Method(NamedTuple):
     """A method's function and the arguments of its decorator.
 
-    The digests of stored runs cover these fields, so that a further field would keep such runs from continuing.
-
     Attributes:
       function: `(s, net, **parameters) → dict`.
       state: as in `ddjax.method`, and so are `fixed_graph` and `stochastic`.

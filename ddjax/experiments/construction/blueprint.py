@@ -4,7 +4,6 @@ from typing import Any
 
 from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.inputs import DeviceGroup
-from ddjax.experiments.options.code_digests import OPAQUE
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population
@@ -85,6 +84,6 @@ def _identify(settings: Settings, name: str) -> tuple:
     """Return the value of a setting, and what tells apart users' components of the same name."""
     value = getattr(settings, name)
     return value, [
-        (named.digest, named.contents if named.contents and not named.contents.startswith(OPAQUE) else named.entry)
+        (named.digest, named.identity if named.identity and not named.identity.opaque else named.entry)
         for named in bound_objects(value)
     ]

@@ -6,7 +6,6 @@ and ca758137 has 2. A resumed run keeps the revision with which it began.
 
 import dataclasses
 import math
-import platform
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -24,7 +23,7 @@ from ddjax.models import ADAPTERS
 from ddjax.models.hub import is_pretrained
 from ddjax.models.hub_files import resolve_place
 from ddjax.models.linear import LINEAR_MODELS
-from ddjax.registry import BoundSpec, NamedObject, bound_objects
+from ddjax.registry import BoundSpec, NamedObject
 
 # A setting of today's `fedmd`. Flags without it are of the first format, whose `fedmd` was another algorithm.
 _OF_SECOND_FORMAT = "distillation_epochs"
@@ -190,32 +189,6 @@ def keep_origin(config: dict[str, Any], saved: Mapping[str, Any]) -> None:
     """Copy into the new `config` of a resumed run what says with which release the run began."""
     config["revision"] = saved["revision"]
     config["data"] |= {name: True for name in (_OLD_MODELS, _OLD_INPUTS) if saved.get("data", {}).get(name, True)}
-
-
-def list_incomparable_objects(config: Mapping[str, Any], values: Mapping[str, Any]) -> set[str]:
-    """Return the names of the Python objects in the settings `values` whose stored digests this process cannot repeat.
-
-    Digests of code hash bytecode, which depends on the version of Python. Until ca758137, the digest of a method also
-    covered a guess of its operations.
-    """
-    objects = [named for named in bound_objects(*values.values()) if named.fingerprint or named.contents]
-    if not has_same_python(config):
-        return {named.entry.name for named in objects}
-    methods = [named for named in objects if "method" in getattr(named.entry, "traits", ())]
-    return {named.entry.name for named in methods} if config.get("revision", 0) < 3 else set()
-
-
-def has_same_python(record: Mapping[str, Any]) -> bool:
-    """Return whether this version of Python wrote a `config.json` or a `sweep.json`."""
-    return record.get("versions", {}).get("python", platform.python_version()) == platform.python_version()
-
-
-def describe_incomparable(names: Any) -> str:
-    """Return the warning that stored runs continue although these objects may have changed."""
-    return (
-        f"another version of Python or of ddjax stored the digests of {', '.join(sorted(names))}, so ddjax cannot "
-        "check that this code is unchanged, and assumes so"
-    )
 
 
 def find_stored_array(name: str) -> list[str]:

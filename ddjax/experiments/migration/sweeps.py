@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,12 +9,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.experiments.migration.runs import has_same_python, reset_replaced_settings, upgrade_flags
+from ddjax.experiments.migration.runs import reset_replaced_settings, upgrade_flags
 from ddjax.experiments.options.fields import Deferred
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
-from ddjax.registry import bound_objects
 
 _ADDED_AFTER_294D11F4 = {"loss_function", "frozen"}  # a stored run without these settings needs no translation
 FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
@@ -32,7 +30,7 @@ def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]
     if flags["algorithm"] == "fedmd":
         flags = _run_flags(folder) or flags
     reset = reset_replaced_settings(flags)
-    if reset and _read_json(folder / "config.json").get("revision", 0) < 3:
+    if reset and read_json(folder / "config.json").get("revision", 0) < 3:
         flags = {**flags, **reset}
     values = {name: value for name, value in upgrade_flags(flags).items() if value is not None}
     has_parameters = values.keys() - Settings.__dataclass_fields__.keys() - {LABEL} and not _is_legacy_format(flags)
@@ -57,11 +55,12 @@ def _run_flags(folder: Path) -> dict[str, Any]:
     The flags in `sweep.json` cannot be used instead. When a later version of ddjax continued a sweep of that format, it
     recorded the old algorithm `fedmd` as if it were the current algorithm of that name.
     """
-    flags = _read_json(folder / "config.json").get("flags")
+    flags = read_json(folder / "config.json").get("flags")
     return flags if isinstance(flags, dict) and _is_legacy_format(flags) else {}
 
 
-def _read_json(path: Path) -> dict[str, Any]:
+def read_json(path: Path) -> dict[str, Any]:
+    """Return the content of a JSON file; empty if it cannot be read."""
     try:
         return dict(json.loads(path.read_text("utf-8")))
     except (OSError, ValueError, TypeError):  # not finished, or damaged, which `Store` reports
@@ -71,7 +70,7 @@ def _read_json(path: Path) -> dict[str, Any]:
 def match_stored_runs(
     path: Path, saved: Mapping[str, dict[str, Any]], runs: Sequence[SweepRun]
 ) -> tuple[list[SweepRun], dict[str, dict[str, Any]]]:
-    """Find the runs that another version of ddjax or of Python has planned from the same command under other names.
+    """Find the runs that another version of ddjax has planned from the same command under other names.
 
     Args:
       path: folder of the sweep.
@@ -83,25 +82,20 @@ def match_stored_runs(
     """
     runs = list(runs)
     planned_names = {run.name for run in runs}
-    # Digests of code hash its bytecode, so those of another version of Python cannot be compared.
-    ignores_code = not has_same_python(_read_json(path / "sweep.json"))
     earlier: dict[str, dict[str, Any]] = {}
     for name, stored in saved.items():
         if name in planned_names:
             continue
-        if any(_lacks_participation(stored, run, ignores_code) for run in runs):
+        if any(_lacks_participation(stored, run) for run in runs):
             earlier[name] = stored
             continue
-        is_finished = (path / "cells" / name).is_dir()
-        if not is_finished and not ignores_code:
+        if not (path / "cells" / name).is_dir():  # only results are worth keeping under their earlier values
             continue
         for number, run in enumerate(runs):
             if split_copy(run.name)[1] != split_copy(name)[1]:  # the runs are copies for different labels
                 continue
-            differences = _classify_differences(stored, run, ignores_code)
+            differences = _classify_differences(stored, run)
             if differences.changed:
-                continue
-            if differences.exist and not is_finished:  # only results are worth keeping under their earlier values
                 continue
             has_own_entry = run.name in saved
             if differences.exist or has_own_entry:
@@ -131,8 +125,8 @@ class _Differences(NamedTuple):
         return bool(self.idle or self.omitted or self.changed)
 
 
-def _classify_differences(stored: Mapping[str, Any], run: SweepRun, ignores_code: bool) -> _Differences:
-    differing = _list_differences(stored, run, ignores_code)
+def _classify_differences(stored: Mapping[str, Any], run: SweepRun) -> _Differences:
+    differing = _list_differences(stored, run)
     idle = {key for key in differing if key in run.values and run.values[key] is None}
     supplied = ALGORITHMS.parse(run.settings.algorithm).entry.supplied
     omissible = {*supplied, "delta"} if supplied else set()  # `delta` comes with the supplied `client_epsilon`
@@ -150,20 +144,17 @@ def _can_reuse(run: SweepRun, differences: _Differences) -> bool:
     return has_defaults and bool(differences.idle)
 
 
-def _lacks_participation(stored: Mapping[str, Any], run: SweepRun, ignores_code: bool) -> bool:
+def _lacks_participation(stored: Mapping[str, Any], run: SweepRun) -> bool:
     """Return whether commit ca758137 stored this run of `ef21` or `marina` with all devices, as they then required."""
     names = {"participation", "client_fraction"}
     if run.settings.algorithm not in ("ef21", "marina") or stored.get("participation") is not None:
         return False
-    return any(run.values[name] < 1 for name in names) and _list_differences(stored, run, ignores_code) <= names
+    return any(run.values[name] < 1 for name in names) and _list_differences(stored, run) <= names
 
 
-def _list_differences(stored: Mapping[str, Any], run: SweepRun, ignores_code: bool) -> set[str]:
+def _list_differences(stored: Mapping[str, Any], run: SweepRun) -> set[str]:
     """Return the settings in which two runs differ, except for defaults of settings that did not exist then."""
     planned: Mapping[str, Any] = run.values
-    if ignores_code:
-        stored = _mask_digests(stored, run)
-        planned = _mask_digests(planned, run)
     keys = {*stored, *planned} - {LABEL, "target_accuracy"}
     differing = {key for key in keys if not _is_same_value(stored.get(key), planned.get(key))}
     new_keys = differing - stored.keys()
@@ -176,16 +167,6 @@ def _list_differences(stored: Mapping[str, Any], run: SweepRun, ignores_code: bo
 def _is_same_value(stored: Any, value: Any) -> bool:
     """Compare two values; until ca758137, the text of a formula lacked the NumPy integers that it had captured."""
     return stored == value or (isinstance(value, Deferred) and value.startswith(f"{stored} ("))
-
-
-def _mask_digests(values: Mapping[str, Any], run: SweepRun) -> dict[str, Any]:
-    """Remove from the values of a run the digests of the code that `run` has."""
-    objects = bound_objects(*vars(run.settings).values())
-    names = [named.entry.name for named in objects if named.fingerprint or named.contents]
-    any_name = "|".join(names) or "^$"
-    # A digest follows the name of an object, the name of a study's setting, or the word for an unnamed formula.
-    digest = re.compile(rf"(\b(?:{any_name}):|\w=|formula )(?:[0-9a-f]{{12}}|[0-9a-f]{{6}})\b")
-    return {name: digest.sub(r"\1", x) if isinstance(x, str) and digest.search(x) else x for name, x in values.items()}
 
 
 def _is_legacy_format(flags: Mapping[str, Any]) -> bool:

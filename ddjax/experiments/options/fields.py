@@ -52,7 +52,13 @@ def stored_name(name: str) -> str:
 
 
 class Deferred(str):
-    """Text in the place of a float that is computed before a run is built, such as a formula."""
+    """Text in the place of a float that is computed before a run is built, such as a formula.
+
+    Attributes:
+      identity: the `Identity` of the function that computes the float; `None` if the text says it all.
+    """
+
+    identity: Any = None
 
 
 @dataclasses.dataclass(frozen=True)

@@ -2,12 +2,13 @@
 
 import dataclasses
 import functools
+import hashlib
 import operator
 import os
 import re
 import types
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -18,16 +19,10 @@ from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.data import DATASETS
 from ddjax.data.readers.memory import wrap_dataset
 from ddjax.errors import InputError
-from ddjax.experiments.options.code_digests import (
-    OPAQUE,
-    digest_code,
-    fingerprint_code,
-    fingerprint_configuration,
-    fingerprint_contents,
-)
 from ddjax.experiments.options.extensions import INCLUDING, is_included, pin_files
 from ddjax.experiments.options.fields import builtin_fields
 from ddjax.experiments.options.functions import FUNCTIONS, check_metric_name
+from ddjax.experiments.options.identity import Identity, Instance, identify
 from ddjax.learning import OPTIMIZERS
 from ddjax.learning.optimizers import CompleteOptimizer
 from ddjax.learning.own_loss import Metric
@@ -74,7 +69,7 @@ def bind_registered(spec: str, registry: Registry) -> str:
     for name, named in objects.items():
         if (entry := named.registry[BoundSpec(name, [named])]) is not named.entry:  # a pickle holds only its name
             objects[name] = _bind_entry(named.registry, entry)
-            if named.fingerprint and objects[name].fingerprint not in ("", named.fingerprint):
+            if named.identity and objects[name].identity not in (None, named.identity):
                 raise InputError(f"the {registry.kind} {name!r} has changed since the settings were pickled")
     for entry in registry.additions():
         if entry.name not in objects and entry.name in re.split("[:+]", spec):
@@ -83,11 +78,7 @@ def bind_registered(spec: str, registry: Registry) -> str:
 
 
 def _bind_entry(registry: Registry, entry: Entry) -> NamedObject:
-    return NamedObject(registry, entry, "", *(() if is_included(entry) else _fingerprints(entry)))
-
-
-def _fingerprints(code: Any) -> tuple[str, str, str]:
-    return fingerprint_code(code), fingerprint_configuration(code), fingerprint_contents(code)
+    return NamedObject(registry, entry, identity=None if is_included(entry) else identify(entry))
 
 
 def object_digests(values: Mapping[str, Any]) -> str:
@@ -97,55 +88,79 @@ def object_digests(values: Mapping[str, Any]) -> str:
     )
 
 
-def code_fingerprints(values: Mapping[str, Any]) -> dict[str, str]:
-    """Return the hashes of the code of the components that are attached to the settings.
+class Code(NamedTuple):
+    """Object with code in the settings of a run.
 
-    The key `model Net` has the `NamedObject.fingerprint` of that model; further keys have its `configuration` and
-    its `contents`.
+    Attributes:
+      kind: what the object is, such as `model`.
+      name: its name in the settings.
+      identity: its identity.
+      is_passed: whether it was passed as a setting, and not registered; the names of a sweep's runs then depend on it.
     """
-    return {
-        f"{prefix}{named.registry.kind} {named.entry.name}": fingerprint
-        for named in bound_objects(*values.values())
-        for prefix, fingerprint in zip(("", "configuration of the ", "content of the "), named[3:], strict=True)
-        if fingerprint
-    }
+
+    kind: str
+    name: str
+    identity: Identity
+    is_passed: bool = True
+
+    @property
+    def label(self) -> str:
+        """Name under which a folder records the object, such as `model Net`."""
+        return f"{self.kind} {self.name}"
 
 
-def _expose_contents(model: Any) -> Any:
-    """Return what determines a Flax module, into which `digest_code` does not look; return other models as they are."""
+def list_code(values: Mapping[str, Any]) -> list[Code]:
+    """List the objects with code that settings carry, except for the components of included files."""
+    objects = [named for named in bound_objects(*values.values()) if named.identity]
+    return [Code(named.registry.kind, named.entry.name, named.identity, bool(named.digest)) for named in objects]
+
+
+def record_identities(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `Code.label` → identity as JSON, for the objects with code that settings carry."""
+    return {code.label: code.identity.to_json() for code in list_code(values)}
+
+
+def _describe_model(model: Any) -> Any:
+    """Replace Flax modules and their configurations by all their options and weights, without modes and random keys."""
     if isinstance(model, functools.partial) and find_library(model.func) == "linen":
-        return model.func, _list_fields(model.args), _list_fields(model.keywords)
-    if is_pair(model):
-        return _list_fields(model)
-    return _list_fields(model) if isinstance(model, linen.Module | nnx.Module) else model
+        return model.func, _describe_option(model.args), _describe_option(model.keywords)
+    return _describe_option(model) if is_pair(model) or isinstance(model, linen.Module | nnx.Module) else model
 
 
-def _list_fields(value: Any) -> Any:
+def _describe_option(value: Any) -> Any:
     if isinstance(value, nnx.Module):
-        fields = [_list_fields(item) for _, layer in nnx.iter_modules(value) for item in _list_options(layer)]
-        return fields, _read_arrays(value)
+        return [_describe_layer(layer) for _, layer in nnx.iter_modules(value)], read_arrays(value)
     if isinstance(value, linen.Module) and value.scope is not None and value.scope.parent is None:  # a bound module
         module, variables = value.unbind()
-        return _list_fields(module), _read_arrays(variables)
+        return _describe_option(module), read_arrays(variables)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         names = [field.name for field in dataclasses.fields(value) if field.name != "parent"]
-        return type(value), {name: _list_fields(getattr(value, name, None)) for name in names}
+        return Instance(type(value), {name: _describe_option(getattr(value, name, None)) for name in names})
     if isinstance(value, types.MethodType):
-        return value.__func__, _list_fields(value.__self__)
+        return value.__func__, _describe_option(value.__self__)
     if isinstance(value, list | tuple):
-        return [*map(_list_fields, value)]
+        return tuple(map(_describe_option, value))
     if hasattr(value, "items") and not isinstance(value, type):
-        return {name: _list_fields(item) for name, item in value.items()}
-    return getattr(value, "__name__", ""), value
+        return {name: _describe_option(item) for name, item in value.items()}
+    return value
 
 
-def _list_options(layer: nnx.Module) -> list[Any]:
-    """List the class of an NNX layer, and its attributes other than layers, arrays, and the mode."""
-    options = {name: value for name, value in vars(layer).items() if name not in FLAGS and name[0] != "_"}
-    return [type(layer), *(item for item in options.items() if not (nnx.is_data(item[1]) or item[1] is None))]
+def _describe_layer(layer: nnx.Module) -> Instance:
+    """Describe an NNX layer by its attributes other than layers, arrays, and the mode."""
+    public = {name: value for name, value in vars(layer).items() if name not in FLAGS and name[0] != "_"}
+    options = {name: _describe_option(value) for name, value in public.items() if not nnx.is_data(value)}
+    return Instance(type(layer), options)
 
 
-def _read_arrays(weights: Any) -> dict[str, np.ndarray]:
+def _digest_arrays(arrays: Mapping[str, np.ndarray]) -> str:
+    digest = hashlib.sha256()
+    for name, array in arrays.items():
+        digest.update(repr(name).encode())
+        digest.update(array.tobytes())
+    return digest.hexdigest()[:12]
+
+
+def read_arrays(weights: Any) -> dict[str, np.ndarray]:
     """Return name → array for a pytree of arrays, or for the variables of an NNX module or state."""
     if isinstance(weights, nnx.Module | nnx.State):
         state = weights if isinstance(weights, nnx.State) else nnx.state(weights)
@@ -252,8 +267,8 @@ class ObjectNames:
         for place, model in enumerate(models):
             if is_torch(model) and not isinstance(model, type):  # copies of one module are one architecture
                 with torch_state():
-                    contents = fingerprint_contents(model)
-                model = model if contents.startswith(OPAQUE) else modules.setdefault(contents, model)
+                    identity = identify(model)
+                model = model if identity.opaque else modules.setdefault(identity.digest, model)
             name = self.name("models", model)
             count = share + 1 if place < remainder else share
             if groups and groups[-1][0] == name:
@@ -274,9 +289,9 @@ class ObjectNames:
             parts = [f"{self.name('models', key)}:{self.name_weights(weights[key], ())}" for key in keys]
             return BoundSpec("+".join(parts), self.objects)
         if (key := ("weights", id(weights))) not in self._specs:
-            arrays = _read_arrays(weights)
+            arrays = read_arrays(weights)
             entry = Entry(self._free_name("variables"), functools.partial(dict, arrays))
-            self.objects.append(NamedObject(_WEIGHTS, entry, digest_code(arrays)))
+            self.objects.append(NamedObject(_WEIGHTS, entry, _digest_arrays(arrays)))
             self._specs[key] = BoundSpec(entry.name, self.objects)
         return self._specs[key]
 
@@ -294,11 +309,8 @@ class ObjectNames:
                     raise InputError(f"metrics takes names, or a dictionary of functions (outputs, y); got {metric!r}")
                 check_metric_name(name)
                 names.append(name)
-                objects.append(
-                    NamedObject(
-                        FUNCTIONS, _make_function_entry(name, metric), digest_code(metric), *_fingerprints(metric)
-                    )
-                )
+                identity = identify(metric)
+                objects.append(NamedObject(FUNCTIONS, _make_function_entry(name, metric), identity.digest, identity))
         if len({*names}) < len(names) and objects:
             raise InputError(f"two metrics have the same name: {', '.join(names)}")
         return BoundSpec("+".join(names), objects) if objects else "+".join(names)
@@ -316,17 +328,18 @@ class ObjectNames:
             return "+".join(selection)
         as_predicate(selection)  # refuses other objects
         entry = _make_function_entry(self._free_name(_name_function(selection) or "filter"), selection)
-        # Digests do not look into the objects of libraries, such as NNX's filters.
-        return self._add(FUNCTIONS, entry, (selection, re.sub(r" at 0x\w+", "", repr(selection))))
+        return self._add(FUNCTIONS, entry, selection, (selection, re.sub(r" at 0x\w+", "", repr(selection))))
 
     def _free_name(self, name: str) -> str:
         stem = re.sub(r"\W", "", name)
         names = {named.entry.name for named in self.objects} | self._reserved
         return next(name for name in (stem, *(f"{stem}_{n}" for n in range(2, len(names) + 2))) if name not in names)
 
-    def _add(self, registry: Registry, entry: Entry, code: Any) -> str:
+    def _add(self, registry: Registry, entry: Entry, code: Any, source: Any = None) -> str:
+        """Name an object that counts as `code`; earlier releases hashed its `source` instead, if it has one."""
         with torch_state():  # the conversion in another thread may have replaced a module's parameters
-            self.objects.append(NamedObject(registry, entry, digest_code(code), *_fingerprints(code)))
+            identity = identify(code, None if source is None else (source, source))
+        self.objects.append(NamedObject(registry, entry, identity.digest, identity))
         return entry.name
 
     def _imply(self, setting: str, value: Any) -> None:
@@ -354,7 +367,7 @@ class ObjectNames:
                 "models takes names, classes or modules of Flax or PyTorch, functions that construct them, or a pair "
                 f"(init, apply); got a {type(model).__name__}"
             )
-        return self._add(MODELS, module_entry(model, self._free_name(name_model(model))), _expose_contents(model))
+        return self._add(MODELS, module_entry(model, self._free_name(name_model(model))), _describe_model(model), model)
 
     def _name_optimizer(self, optimizer: Any, prefix: str = "") -> str:
         name = self._free_name(f"{prefix}optax")

@@ -17,9 +17,11 @@ from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.storage.code_changes import list_recorded_digests
 from ddjax.experiments.storage.mirror import Mirror, download_folder
 from ddjax.experiments.sweeps.inventory import Inventory
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED
+from ddjax.experiments.sweeps.stored_code import read_present_digests
 from ddjax.experiments.sweeps.tables import csv_text, read_configs, read_plan, read_tables
 from ddjax.experiments.trained.run import TrainedRun
 
@@ -35,13 +37,13 @@ def summarize_configs(folder: str, configs: Mapping[str, Mapping[str, Any]]) -> 
       each file, dataset in memory or piece of the user's code to a digest. `titles` has the titles of users'
       algorithms.
     """
+    present = read_present_digests(Path(folder))
     inputs = {}
     for name, config in configs.items():
         named = re.findall(r"([^,]+):([^,:]+)", f"{config.get('include', '')},{config.get('objects', '')}")
         inputs[name] = dict(named) | config.get("data", {}).get("files", {})
-        for component, fingerprint in config.get("code", {}).items():  # such as `model Net`
-            key = component.rpartition(" ")[2]
-            inputs[name][key] = fingerprint + inputs[name].get(key, "")
+        for label, digest in list_recorded_digests(config).items():
+            inputs[name][label.rpartition(" ")[2]] = present.get(digest, digest)
     revisions = {name: config.get("revision", 0) for name, config in configs.items()}
     titles = {config["flags"]["algorithm"]: config["title"] for config in configs.values() if "title" in config}
     warnings = describe_corrections(folder, configs.values())

@@ -24,7 +24,7 @@ from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.functions import find_metrics
 from ddjax.experiments.options.measurements import MEASUREMENTS, enabled_measurements
-from ddjax.experiments.options.objects import code_fingerprints, object_digests
+from ddjax.experiments.options.objects import object_digests, record_identities
 from ddjax.experiments.options.resolution import has_own_learning_rate
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.files import csv_text
@@ -54,7 +54,7 @@ def build_config(experiment: Experiment) -> dict:
         **({"convolution": convolution} if (convolution := _find_convolution(experiment)) else {}),
         "include": include_digests(settings.include),
         **({"objects": objects} if (objects := object_digests(settings.values())) else {}),
-        **({"code": code} if (code := code_fingerprints(settings.values())) else {}),
+        **({"identities": identities} if (identities := record_identities(settings.values())) else {}),
         "data": metadata,
         "revision": REVISION,
         **describe_environment(),

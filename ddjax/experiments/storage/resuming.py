@@ -20,19 +20,17 @@ from ddjax.experiments.construction.inputs import auxiliary_files, file_digests,
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.migration.runs import (
-    describe_incomparable,
-    list_incomparable_objects,
     translate_settings,
     upgrade_config,
 )
-from ddjax.experiments.options.code_digests import OPAQUE
 from ddjax.experiments.options.conditions import PRIVACY
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import Role
-from ddjax.experiments.options.objects import bind_components, code_fingerprints, object_digests
+from ddjax.experiments.options.objects import bind_components, list_code, object_digests
 from ddjax.experiments.options.parameters import replace_settings, setting_fields
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.storage.code_changes import compare_code, read_record
 from ddjax.experiments.storage.files import is_vacant
 from ddjax.experiments.storage.readings import changed_reading
 from ddjax.registry import BoundSpec, bound_objects
@@ -106,7 +104,8 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
     settings = bind_components(replace_settings(settings, values))  # the run may name further components
     stored, present = ({*text.split(",")} for text in (config.get("objects", ""), object_digests(settings.values())))
     changed = {text.partition(":")[0] for text in stored - present if text}
-    if names := sorted(changed - list_incomparable_objects(config, vars(settings))):
+    passed = [code for code in list_code(settings.values()) if code.is_passed]  # which `check_resume` compares
+    if names := sorted(changed - {code.name for code in passed}):
         raise InputError(
             f"cannot resume: the run was given Python objects ({', '.join(names)}) that are missing or have changed; "
             "pass the same objects to ddjax.train"
@@ -179,13 +178,12 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
         raise InputError(
             f"cannot resume with the included files {files or 'none'}: the run had {saved_files or 'none'}"
         )
-    if incomparable := list_incomparable_objects(config, vars(settings)):
-        warnings.warn(describe_incomparable(incomparable), stacklevel=1)
-    for name, fingerprint in code_fingerprints(settings.values()).items():
-        if config.get("code", {}).get(name, fingerprint) != fingerprint and name.split()[-1] not in incomparable:
-            raise InputError(f"cannot resume: the {name}, or a value that it reads, has changed since the run began")
-        if fingerprint.startswith(OPAQUE):
-            warnings.warn(f"the {name} may have changed: it uses {fingerprint}, which cannot be compared", stacklevel=1)
+    for code in list_code(settings.values()):
+        verdict = compare_code(code, read_record(code, config), "since the run began", tolerates_opaque=True)
+        if verdict.refusal:
+            raise InputError(f"cannot resume: {verdict.refusal}")
+        if verdict.warning:
+            warnings.warn(verdict.warning, stacklevel=1)
     if saved["rounds"] == settings.rounds:
         return
     for name in (name for name in PRIVACY if getattr(settings, name)):

@@ -13,7 +13,7 @@ from jax.flatten_util import ravel_pytree
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.data import Dataset
 from ddjax.errors import InputError
-from ddjax.experiments.options.code_digests import digest_code, fingerprint_contents
+from ddjax.experiments.options.identity import identify
 from ddjax.models import MODELS, ModelEntry
 from ddjax.registry import BoundSpec, NamedObject
 
@@ -102,12 +102,11 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
         _check_mean(lambda flat: evaluate(flat, lambda: loss.data[0]), compute, flat, np.flatnonzero(devices == 0))
     name = CONVEX_LOSS if loss.convex else LOSS
     entry = ModelEntry(name, lambda *arguments: _LossModule(rows, compute), activates=False, scales=False)
-    digest = digest_code((loss.function, str(program), rows.ravel(), [*map(np.asarray, program.consts)]))
-    # The digests of stored studies do not cover the last field.
-    contents = fingerprint_contents(loss if loss.finite_sum else loss[:-1])
+    traced = loss.function, str(program), rows.ravel(), [*map(np.asarray, program.consts)]
+    identity = identify(loss, sources=(traced, loss if loss.finite_sum else loss[:5]))
     x = np.arange(len(devices), dtype=float)[:, None]
     return {
-        "models": BoundSpec(name, [NamedObject(MODELS, entry, digest, contents=contents)]),
+        "models": BoundSpec(name, [NamedObject(MODELS, entry, identity.digest, identity)]),
         "dataset": Dataset(
             x, x, x, x, 1, devices, scaled=True, source={"keeps_order": True} if loss.finite_sum else {}
         ),

@@ -15,9 +15,9 @@ import numpy as np
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import OPTIONAL
-from ddjax.experiments.options.code_digests import fingerprint_contents
 from ddjax.experiments.options.fields import Deferred, Field, Role
 from ddjax.experiments.options.grids import split_formulas
+from ddjax.experiments.options.identity import Identity, identify
 from ddjax.experiments.sweeps.plan import LISTED, SweepRun
 
 # Name in a formula → the name of the constant.
@@ -50,13 +50,11 @@ class Rule(Deferred):
       bounds: the range to tune; `None` for a formula.
       symbols: the `SYMBOLS` that a formula needs.
       function: the formula, if it was given as a function.
-      digest: hash of that function.
     """
 
     bounds: tuple[float, float] | None = None
     symbols: Sequence[str] = ()
     function: Callable[..., Any] | None = None
-    digest = ""
 
     def evaluate(self, constants: Mapping[str, Any], positive: bool = True) -> float:
         """Compute a formula; raise `InputError` if a constant is unknown, or the result is not finite or `positive`."""
@@ -124,7 +122,7 @@ def _read_rule(name: str, value: Any) -> Any:
             rule = Rule(_describe_function(value, symbols))
             rule.symbols = symbols
             rule.function = value
-            rule.digest = fingerprint_contents(value)
+            rule.identity = identify(value)
             return rule
         if len(required) > 1 or required[0].startswith(("L", "mu", "kappa")) or f"{name}_schedule" not in LISTED:
             raise InputError(f"a function for {name} takes some of {', '.join(SYMBOLS)}, but got {', '.join(required)}")
@@ -158,7 +156,7 @@ def _describe_function(formula: Any, symbols: Sequence[str]) -> str:
         line = linecache.getline(code.co_filename, spans[0][0]).encode()
         text = line[min(span[2] for span in spans) : max(span[3] for span in spans)].decode(errors="replace")
     if text in ("", "<lambda>"):
-        text = f"formula {fingerprint_contents(function)[:6]}"
+        text = f"formula {identify(function).digest[:6]}"
     parameters = inspect.signature(function).parameters
     captured = {name: item.default for name, item in parameters.items() if name not in symbols}
     captured |= dict(zip(parameters, arguments, strict=False)) | getattr(formula, "keywords", {})
@@ -180,9 +178,9 @@ def read_rules(lists: Mapping[str, Any]) -> dict[str, Any]:
 
 def check_distinct(lists: Iterable[Mapping[str, Any]]) -> None:
     """Raise `InputError` if two functions in the results of `read_rules` have the same text."""
-    digests: dict[str, str] = {}
+    identities: dict[str, Identity | None] = {}
     for rule in (text for part in lists for texts in part.values() for text in texts if isinstance(text, Rule)):
-        if digests.setdefault(rule, rule.digest) != rule.digest:
+        if identities.setdefault(rule, rule.identity) != rule.identity:
             raise InputError(f"two different formulas are both called {rule}; give the functions different names")
 
 

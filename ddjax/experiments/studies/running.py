@@ -52,6 +52,7 @@ from ddjax.experiments.sweeps.context import Context
 from ddjax.experiments.sweeps.inventory import Inventory
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import Reporter
+from ddjax.experiments.sweeps.stored_code import mask_formula
 from ddjax.experiments.sweeps.tables import read_configs
 from ddjax.phrases import format_count
 
@@ -279,13 +280,14 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
 
 
 def _name_before_study(values: dict[str, Any]) -> str:
-    """Return the name that a stored run had before `_name_runs`."""
-    return plan.hashed_run_name(values | {"study_settings": None, "target_accuracy": None})
+    """Return the name of a run without what `_name_runs` adds, and without digests, which an upgrade may change."""
+    values = {name: mask_formula(value) for name, value in values.items()}
+    return plan.hashed_run_name(values | {"study_settings": None, "target_accuracy": None, "include": None})
 
 
 def _is_finished(runs: Sequence[SweepRun], stored: list[dict[str, Any]], inventory: Inventory) -> bool:
     """Return whether a folder has planned all these runs as `stored`, and has finished all that it has planned."""
-    names = {plan.split_copy(run.name)[0] for run in runs}
+    names = {_name_before_study(run.values) for run in runs}
     return names <= {*map(_name_before_study, stored)} and len(inventory.list_finished()) >= len(stored)
 
 
@@ -293,7 +295,7 @@ def _keep_derived(curve: PlannedCurve, stored: list[dict[str, Any]]) -> PlannedC
     """Give further seeds of a stored curve the step size and the rounds that were derived for its first seeds."""
     if not curve.derived:
         return curve
-    names = {plan.split_copy(run.name)[0] for run in curve.cells}
+    names = {_name_before_study(run.values) for run in curve.cells}
     for values in stored:
         texts = dict(part.partition("=")[::2] for part in values.get("study_settings", "").split())
         if _name_before_study(values) in names and curve.derived.keys() <= texts.keys():
@@ -306,7 +308,7 @@ def _keep_derived(curve: PlannedCurve, stored: list[dict[str, Any]]) -> PlannedC
 def _name_runs(curve: PlannedCurve, study: StudySettings) -> PlannedCurve:
     """Make the names of runs depend on the settings of the study, so that a folder cannot mix two studies."""
     values = {name: value for name, value in vars(study).items() if value != getattr(StudySettings, name)}
-    values |= {name: rule.digest for name, rule in find_rules(curve.cells[0]).items() if rule.digest}
+    values |= {name: rule.identity.digest for name, rule in find_rules(curve.cells[0]).items() if rule.identity}
     text = " ".join(f"{name}={value}" for name, value in (values | curve.derived).items() if name not in _OF_REPORT)
     runs = [run._replace(values=run.values | {"study_settings": text or "defaults"}) for run in curve.cells]
     return curve._replace(

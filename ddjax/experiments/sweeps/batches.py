@@ -8,7 +8,7 @@ has a checkpoint outlives its division, as when the sweep grows.
 import hashlib
 import math
 from collections.abc import Collection, Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
 from ddjax.experiments.formatting.units import format_bytes
@@ -68,11 +68,13 @@ class SavedBatch(NamedTuple):
       key: its `RunBatch.key`.
       rounds: name → round, for its runs in their order; `None` for a run that has ended.
       width: its `RunBatch.width`.
+      record: what the checkpoint records about its first run.
     """
 
     key: str
     rounds: dict[str, int | None]
     width: int
+    record: dict[str, Any]
 
 
 def find_first_run(key: str) -> str:

@@ -10,7 +10,7 @@ from ddjax.backend.retries import TransientError
 from ddjax.errors import InputError
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.options.objects import code_fingerprints
+from ddjax.experiments.options.objects import record_identities
 from ddjax.experiments.runner import Run
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.sweeps.batches import RunBatch
@@ -92,11 +92,11 @@ class BatchCheckpoints:
         """Return the snapshot and the last evaluation of a run; `None` if it had ended or not begun.
 
         Raises:
-          TransientError: the checkpoint does not fit the run, as when the data or the user's code have changed.
+          TransientError: the checkpoint does not fit the run, as when the data have changed.
         """
         record = self.find(name)
-        if record and record["inputs"] != _identify_inputs(experiment):
-            raise self._make_error("was written with other data or other code, which you can restore")
+        if record and any(record["inputs"].get(key) != value for key, value in _identify_inputs(experiment).items()):
+            raise self._make_error("was written with other data, which you can restore")
         if "progress" not in record:
             return None
         arrays = {path: self._arrays.pop(f"{record['number']}{path}") for path in record["progress"]["shapes"]}
@@ -121,6 +121,7 @@ class BatchCheckpoints:
         for number, (name, run) in enumerate(runs.items()):
             experiment = run.state.experiment
             records[name] = record = {"number": number, "inputs": _identify_inputs(experiment)}
+            record["identities"] = record_identities(experiment.settings.values())  # which `Store` compares
             record["strategies"] = {name: getattr(experiment.settings, name) for name in STRATEGIES}
             if name in outcomes:
                 record["outcome"] = outcomes[name]
@@ -152,8 +153,7 @@ class BatchCheckpoints:
 
 def _identify_inputs(experiment: Experiment) -> dict[str, Any]:
     facts = experiment.facts
-    inputs = {"digest": facts["digest"], "files": sorted(facts["files"].values()), "frozen": facts.get("frozen", {})}
-    return inputs | code_fingerprints(experiment.settings.values())
+    return {"digest": facts["digest"], "files": sorted(facts["files"].values()), "frozen": facts.get("frozen", {})}
 
 
 class CheckpointFolder(NamedTuple):

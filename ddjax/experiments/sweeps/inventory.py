@@ -89,7 +89,7 @@ class Inventory:
                 content = json.loads((self._path / name).read_text("utf-8"))
                 records = sorted(content["runs"].items(), key=lambda item: item[1]["number"])
                 rounds = {run: _find_round(record) for run, record in records}
-                batches.append(SavedBatch(key, rounds, content.get("width", len(rounds))))
+                batches.append(SavedBatch(key, rounds, content.get("width", len(rounds)), records[0][1]))
         return batches
 
     def read_division(self) -> Division | None:

@@ -24,10 +24,7 @@ from ddjax.backend.retries import TransientError
 from ddjax.data import digest_path
 from ddjax.errors import InputError
 from ddjax.experiments.migration import sweeps as legacy
-from ddjax.experiments.migration.runs import describe_incomparable, list_incomparable_objects
-from ddjax.experiments.options.code_digests import OPAQUE
 from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.options.objects import code_fingerprints
 from ddjax.experiments.storage import files, layout
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import Scalars
@@ -35,7 +32,8 @@ from ddjax.experiments.sweeps.batches import RunBatch, find_first_run
 from ddjax.experiments.sweeps.cells import Outcome, failed_outcome
 from ddjax.experiments.sweeps.inventory import DIVISION, INDEX, UNFINISHED, Division, Inventory
 from ddjax.experiments.sweeps.plan import SweepRun, hashed_run_name, split_copy
-from ddjax.experiments.sweeps.tables import csv_text, read_plan, read_tables
+from ddjax.experiments.sweeps.stored_code import StoredCode
+from ddjax.experiments.sweeps.tables import csv_text, read_configs, read_plan, read_tables
 from ddjax.phrases import format_count
 
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
@@ -72,6 +70,7 @@ class Store:
         self._unsent: list[str] = []  # files of finished runs
         self._outdated: list[str] = []  # files to delete at the URL once those have arrived
         self._executed: list[str] = []
+        self._digests: dict[str, str] = {}  # of the input files
         self._refresh(INDEX)
         with self._mirror.guard(path, _fetch_configs(self._mirror, path, {run.name for run in cells})):
             self._open(cells)
@@ -79,6 +78,8 @@ class Store:
     def _open(self, cells: Sequence[SweepRun]) -> None:
         _check_folder(self.path)
         saved = read_plan(self.path)
+        self._code = StoredCode(legacy.read_json(self.path / "sweep.json"), cells)
+        saved = self._code.translate(saved)
         # The name that this version gives to a stored run → the name under which it is stored.
         names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}
         renamed = [run._replace(name=names.get(run.name, run.name)) for run in cells]
@@ -95,8 +96,6 @@ class Store:
         # Report damaged files before any run starts. A bucket has only whole files, so a shard need not fetch them.
         if not self._mirror.url:
             read_tables(read_plan(self.path), self._folder, self._failure)
-        self._incomparable: set[str] = set()
-        self._digests = self._saved_digests()
 
     def _refresh(self, pattern: str, patient: bool = True) -> bool:
         """At a URL, upload what has ended, and download the files that match `pattern`; see `Mirror.pull`."""
@@ -122,7 +121,7 @@ class Store:
     def _check(self) -> None:
         """Raise `InputError` if the folder lists a run that this sweep lacks; a copy for a further label may go."""
         path = self.path
-        saved = read_plan(path)
+        saved = self._code.translate(read_plan(path))
         names = {*self._earlier, *(run.name for run in self.cells)}
         foreign = [settings for name, settings in saved.items() if name not in names and not split_copy(name)[1]]
         if foreign and names < set(saved):
@@ -137,27 +136,6 @@ class Store:
                 "keeps its runs)"
             )
 
-    def _saved_digests(self) -> dict[str, str]:
-        """Return the digests of input files and the fingerprints of users' code that the finished runs recorded."""
-        digests: dict[str, str] = {}
-        for run in filter(self.holds, self.cells):
-            config_path = self._folder(run.name) / "config.json"
-            if self._mirror.url and not config_path.exists():  # see `_fetch_configs`
-                continue
-            try:
-                config = json.loads(config_path.read_text(encoding="utf-8"))
-                names = list_incomparable_objects(config, vars(run.settings))
-                digests |= {
-                    name: digest for name, digest in config.get("code", {}).items() if name.split()[-1] not in names
-                }
-                digests |= config.get("data", {}).get("files", {})
-                self._incomparable |= names
-            except (OSError, ValueError, AttributeError):
-                raise InputError(
-                    f"{str(config_path)!r} is damaged; remove {str(config_path.parent)!r} to repeat that run"
-                ) from None
-        return digests
-
     def check_data(self, digests: Mapping[str, str]) -> None:
         """Raise `InputError` if a file in `digests` (path → digest) has changed since other runs read it."""
         for path, digest in digests.items():
@@ -169,22 +147,19 @@ class Store:
 
     def check_finished_runs(self, warn: Callable[[str], None] = warnings.warn) -> None:
         """Raise `InputError` if a file or a user's code has changed since the finished runs used it."""
-        if self._incomparable:
-            warn(describe_incomparable(self._incomparable))
+        configs = self.read_configs()
+        for run in self.cells:
+            self._digests |= configs.get(run.name, {}).get("data", {}).get("files", {})
         present = [path for path in self._digests if as_url(path) or Path(path).expanduser().exists()]
         self.check_data({path: digest_path(find_local_copy(path)) for path in present})
-        for run in self.cells:
-            for name, fingerprint in code_fingerprints(vars(run.settings)).items():
-                if fingerprint.startswith(OPAQUE) and self.holds(run):
-                    raise InputError(
-                        f"the {name} may have changed since runs of {str(self.path)!r} were executed, because its code "
-                        f"uses {fingerprint}, which cannot be compared; name a new folder"
-                    )
-                if self._digests.get(name, fingerprint) != fingerprint:
-                    raise InputError(
-                        f"the {name}, or a value that it reads, has changed since runs of {str(self.path)!r} were "
-                        "executed; undo the change, or name a new folder"
-                    )
+        since = f"since runs of {self._mirror.locate(self.path)!r} were executed"
+        for warning in self._code.check(self.cells, configs, self.inventory, since):
+            warn(warning)
+
+    def read_configs(self) -> dict[str, dict[str, Any]]:
+        """Return name → `config.json` for the finished runs; at a URL, at least for those of `_fetch_configs`."""
+        with self._mirror.guard(self.path, _fetch_configs(self._mirror, self.path)):
+            return read_configs(self.path)
 
     def holds(self, cell: SweepRun) -> bool:
         """Return whether a run is finished."""
@@ -242,7 +217,7 @@ class Store:
             began = {"began": legacy.FIRST} if legacy.is_legacy_sweep(self.path) else {}
         runs = {run.name: run.values | {"target_accuracy": run.settings.target_accuracy} for run in self.cells}
         runs |= self._earlier
-        plan = {"command": command, "cells": runs, **began, **environment}
+        plan = {"command": command, "cells": runs, **self._code.to_json(), **began, **environment}
         self.write_files({"sweep.json": json.dumps(plan, indent=1) + "\n", **tables})
         (self.path / "cells").mkdir(exist_ok=True)
         self._mirror.flush()

@@ -23,12 +23,13 @@ from ddjax.experiments.construction.inputs import read_options
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.formatting.scores import find_main_metrics
-from ddjax.experiments.migration.runs import describe_incomparable, list_incomparable_objects, upgrade_config
+from ddjax.experiments.migration.runs import upgrade_config
 from ddjax.experiments.options.extensions import INCLUDING, include_digests
-from ddjax.experiments.options.objects import ObjectNames, bind_registered, code_fingerprints
+from ddjax.experiments.options.objects import ObjectNames, bind_registered, list_code
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
+from ddjax.experiments.storage.code_changes import compare_code, read_record
 from ddjax.experiments.storage.files import csv_text
 from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.storage.resuming import saved_config
@@ -102,14 +103,13 @@ class TrainedRun:
         for named in () if contents else objects:
             if (name := named.entry.name) not in recorded:
                 raise InputError(f"the run has no model {name!r}; its models are {self._flags['models']}")
-            present = code_fingerprints({"models": BoundSpec(name, [named])})
-            if list_incomparable_objects(self._config, {"models": BoundSpec(name, [named])}):
-                say(describe_incomparable([name]))
-            elif named.digest != recorded[name] or any(
-                self._config.get("code", {}).get(key, fingerprint) != fingerprint
-                for key, fingerprint in present.items()
-            ):
-                say(f"the code of {name} differs from the code with which the run was trained")
+            for code in list_code({"models": BoundSpec(name, [named])}):
+                verdict = compare_code(code, read_record(code, self._config), "since the run", tolerates_opaque=True)
+                if verdict.refusal:
+                    differs = "may differ" if verdict.is_doubtful else "differs"
+                    say(f"the code of {name} {differs} from the code with which the run was trained")
+                elif verdict.warning:
+                    say(verdict.warning)
         of_features = self._metadata["inputs"].get("feature_extractor", {}).get("include", "").split(",")
         with INCLUDING:
             strange = {*include_digests(include).split(",")} - {*self._config["include"].split(","), *of_features, ""}

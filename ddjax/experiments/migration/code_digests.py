@@ -1,4 +1,7 @@
-"""Hashes of users' classes, functions and modules, used to detect that the code of a stored run has changed."""
+"""The four hashes by which commit bc3b1599 and earlier releases identified a Python object.
+
+They are computed only to recognize the objects of the runs that those releases stored, and so must not change.
+"""
 
 import contextlib
 import copyreg
@@ -7,45 +10,43 @@ import dis
 import enum
 import functools
 import hashlib
-import importlib.util
 import inspect
 import io
 import os
-import sysconfig
 import types
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 import jax
 import numpy as np
+from flax import linen, nnx
 
-from ddjax.models.modules import is_torch
+from ddjax.experiments.options.identity import is_option, read_fields, read_user_module
+from ddjax.experiments.options.libraries import is_library, is_library_file
+from ddjax.experiments.options.objects import read_arrays
+from ddjax.models.flax.conventions import FLAGS
+from ddjax.models.modules import find_library, is_pair, is_torch
 from ddjax.registry import Entry, Registry
 
 _PLAIN = (str, bytes, int, float, complex, type(None), np.generic)
 # Code that has one of these names may read all fields of an object without naming them.
 _READ_ALL = {"asdict", "astuple", "fields", "vars", "__dict__", "__slots__", "model_dump", "to_dict"}
 _SPECIAL_METHODS = ("__post_init__", "__attrs_post_init__", "__new__", "__getattr__", "__getitem__", "__iter__")
-_LIBRARIES = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]) + os.sep)
 _CONFIGURATIONS = ("Namespace", "FlagValues", "FlagHolder", "Config", "ConfigDict")  # endings of the names of types
 _UNDERSTOOD = (types.ModuleType, types.MethodType, property, functools.cached_property, Entry, Registry, jax.Device)
 OPAQUE = "an object of the type "
 # Packages whose objects, such as locks, loggers and type annotations, do not determine what code computes.
 _INERT = {"_abc", "_thread", "threading", "logging", "tqdm", "typing", "ipykernel"}
 _LATER_TRAITS = {"copies", "compares"}  # which built-in mixers have gained since runs stored their digests
+# The numbers of fields that ddjax's named tuples had in commit bc3b1599.
+_FIELD_COUNTS = {"Compressor": 2, "DeviceLoss": 6, "Method": 7, "Metric": 2, "Mixer": 10, "Schedule": 4}
 _UNCALLED = ("__annotate__", "__annotate_func__", "__repr__", "__str__")
 
 
 def digest_code(value: Any) -> str:
     """Hash a class, a function or a module; the digest changes if the code, the arguments or the weights change.
 
-    The digest also covers the classes, functions and constants that the code uses from its own Python module. It is
-    computed from bytecode, because a class from a notebook has no source file. The run names in stored sweeps depend on
-    this digest, so the way it is computed must not change. `fingerprint_code` computes a digest that covers more.
-
-    A user can also pass one of ddjax's own mixers, compressors, schedules or losses as an object. The digest then
-    covers ddjax's bytecode, so even a refactoring of such a function renames stored runs and prevents their resumption.
+    The digest also covers the classes, functions and constants that the code uses from its own Python module.
     """
     return _Walk().digest(value)
 
@@ -54,8 +55,7 @@ def fingerprint_code(value: Any) -> str:
     """Compute a digest as `digest_code` does, but also cover the user's other modules and configuration objects.
 
     For a configuration object such as `args`, only the attributes that appear in the code are hashed. If the code never
-    mentions `rounds`, for example, changing `args.rounds` does not change the digest. Stored runs are compared with
-    this digest, so the way it is computed must not change.
+    mentions `rounds`, for example, changing `args.rounds` does not change the digest.
     """
     return _digest_until_complete(_WideWalk(), value)
 
@@ -130,7 +130,7 @@ class _Walk:
         elif isinstance(value, functools.partial):
             parts = [value.func, value.args, value.keywords]
         elif isinstance(value, Mapping | list | tuple):
-            parts = [*(value.items() if isinstance(value, Mapping) else value)]
+            parts = [*(value.items() if isinstance(value, Mapping) else _drop_later_fields(value))]
         elif is_torch(value):
             parts = [type(value), repr(value), value.state_dict()]
         elif isinstance(value, jax.Array) and jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key):
@@ -165,7 +165,7 @@ class _WideWalk(_Walk):
         self._visited: list[Any] = []  # kept, so that no other object gets the same id
 
     def describe(self, value: Any) -> Iterator[str | bytes]:
-        if isinstance(value, type | types.FunctionType | types.ModuleType) and _is_library(value):
+        if isinstance(value, type | types.FunctionType | types.ModuleType) and is_library(value):
             yield value.__name__  # its code changes with the library's version
             for cell in getattr(value, "__closure__", None) or ():  # such as the learning rate of an optimizer
                 if cell != types.CellType() and id(cell) not in self.seen:
@@ -185,14 +185,14 @@ class _WideWalk(_Walk):
         yield from super().describe(value)
 
     def follows(self, value: Any, module: str) -> bool:
-        return not (isinstance(value, type) and _is_library(value))
+        return not (isinstance(value, type) and is_library(value))
 
     def attributes(self, value: Any) -> list[Any]:
         self.seen.add(id(value))
         self._visited.append(value)
         if isinstance(value, types.MethodType):
             return [value.__func__, value.__self__]
-        if dataclasses.is_dataclass(value) and _is_library(type(value)):  # such as a registry entry
+        if dataclasses.is_dataclass(value) and is_library(type(value)):  # such as a registry entry
             return [getattr(value, "__dict__", {}).get(name) for name in ("build", "fixed", "settings")]
         if isinstance(value, os.PathLike | enum.Enum):
             return [str(value)]
@@ -202,7 +202,7 @@ class _WideWalk(_Walk):
                 with contextlib.suppress(Exception):  # of any type, for a name that the object lacks
                     parts.append((name, getattr(value, name)))
             return parts
-        if _is_library(type(value)) and not isinstance(value, types.ModuleType):
+        if is_library(type(value)) and not isinstance(value, types.ModuleType):
             return []
         attributes = getattr(value, "__dict__", {})
         return [type(value), *((name, attributes[name]) for name in sorted(self.names & attributes.keys()))]
@@ -228,7 +228,7 @@ class _ConfigurationWalk(_WideWalk):
         elif isinstance(value, types.CodeType):
             self.names.update(_READ_ALL.intersection(value.co_names))
         elif isinstance(value, type):
-            if is_new and not _is_library(value):
+            if is_new and not is_library(value):
                 parts = [getattr(value, name, None) for name in _SPECIAL_METHODS]
                 parts += [field.default for field in getattr(value, "__pydantic_fields__", {}).values()]
         elif is_torch(value) and is_new:
@@ -249,11 +249,11 @@ class _ConfigurationWalk(_WideWalk):
         if isinstance(value, types.ModuleType | types.MethodType | enum.Enum | Entry):
             return parts
         is_record = dataclasses.is_dataclass(value) or hasattr(kind, "__attrs_attrs__")
-        if _is_library(kind) and not (is_record or kind.__name__.endswith(("Namespace", "Config", "ConfigDict"))):
+        if is_library(kind) and not (is_record or kind.__name__.endswith(("Namespace", "Config", "ConfigDict"))):
             return parts
-        fields = _read_fields(value)
+        fields = read_fields(value)
         # A library's configuration, such as `BertConfig`, is read by the library's code, which is not traversed.
-        if self.names & _READ_ALL or (kind.__name__.endswith("Config") and _is_library(kind) and not is_record):
+        if self.names & _READ_ALL or (kind.__name__.endswith("Config") and is_library(kind) and not is_record):
             return [*parts, *(item for item in fields.items() if self._is_read(item[0]) or item[0][0] != "_")]
         return [*parts, *(item for item in fields.items() if self._is_read(item[0]))]
 
@@ -265,10 +265,10 @@ class _ConfigurationWalk(_WideWalk):
 
     def _describe_layer(self, layer: Any) -> list[Any]:
         """List the class and the options of a user's PyTorch module, but not the tensors that a forward pass leaves."""
-        if _is_library(type(layer)):
+        if is_library(type(layer)):
             return []
         options = {name: item for name, item in vars(layer).items() if name != "training" and self._is_read(name)}
-        return [type(layer), *(item for item in options.items() if item[0][0] != "_" and _is_option(item[1]))]
+        return [type(layer), *(item for item in options.items() if item[0][0] != "_" and is_option(item[1]))]
 
 
 class _OpaqueError(Exception):
@@ -282,7 +282,7 @@ class _ContentWalk(_ConfigurationWalk):
         self._visited.append(value)
         parts = [] if id(value) in self.seen else self._list_overlooked(value)
         yield "("  # so that (1, 23) differs from (12, 3)
-        if isinstance(value, types.FunctionType) and _is_library_file(value.__code__.co_filename):
+        if isinstance(value, types.FunctionType) and is_library_file(value.__code__.co_filename):
             self.seen.add(id(value))  # a wrapper, such as that of `jax.vmap`, claims to be from the user's module
             yield value.__name__
         else:
@@ -292,13 +292,13 @@ class _ContentWalk(_ConfigurationWalk):
         yield ")"
 
     def _list_overlooked(self, value: Any) -> list[Any]:
-        if isinstance(value, types.FunctionType) and _is_library_file(value.__code__.co_filename):
+        if isinstance(value, types.FunctionType) and is_library_file(value.__code__.co_filename):
             return [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
         if isinstance(value, types.CodeType):  # a function may import a module that is not loaded yet
             names = [step.argval for step in dis.get_instructions(value) if step.opname == "IMPORT_NAME"]
-            return [*map(_read_user_module, names)]
+            return [*map(read_user_module, names)]
         if isinstance(value, type):  # with their decorators, and with special methods
-            members = [item for base in value.__mro__ if not _is_library(base) for item in vars(base).items()]
+            members = [item for base in value.__mro__ if not is_library(base) for item in vars(base).items()]
             methods = [item for item in members if callable(item[1]) and item[0] not in _UNCALLED]
             return [*methods, *(base.__name__ for base in value.__bases__)]
         if isinstance(value, set | frozenset):
@@ -310,7 +310,7 @@ class _ContentWalk(_ConfigurationWalk):
     def attributes(self, value: Any) -> list[Any]:
         parts = super().attributes(value)
         kind = type(value)
-        if not _is_library(kind) or kind.__name__.endswith(_CONFIGURATIONS) or isinstance(value, _UNDERSTOOD):
+        if not is_library(kind) or kind.__name__.endswith(_CONFIGURATIONS) or isinstance(value, _UNDERSTOOD):
             return parts
         if kind.__module__.partition(".")[0] in _INERT or (isinstance(value, io.IOBase) and not _is_input(value)):
             return []
@@ -326,50 +326,18 @@ class _ContentWalk(_ConfigurationWalk):
         return [recipe] if isinstance(recipe, str) else [*recipe[1:3], *(list(items or ()) for items in recipe[3:5])]
 
 
+def _drop_later_fields(items: Any) -> Any:
+    """Remove the fields that one of ddjax's named tuples has gained since, unless a user has set them."""
+    kind = type(items)
+    if not kind.__module__.startswith("ddjax.") or kind.__name__ not in _FIELD_COUNTS:
+        return items
+    earlier = items[: _FIELD_COUNTS[kind.__name__]]
+    later = kind._fields[len(earlier) :]
+    return earlier if all(getattr(items, name) == kind._field_defaults[name] for name in later) else items
+
+
 def _is_input(stream: io.IOBase) -> bool:
     return not (stream.closed or stream.writable())
-
-
-def _read_user_module(name: str) -> list[bytes]:
-    """Return the source files of the module or package that contains `name`; nothing for a library."""
-    with contextlib.suppress(ImportError, ValueError, OSError):
-        spec = importlib.util.find_spec(name.partition(".")[0])
-        if spec and spec.has_location and spec.origin and not _is_library_file(spec.origin):
-            file = Path(spec.origin)
-            files = sorted(file.parent.rglob("*.py")) if spec.submodule_search_locations else [file]
-            return [file.read_bytes() for file in files]
-    return []
-
-
-def _read_fields(value: Any) -> dict[str, Any]:
-    """Return the attributes of an object that are in its `__dict__` or in its slots, sorted by name."""
-    fields = dict(getattr(value, "__dict__", {}))
-    for base in type(value).__mro__:
-        for name, member in vars(base).items():
-            if isinstance(member, types.MemberDescriptorType) and hasattr(value, name):
-                fields[name] = getattr(value, name)
-    cached = {name for name in fields if isinstance(getattr(type(value), name, None), functools.cached_property)}
-    return {name: fields[name] for name in sorted(fields.keys() - cached) if not name.startswith("__")}
-
-
-def _is_option(value: Any) -> bool:
-    """Return whether a value is neither a tensor nor a place for tensors, such as `None` or an empty list."""
-    if isinstance(value, Mapping | list | tuple):
-        return bool(value) and all(map(_is_option, value.values() if isinstance(value, Mapping) else value))
-    return value is not None and not hasattr(value, "detach")
-
-
-def _is_library(value: Any) -> bool:
-    """Return whether a module, a class or a function belongs to Python, to ddjax or to an installed package."""
-    module = value if isinstance(value, types.ModuleType) else inspect.getmodule(value)
-    if module is None or module.__name__ == "__main__":
-        return False
-    file = getattr(module, "__file__", None)
-    return not file or _is_library_file(file)
-
-
-def _is_library_file(file: str) -> bool:
-    return file.startswith(_LIBRARIES) or not {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
 
 
 def _global_names(code: types.CodeType) -> Iterator[str]:
@@ -377,3 +345,37 @@ def _global_names(code: types.CodeType) -> Iterator[str]:
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             yield from _global_names(constant)
+
+
+def expose_contents(model: Any) -> Any:
+    """Return what determines a Flax module, into which `digest_code` does not look; return other models as they are."""
+    if isinstance(model, functools.partial) and find_library(model.func) == "linen":
+        return model.func, _list_fields(model.args), _list_fields(model.keywords)
+    if is_pair(model):
+        return _list_fields(model)
+    return _list_fields(model) if isinstance(model, linen.Module | nnx.Module) else model
+
+
+def _list_fields(value: Any) -> Any:
+    if isinstance(value, nnx.Module):
+        fields = [_list_fields(item) for _, layer in nnx.iter_modules(value) for item in _list_options(layer)]
+        return fields, read_arrays(value)
+    if isinstance(value, linen.Module) and value.scope is not None and value.scope.parent is None:  # a bound module
+        module, variables = value.unbind()
+        return _list_fields(module), read_arrays(variables)
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        names = [field.name for field in dataclasses.fields(value) if field.name != "parent"]
+        return type(value), {name: _list_fields(getattr(value, name, None)) for name in names}
+    if isinstance(value, types.MethodType):
+        return value.__func__, _list_fields(value.__self__)
+    if isinstance(value, list | tuple):
+        return [*map(_list_fields, value)]
+    if hasattr(value, "items") and not isinstance(value, type):
+        return {name: _list_fields(item) for name, item in value.items()}
+    return getattr(value, "__name__", ""), value
+
+
+def _list_options(layer: nnx.Module) -> list[Any]:
+    """List the class of an NNX layer, and its attributes other than layers, arrays, and the mode."""
+    options = {name: value for name, value in vars(layer).items() if name not in FLAGS and name[0] != "_"}
+    return [type(layer), *(item for item in options.items() if not (nnx.is_data(item[1]) or item[1] is None))]

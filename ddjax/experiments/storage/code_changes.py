@@ -1,0 +1,153 @@
+"""Decides whether a Python object is the one with which a stored run was executed, also after upgrades."""
+
+import os
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from ddjax.experiments.migration import objects as legacy
+from ddjax.experiments.options.identity import BYTECODE, OWN
+from ddjax.experiments.options.objects import Code
+
+# The digests of the objects that the user declares unchanged. A digest holds for no later edit of its object.
+_CONFIRMATION = "DDJAX_UNCHANGED"
+
+
+class Verdict(NamedTuple):
+    """Result of comparing an object with its record.
+
+    Attributes:
+      refusal: why the stored work must not continue with the object; empty if it may.
+      warning: what the user should know if it continues.
+      is_doubtful: whether the object may be unchanged despite the refusal.
+    """
+
+    refusal: str = ""
+    warning: str = ""
+    is_doubtful: bool = False
+
+
+def read_record(code: Code, config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return what the content of a `config.json` records about an object; the `digest` is empty if that is nothing."""
+    return config.get("identities", {}).get(code.label) or legacy.read_earlier_record(code.label, config)
+
+
+def list_recorded_digests(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return `Code.label` → the `digest` of its record, for all objects of a `config.json`."""
+    earlier = {label: legacy.read_earlier_record(label, config) for label in legacy.list_earlier_labels(config)}
+    records = earlier | config.get("identities", {})
+    return {label: record["digest"] for label, record in records.items()}
+
+
+def compare_code(code: Code, record: Mapping[str, Any], since: str, tolerates_opaque: bool = False) -> Verdict:
+    """Compare an object with its record.
+
+    Args:
+      code: the object.
+      record: result of `read_record`.
+      since: words for the time of the record, such as `since the run began`.
+      tolerates_opaque: whether a value that cannot be hashed causes only a warning.
+    """
+    if not record["digest"]:
+        return Verdict()
+    compare = _compare_identity if "parts" in record else _compare_earlier_hashes
+    verdict = compare(code, record, since)
+    if code.identity.opaque and not verdict.refusal:
+        reason = f"it uses an object of the type {code.identity.opaque}, which cannot be compared"
+        warning = f"the {code.label} may have changed: {reason}"
+        verdict = Verdict(warning=warning) if tolerates_opaque else _doubt(code, since, reason)
+    if verdict.is_doubtful and code.identity.digest in _list_confirmed():
+        return Verdict(warning=f"the {code.label} counts as unchanged, as {_CONFIRMATION} says")
+    return verdict
+
+
+def _compare_identity(code: Code, record: Mapping[str, Any], since: str) -> Verdict:
+    upgrades = _list_upgrades(code, record)
+    if code.identity.digest == record["digest"]:
+        return _accept(code, upgrades)
+    parts = code.identity.parts
+    stored = record["parts"]
+    ignores_bytecode = "python" in upgrades and BYTECODE in parts
+    if ignores_bytecode:
+        # The code that Python generates for a class differs too.
+        common = {name for name in parts.keys() & stored.keys() if name != BYTECODE and "__" not in name}
+        parts = {name: digest for name, digest in parts.items() if name in common or not name.startswith(OWN)}
+        stored = {name: digest for name, digest in stored.items() if name in common or not name.startswith(OWN)}
+    changed = _list_changed_parts(stored, parts)
+    if upgrades and not changed:
+        return _accept(code, upgrades, "its own code" if ignores_bytecode else "")
+    where = changed[-1].removeprefix(OWN) if changed else "its structure"
+    if upgrades:
+        return _doubt(code, since, f"it differs in {where}, and was stored with {_join(upgrades.values())}")
+    is_unreleased = ".dev" in code.identity.versions.get("ddjax", "")  # many commits have such a version
+    if is_unreleased and not any(name.startswith(OWN) for name in changed):
+        return _doubt(code, since, f"it differs in {where}")
+    return _refuse(code, f"{since} (in {where})")
+
+
+def _list_changed_parts(stored: Mapping[str, str], parts: Mapping[str, str]) -> list[str]:
+    """List the differences, except for the arguments that a library has only added, only removed, or renamed."""
+    changed = [name for name in parts if stored.get(name, parts[name]) != parts[name]]
+    added = {name: digest for name, digest in parts.items() if name not in stored}
+    removed = {name: digest for name, digest in stored.items() if name not in parts}
+    own = [name for name in (*added, *removed) if name.startswith(OWN)]
+    new = [name for name, digest in added.items() if digest not in removed.values()]
+    lost = [name for name, digest in removed.items() if digest not in added.values()]
+    return changed or own or (new if lost else [])
+
+
+def _compare_earlier_hashes(code: Code, record: Mapping[str, Any], since: str) -> Verdict:
+    upgrades = _list_upgrades(code, record)
+    has_digest = not record["earlier_digest"] or legacy.has_earlier_digest(code, record["earlier_digest"])
+    has_fingerprints = legacy.has_earlier_fingerprints(code, record)
+    if has_digest and has_fingerprints:
+        return _accept(code, upgrades)
+    if legacy.is_incomparable(code, record):
+        return _accept(code, upgrades, "its own code")
+    may_be_upgraded = upgrades or "ddjax" in code.identity.versions
+    if may_be_upgraded and record["fingerprints"] and has_fingerprints:
+        return _accept(code, upgrades, "which functions of libraries it uses")
+    versions = f", with {_join(upgrades.values())}" if upgrades else ""
+    reason = f"its hash differs, and an earlier version of ddjax recorded too little to say why{versions}"
+    return _doubt(code, since, reason)
+
+
+def _list_upgrades(code: Code, record: Mapping[str, Any]) -> dict[str, str]:
+    """Return package → both versions in words, for each library of an object that had another version."""
+    earlier = record["versions"]
+    return {
+        package: f"{package} {earlier[package]} (now {version})"
+        for package, version in code.identity.versions.items()
+        if earlier.get(package, version) != version
+    }
+
+
+def _accept(code: Code, upgrades: Mapping[str, str], unchecked: str = "") -> Verdict:
+    if not (upgrades or unchecked):
+        return Verdict()
+    origin = f"the {code.label} was stored with {_join(upgrades.values()) or 'an earlier version of ddjax'}"
+    if unchecked:
+        return Verdict(warning=f"{origin}, so ddjax cannot check {unchecked}, and assumes that it is unchanged")
+    return Verdict(warning=f"{origin}; its arguments are unchanged, but the new version may compute other numbers")
+
+
+def _refuse(code: Code, since: str) -> Verdict:
+    return Verdict(
+        f"the {code.label}, or a value that it reads, has changed {since}; undo the change, or name a new folder"
+    )
+
+
+def _doubt(code: Code, since: str, reason: str) -> Verdict:
+    digests = ",".join([*_list_confirmed(), code.identity.digest])
+    return Verdict(
+        f"the {code.label} may have changed {since}: {reason}; undo the change, or name a new folder; if you have not "
+        f"changed it, set the environment variable {_CONFIRMATION}={digests}",
+        is_doubtful=True,
+    )
+
+
+def _list_confirmed() -> list[str]:
+    return os.environ.get(_CONFIRMATION, "").replace(",", " ").split()
+
+
+def _join(texts: Collection[str]) -> str:
+    return " and ".join(texts)
