@@ -48,7 +48,8 @@ def adaptive(forgetting: float = 0.05) -> Mixer:
 
     def mix(key: jax.Array, x: PyTree, state: MixerState, network: NetworkRound):
         received = Dense(network.received.dense())
-        flat, last = flatten_stacked(x), flatten_stacked(state.rows)
+        flat = flatten_stacked(x)
+        last = flatten_stacked(state.rows)
         mask = jnp.isfinite(last)
         last = jnp.where(mask, last, 0)
         # Mean squared distances for all pairs of devices n and m, over the entries that n has mixed before.

@@ -211,7 +211,8 @@ def apply_attack(
         raise InputError(
             "this attack sends each neighbour a different value, so it needs devices that mix with neighbours"
         )
-    keys, honest = jax.random.split(key, len(liars)), ~liars | liars.all()
+    keys = jax.random.split(key, len(liars))
+    honest = ~liars | liars.all()
 
     def corrupt(leaf: jax.Array, start: jax.Array | None = None) -> jax.Array:
         def mean(values: jax.Array) -> jax.Array:

@@ -29,7 +29,8 @@ def clipped_gossip(clipped: int = 1) -> Mixer:
     """
 
     def rule(values: jax.Array, weights: jax.Array) -> jax.Array:
-        differences, weights = values[1:] - values[0], weights[1:]
+        differences = values[1:] - values[0]
+        weights = weights[1:]
         distances = jnp.linalg.norm(differences, axis=1)
         received = weights != 0
         sorted_distances = jnp.sort(jnp.where(received, distances, jnp.inf))

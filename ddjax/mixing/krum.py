@@ -41,7 +41,8 @@ def select_by_krum(byzantine: int, count: int, values: jax.Array, weights: jax.A
     `byzantine` is the number of Byzantine senders to tolerate. Row 0 is the device's own value. Any other row is
     ignored if its entry in `weights` `[d]` is 0.
     """
-    received, rank = (weights != 0).at[0].set(True), jnp.arange(len(values))
+    received = (weights != 0).at[0].set(True)
+    rank = jnp.arange(len(values))
     # Differences, because in a Gram matrix one huge value would round away the distances between the others.
     distances = jax.lax.map(lambda value: jnp.square(values - value).sum(1), values)
     distances = jnp.where(received & (rank != rank[:, None]) & ~jnp.isnan(distances), distances, jnp.inf)

@@ -98,7 +98,8 @@ def _compressed_all_reduce(
       memory: pair of the previous round's mean and each device's error-feedback residual.
       paths: the tree.
     """
-    count, keys = len(paths.order), jax.random.split(key, len(paths.order))
+    count = len(paths.order)
+    keys = jax.random.split(key, len(paths.order))
     last, residual = memory
     sums = sharding.replicate_stacked(jax.tree.map(lambda x, last, residual: x - last + residual, x, last, residual))
 

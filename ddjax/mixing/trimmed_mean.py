@@ -64,8 +64,10 @@ def _sort_rows(rows: list[jax.Array]) -> list[jax.Array]:
         while step:
             for low in range(step % size, len(rows) - step):
                 if (low - step % size) // step % 2 == 0 and low // (2 * size) == (low + step) // (2 * size):
-                    a, b = rows[low], rows[low + step]
-                    rows[low], rows[low + step] = jnp.minimum(a, b), jnp.maximum(a, b)
+                    a = rows[low]
+                    b = rows[low + step]
+                    rows[low] = jnp.minimum(a, b)
+                    rows[low + step] = jnp.maximum(a, b)
             step //= 2
         size *= 2
     return rows

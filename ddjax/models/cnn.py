@@ -50,7 +50,8 @@ class LeNet(nnx.Module):
         height, width = ((side - 12) // 4 for side in input_shape[:2])
         self.first = make_conv(count_channels("lenet", input_shape, 16), 6, 5, rngs, padding="VALID")
         self.second = make_conv(6, 16, 5, rngs, padding="VALID")
-        self.third, self.fourth = Dense(height * width * 16, 120, rngs=rngs), Dense(120, 84, rngs=rngs)
+        self.third = Dense(height * width * 16, 120, rngs=rngs)
+        self.fourth = Dense(120, 84, rngs=rngs)
         self.out = Dense(84, outputs, rngs=rngs)
         self.activation = activation
 
@@ -68,7 +69,8 @@ class GroupNormLeNet(LeNet):
     def __init__(self, input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs):
         super().__init__(input_shape, outputs, activation, rngs)
         norm = partial(GroupNorm, epsilon=1e-5, param_dtype=working_dtype(), rngs=rngs)
-        self.first_norm, self.second_norm = norm(6, num_groups=2), norm(16, num_groups=4)
+        self.first_norm = norm(6, num_groups=2)
+        self.second_norm = norm(16, num_groups=4)
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Map images to outputs `[B, K]`."""
@@ -102,7 +104,8 @@ class WideCNN(nnx.Module):
         rows, columns = (((side - margin) // 2 - margin) // 2 for side in input_shape[:2])
         self.first = make_conv(count_channels("cnn", input_shape), 32, size, rngs, padding=padding)
         self.second = make_conv(32, 64, size, rngs, padding=padding)
-        self.hidden, self.out = Dense(rows * columns * 64, width, rngs=rngs), Dense(width, outputs, rngs=rngs)
+        self.hidden = Dense(rows * columns * 64, width, rngs=rngs)
+        self.out = Dense(width, outputs, rngs=rngs)
         self.activation = activation
 
     def __call__(self, x: jax.Array) -> jax.Array:

@@ -60,9 +60,13 @@ class Transformer(nnx.Module):
         self.tokens = _Tokens(rngs)
         positions = 0.5 * jax.random.normal(rngs.params(), (*input_shape, _WIDTH), working_dtype())
         self.places = nnx.Param(positions)
-        self.first, self.second, self.last = norm(), norm(), norm()
-        self.attend, self.attended = linear(_WIDTH, 3 * _WIDTH), linear(_WIDTH, _WIDTH)
-        self.hidden, self.shrink = linear(_WIDTH, 2 * _WIDTH), linear(2 * _WIDTH, _WIDTH)
+        self.first = norm()
+        self.second = norm()
+        self.last = norm()
+        self.attend = linear(_WIDTH, 3 * _WIDTH)
+        self.attended = linear(_WIDTH, _WIDTH)
+        self.hidden = linear(_WIDTH, 2 * _WIDTH)
+        self.shrink = linear(2 * _WIDTH, _WIDTH)
         self.out = Dense(_WIDTH, outputs, rngs=rngs)
         self.activation = activation
 
