@@ -2,6 +2,7 @@
 
 import atexit
 import functools
+import json
 import shutil
 import tarfile
 import tempfile
@@ -23,3 +24,13 @@ def copied(commit, name, folder):
     for file in unpacked(commit).glob("*.*"):
         shutil.copy(file, folder)
     return Path(shutil.copytree(unpacked(commit) / name, folder / name))
+
+
+def remove_checksums(folder):
+    """Leave the runs and sweeps below a folder as earlier releases wrote them, so that a test may edit their files."""
+    for path in (*folder.rglob("checksums.json"), *folder.rglob("checkpoints/*/metrics.csv")):
+        path.unlink()
+    for path in folder.rglob("sweep.json"):
+        plan = json.loads(path.read_text())
+        plan.pop("checksum", None)
+        path.write_text(json.dumps(plan, indent=1))

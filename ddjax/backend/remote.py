@@ -1,6 +1,8 @@
 """Files behind fsspec URLs, such as `gs://bucket/name`; every transfer has a time limit."""
 
+import base64
 import collections
+import contextlib
 import hashlib
 import os
 import re
@@ -8,18 +10,20 @@ import shutil
 import threading
 import uuid
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 from ddjax.backend.host import cache_folder
-from ddjax.backend.retries import RemoteError, TransferQueue, TransientError
+from ddjax.backend.retries import FULL_DISK, RemoteError, TransferQueue, TransientError
 from ddjax.errors import InputError, missing_file_error
 
 _SECONDS, _BYTES_PER_SECOND = 60.0, 2e5  # a request may take these seconds, and the time of its bytes at this rate
 _LISTING_BYTES = 2**26  # assumed for the time limit of a listing
 _TRANSFERS = 8  # at the same time
+_ATTEMPTS = 3  # at a file that arrives damaged, before that counts as an outage
+_VALIDATORS = {"ETag", "Content-MD5", "Digest", "Last-Modified"}  # the HTTP headers that tell a file's version
 _GCS_MULTIPART_BYTES = 5 * 2**20  # gcsfs uploads larger files without a MIME message
 
 
@@ -120,30 +124,55 @@ class Remote:
                 files |= self._walk(name)
         return files
 
-    def download(self, name: str, path: Path, size: int) -> None:
-        """Copy a file of `size` bytes to a local path."""
-        path.parent.mkdir(parents=True, exist_ok=True)
-        self._request("get_file", self._join(name), str(path), size=size)
+    def download(self, name: str, path: Path, info: Mapping[str, Any]) -> None:
+        """Copy a file to a local path, and check the copy against fsspec's `info` on the file.
+
+        Raises:
+          TransientError: the local disk is full.
+        """
+        source = self._join(name)
+        for _ in range(_ATTEMPTS):
+            size = _read_size(info) if info else 0
+            with _explain_full_disk(path.parent):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                self._request("get_file", source, str(path), size=2**32 if size is None else size)
+            if info and _is_copy(path, info):
+                return
+            info = self._request("info", source)  # another process may have replaced the file
+            if _is_copy(path, info):
+                return
+        raise RemoteError(f"{source} arrives damaged")
 
     def upload(self, name: str, path: Path) -> None:
         """Copy a local file, completely or not at all; raise `FileNotFoundError` if there is none."""
         target = self._join(name)
         size = path.stat().st_size
-        if "gcs" in self._files.protocol and _may_lose_last_byte(path, size):
-            self._stream(target, path.read_bytes())
-            return
         if self.is_object_store:
-            self._request("put_file", str(path), target, size=size)
+            self._put_checked(path, target)
             return
         temporary = f"{target.rpartition('/')[0]}/.{uuid.uuid4().hex}"
         self._request("makedirs", target.rpartition("/")[0], exist_ok=True)
-        self._request("put_file", str(path), temporary, size=size)
+        self._put_checked(path, temporary)
         try:
             self._request("mv", temporary, target, size=size)
         except RemoteError as error:
             if error.is_refusal:
                 self.delete(temporary.removeprefix(f"{self._root}/"))
             raise
+
+    def _put_checked(self, path: Path, target: str) -> None:
+        for _ in range(_ATTEMPTS):
+            version = read_version(path)
+            size = path.stat().st_size
+            if "gcs" in self._files.protocol and _may_lose_last_byte(path, size):
+                self._stream(target, path.read_bytes())
+            else:
+                self._request("put_file", str(path), target, size=size)
+            if not size or _is_copy(path, self._request("info", target)):
+                return
+            if read_version(path) not in (version, None):  # a table has grown meanwhile, and is uploaded again later
+                return
+        raise RemoteError(f"{target} arrives damaged")
 
     def _stream(self, target: str, content: bytes) -> None:
         def write() -> None:
@@ -159,6 +188,48 @@ class Remote:
         except RemoteError as error:
             if not error.is_missing:
                 raise
+
+
+def read_version(path: Path) -> tuple[int, ...] | None:
+    """Return numbers that change whenever a local file is written; `None` if there is no such file."""
+    try:
+        status = path.stat()
+    except FileNotFoundError:
+        return None
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+def _read_size(info: Mapping[str, Any]) -> int | None:
+    """Return the bytes of a remote file; `None` if they are unknown, for which some HTTP servers state 0."""
+    return None if "url" in info and not info["size"] else info.get("size")
+
+
+def _is_copy(path: Path, info: Mapping[str, Any]) -> bool:
+    """Return whether a local file has the size and the MD5 of a remote one, as far as the service states them."""
+    if info.get("contentEncoding") == "gzip":  # GCS describes the compressed file, but sends its content
+        return True
+    if _read_size(info) not in (None, path.stat().st_size):
+        return False
+    checksum = info.get("md5Hash") or info.get("Content-MD5")
+    if not checksum:
+        return True
+    with path.open("rb") as file:
+        digest = hashlib.file_digest(file, lambda: hashlib.md5(usedforsecurity=False))
+    return checksum in (base64.b64encode(digest.digest()).decode(), digest.hexdigest())
+
+
+@contextlib.contextmanager
+def _explain_full_disk(folder: Path) -> Iterator[None]:
+    """Keep a download that finds no room from counting as an outage."""
+    try:
+        yield
+    except (OSError, RemoteError) as error:
+        if getattr(error.__cause__ or error, "errno", None) not in FULL_DISK:
+            raise
+        raise TransientError(
+            f"the local disk of {str(folder.parent)!r} is full; free some space, or name another disk by TMPDIR (for "
+            "runs) or XDG_CACHE_HOME (for datasets)"
+        ) from None
 
 
 def _may_lose_last_byte(path: Path, size: int) -> bool:
@@ -184,7 +255,26 @@ def _call_with_time_limit(request: Callable[[], Any], size: int) -> Any:
     try:
         return _call_in_background(request).result(_compute_time_limit(size))
     except Exception as error:  # of many types, from the package of the protocol
-        raise RemoteError(_describe_error(error)) from error
+        cause = _classify_error(error)
+        raise RemoteError(_describe_error(cause)) from cause
+
+
+def _classify_error(error: Exception) -> Exception:
+    """Return an error whose type says whether a file is missing, access is refused, or a later attempt may succeed.
+
+    For HTTP, fsspec raises `FileNotFoundError` from any failure. gcsfs raises a plain `OSError` for the status 403.
+    """
+    cause = error.__cause__ if isinstance(error, FileNotFoundError) else error
+    status = getattr(cause, "status", None) or getattr(cause, "code", None)
+    if status in (401, 403) or (type(error) is OSError and str(error).startswith("Forbidden: ")):
+        return PermissionError(f"access is refused: {cause}")
+    if isinstance(status, int):
+        is_temporary = status in (408, 425, 429) or status >= 500
+        return ConnectionError(str(cause)) if is_temporary else error
+    if isinstance(cause, TimeoutError):
+        return cause
+    is_of_network = type(cause).__module__.startswith("aiohttp") and not isinstance(cause, ValueError)
+    return ConnectionError(str(cause)) if is_of_network or isinstance(cause, ConnectionError) else error
 
 
 def _describe_error(error: Exception) -> str:
@@ -281,17 +371,24 @@ def _update_copy(remote: Remote, folder: Path) -> None:
     if info["type"] != "file":
         raise InputError(f"{remote.url!r} is a folder; a URL must name a dataset in one file, so copy the folder here")
     name = remote.url.partition("?")[0].rstrip("/").rpartition("/")[2]
-    path = folder / _hash(sorted(info.items())) / name
+    path = folder / _hash_version(info) / name
     if not path.exists():
         staging = folder / f".{uuid.uuid4().hex}"
         try:
-            remote.download("", staging, info["size"] or 2**32)
+            remote.download("", staging, info)
             path.parent.mkdir(exist_ok=True)
             staging.replace(path)
         finally:
             staging.unlink(missing_ok=True)
     for outdated in {*folder.glob("[!.]*")} - {path.parent}:
         shutil.rmtree(outdated, ignore_errors=True)
+
+
+def _hash_version(info: dict[str, Any]) -> str:
+    """Hash the information on a file; the `url` to which a server redirects may have a new signature each time."""
+    if info.get("url", info["name"]) != info["name"]:
+        info = info | {"url": "" if info.keys() & _VALIDATORS else info["url"].partition("?")[0]}
+    return _hash(sorted(info.items()))
 
 
 def _hash(value: object) -> str:

@@ -15,7 +15,8 @@ FIRST_CONTACT = 60.0  # the same for storage that has not worked yet, whose URL 
 AFTER_SIGNAL = 90.0  # seconds for the last transfers; the manual's recipes send their signal two minutes early
 _PAUSES = (1.0, 2.0, 4.0, 8.0, 15.0)  # seconds between attempts; the last pause is repeated
 _POLL = 0.5  # seconds between two looks for a signal
-_DISK_FAILURES = {errno.EIO, errno.ESTALE, errno.ENOSPC, errno.EDQUOT}
+FULL_DISK = {errno.ENOSPC, errno.EDQUOT}
+_DISK_FAILURES = {errno.EIO, errno.ESTALE, *FULL_DISK}
 
 
 class TransientError(InputError):

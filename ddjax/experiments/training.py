@@ -22,7 +22,6 @@ from ddjax.experiments.construction.experiment import build
 from ddjax.experiments.construction.recommended import apply_recommended, list_recommended
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
 from ddjax.experiments.formatting.units import format_duration
-from ddjax.experiments.migration.runs import find_stored_array, is_optional_array, upgrade_state
 from ddjax.experiments.options.distillation_weight import apply_default_weight, describe_default_weight
 from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.request import GivenSettings
@@ -180,7 +179,7 @@ def _open_and_train(
                     "jax.distributed; give --coordinator_address=auto on every host"
                 )
             caller.interrupted()  # from now on, no process ends alone; they agree on a round
-        folder = RunFolder(settings, mirror) if stores else None
+        folder = RunFolder(settings, mirror, caller.warn) if stores else None
         try:
             if folder and request.values["resume"] and not settings.resume:
                 caller.say(f"{str(folder.path)!r} holds no run to resume, so a new run starts there")
@@ -217,14 +216,9 @@ def _train(
     experiment = build(settings, mesh, entering=clock.enter, tuning_options=tuning)
     notes = [folder.check_data(experiment.facts) if folder else "", mesh_note]
     memory = capacity.check_and_describe_memory(experiment.simulation)
-    resume, earlier_rows = None, []
-    if folder and folder.checkpoints.latest() is not None:
-        resume = folder.checkpoints.restore(
-            experiment.simulation,
-            partial(upgrade_state, experiment),
-            find_stored_array,
-            partial(is_optional_array, experiment),
-        )
+    resume = folder.restore(experiment) if folder else None
+    earlier_rows = []
+    if folder and resume:
         earlier_rows = [row for row in folder.rows() if int(row["round"]) < resume[1].round]
         notes.append(note_changed_messages(experiment, *resume))
     first_round = int(resume[0].state.round) if resume else 0

@@ -7,6 +7,8 @@ import contextlib
 import functools
 import logging
 import math
+import os
+import shutil
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,7 +20,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.backend import sharding
+from ddjax.backend.checksums import find_damage, write_checksums
 from ddjax.backend.processes import broadcast_from_first_process
+from ddjax.backend.retries import FULL_DISK
 from ddjax.errors import InputError
 from ddjax.simulation.accounting import Bytes
 from ddjax.simulation.metrics import Measures
@@ -31,6 +35,10 @@ _BLOCK = 2**28  # bytes
 _ORBAX = threading.RLock()
 
 
+class UnreadableError(InputError):
+    """Failure to read a checkpoint."""
+
+
 class Checkpoints:
     """Checkpoints of one run; the last two are kept.
 
@@ -40,6 +48,8 @@ class Checkpoints:
 
     def __init__(self, directory: Path):
         self.directory = directory
+        self._tables: Sequence[Path] = ()  # files of which each checkpoint gets a copy
+        self._verified: int | None = None
 
     @functools.cached_property
     def _manager(self) -> Any:
@@ -47,7 +57,12 @@ class Checkpoints:
 
     def latest(self) -> int | None:
         """Return the round of the last checkpoint; `None` if there is no complete checkpoint."""
-        return max((int(path.name) for path in self.directory.glob("*") if path.name.isdecimal()), default=None)
+        return max(list_steps(self.directory), default=None)
+
+    def _accept_latest(self) -> None:
+        """Note that the caller has verified the last checkpoint, and may have moved later ones away."""
+        vars(self).pop("_manager", None)
+        self._verified = Checkpoints.latest(self)
 
     def save(self, snapshot: Snapshot, evaluation: Evaluation) -> None:
         """Save a snapshot and the last evaluation, unless the latest checkpoint is from the same round.
@@ -60,7 +75,9 @@ class Checkpoints:
 
     def _write(self, step: int, arrays: dict[str, Any], progress: dict[str, Any]) -> None:
         try:
-            write_checkpoint(self._manager, step, arrays, progress)
+            write_checkpoint(
+                self._manager, step, arrays, progress, is_primary=jax.process_index() == 0, tables=self._tables
+            )
         except OSError as error:
             raise InputError(
                 f"cannot write {self._name(step)} ({error}); --resume continues from the checkpoint before it or, if "
@@ -95,7 +112,9 @@ class Checkpoints:
         if step is None:
             raise InputError(f"there is no checkpoint in {str(self.directory)!r}")
         try:
-            with _read_quietly():
+            if step != self._verified and (damage := find_damage(self.directory / str(step))):
+                raise ValueError(damage)
+            with _transfer_quietly():
                 progress = self._progress(step)
                 stored = progress["shapes"]
                 needed = arrays_by_path(
@@ -125,11 +144,11 @@ class Checkpoints:
             raise
         except Exception as error:  # Orbax and TensorStore raise many kinds of errors
             reason = str(error).splitlines()[0] if str(error) else type(error).__name__
-            earlier_steps = sorted(set(self._manager.all_steps()) - {step})
+            earlier_steps = list_steps(self.directory)[:-1]
             remedy = "begin a new run in another --output_dir"
             if earlier_steps:
                 remedy = f"move it away to continue from round {earlier_steps[-1]}"
-            raise InputError(f"{self._name(step)} is damaged ({reason[:120]}); {remedy}") from None
+            raise UnreadableError(f"{self._name(step)} is damaged ({reason[:120]}); {remedy}") from None
 
     def _progress(self, step: int) -> dict[str, Any]:
         """Read the metadata of a checkpoint: its format, training time, array shapes and last evaluation.
@@ -187,6 +206,10 @@ class HostCheckpoints(Checkpoints):
         """Return the round of the last checkpoint, which the folders of the other processes do not show."""
         return self._latest
 
+    def _accept_latest(self) -> None:
+        super()._accept_latest()
+        self._latest = super().latest()
+
     def _write(self, step: int, arrays: dict[str, Any], progress: dict[str, Any]) -> None:
         arrays = {name: copy_to_host(leaf) for name, leaf in arrays.items()}
         write = super()._write
@@ -197,6 +220,11 @@ class HostCheckpoints(Checkpoints):
         stored = {name: jax.eval_shape(_unwrap_keys, leaf) if _is_key(leaf) else leaf for name, leaf in shapes.items()}
         arrays = super()._read(step, {name: np.empty(leaf.shape, leaf.dtype) for name, leaf in stored.items()})
         return place_arrays(arrays, shapes)
+
+
+def list_steps(directory: Path) -> list[int]:
+    """Return the numbers of the complete checkpoints in a folder, in ascending order."""
+    return sorted(int(path.name) for path in directory.glob("*") if path.name.isdecimal())
 
 
 def open_manager(directory: Path, alone: bool = False) -> Any:
@@ -217,20 +245,48 @@ def open_manager(directory: Path, alone: bool = False) -> Any:
         return ocp.CheckpointManager(directory.absolute(), options=options)
 
 
-def write_checkpoint(manager: Any, step: int, arrays: dict[str, Any], progress: dict[str, Any]) -> None:
-    """Write arrays and JSON metadata; raise `OSError` with the reason if that fails."""
+def write_checkpoint(
+    manager: Any,
+    step: int,
+    arrays: dict[str, Any],
+    progress: dict[str, Any],
+    is_primary: bool = True,
+    tables: Sequence[Path] = (),
+) -> None:
+    """Write arrays and JSON metadata; the primary process then adds copies of `tables`, and checksums.
+
+    Raises:
+      OSError: the checkpoint cannot be written; none of its files remain.
+    """
     args = _import_orbax().args
+    folder = Path(manager.directory) / str(step)
+    is_saved = False
     try:
-        with _use_orbax():
-            manager.save(step, args=args.Composite(state=args.StandardSave(arrays), progress=args.JsonSave(progress)))
+        with _transfer_quietly():
+            content = args.Composite(state=args.StandardSave(arrays), progress=args.JsonSave(progress))
+            is_saved = manager.save(step, args=content)
+            manager.wait_until_finished()
+        if is_saved and is_primary:
+            for table in filter(Path.exists, tables):
+                shutil.copyfile(table, folder / table.name)
+            write_checksums(folder)
     except Exception as error:  # Orbax and TensorStore raise many kinds of errors
-        raise OSError(str(error).partition("\n")[0].rpartition(": ")[2] or type(error).__name__) from None
+        for partial in [folder] if is_saved else folder.parent.glob("*.orbax-checkpoint-tmp*"):
+            shutil.rmtree(partial, ignore_errors=True)
+        raise OSError(_describe_write_error(error)) from None
+
+
+def _describe_write_error(error: Exception) -> str:
+    for reason in map(os.strerror, FULL_DISK):
+        if reason in str(error):  # TensorStore gives the error of the system only as text
+            return f"the local disk is full: {reason}"
+    return str(error).partition("\n")[0].rpartition(": ")[2] or type(error).__name__
 
 
 def read_checkpoint(manager: Any, step: int) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
     """Read the NumPy arrays and the metadata that `write_checkpoint` wrote."""
     args = _import_orbax().args
-    with _read_quietly():
+    with _transfer_quietly():
         content = manager.restore(step, args=args.Composite(state=args.StandardRestore(), progress=args.JsonRestore()))
     return content.state, content.progress
 
@@ -369,10 +425,10 @@ def _use_orbax() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _read_quietly() -> Iterator[None]:
+def _transfer_quietly() -> Iterator[None]:
     """Use Orbax in this thread, and ignore the errors "Event loop is closed".
 
-    When one of several concurrent reads fails, the others raise this error, also later. The filter then stays.
+    When one of several concurrent reads or writes fails, the others raise this error, also later. The filter then stays.
     """
 
     def filtered(report: Any) -> None:

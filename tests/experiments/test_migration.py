@@ -11,6 +11,7 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
+from released_files import remove_checksums
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -32,6 +33,7 @@ def rewrite(path, **changes):
 
 def pretend_another_python(folder):
     """Give the stored files another version of Python, and other digests of everything but the data."""
+    remove_checksums(folder)
     for path in (*folder.rglob("config.json"), *folder.glob("sweep.json")):
         text = re.sub(r'"python": "[\d.]+"', '"python": "3.10.0"', path.read_text())
         digests = re.findall(r'(?:lambda:|learning_rate=|bytecode": ")([0-9a-f]{12})', text)

@@ -1,6 +1,10 @@
-"""A bucket never loses finished work, whatever fails: requests, processes or local copies."""
+"""A bucket never loses finished work, whatever fails: requests, transfers, processes or local copies."""
 
+import base64
 import contextlib
+import errno
+import hashlib
+import http.server
 import io
 import os
 import random
@@ -8,6 +12,9 @@ import re
 import shutil
 import signal
 import threading
+import uuid
+import warnings
+from pathlib import Path
 
 import fsspec
 import pandas as pd
@@ -63,11 +70,12 @@ class Chaos:
         self.random = random.Random(seed)
         self.finished = {}  # path → content, for all files of the runs that have ever been finished
         self.checkpoints = {}  # folder of a batch → number of its last complete checkpoint
+        self.hit = set()  # folders of the runs and batches that have been damaged
         self.violations = []
 
     def begin_process(self):
         self.bucket.give_up(False)
-        self.lifetime = self.random.randrange(400)  # in requests
+        self.lifetime = self.random.randrange(600)  # in requests
         self.bucket.intercept(self.intercept)
 
     def intercept(self, kind, path, perform):
@@ -81,10 +89,29 @@ class Chaos:
         if draw < 0.05:
             refuse(kind, path)
         answer = perform()
+        if kind == "stage" and self.random.random() < 0.03:  # the upload arrives short
+            self.bucket.write({path: FlakyFileSystem.store[path].getvalue()[:-1]})
         self.check()
         if draw < 0.1:  # the request has its effect, but its answer is lost
             refuse(kind, path)
         return answer
+
+    def damage(self, pattern):
+        """Truncate a stored file, or change one of its bits; only its own run or checkpoint may then be replaced."""
+        files = {path: content for path, content in self.bucket.read(pattern).items() if content and "/." not in path}
+        if not files:
+            return None
+        path = self.random.choice(sorted(files))
+        content = bytearray(files[path])
+        position = self.random.randrange(max(len(content) - 1, 1))
+        if self.random.random() < 0.5:
+            del content[position:]
+        else:
+            content[position] ^= 1 << self.random.randrange(8)
+        self.bucket.write({path: bytes(content)})
+        self.hit.update(re.findall(r".*/cells/[^/]+/|.*(?=/checkpoints/)", path))
+        self.hit.discard("")
+        return bytes(content)
 
     def clean(self):
         """Delete the older local files, or everything."""
@@ -102,7 +129,8 @@ class Chaos:
                 shutil.rmtree(copy, ignore_errors=True)
 
     def check(self):
-        files = self.bucket.read()
+        files = self.bucket.read("^(?!.*/damaged/)")
+        self.finished = {path: data for path, data in self.finished.items() if not path.startswith((*self.hit,))}
         self.violations += [f"{path} has changed" for path in self.finished if files.get(path) != self.finished[path]]
         runs = [path.removesuffix("summary.json") for path in files if path.endswith("/summary.json")]
         for run in runs:
@@ -115,7 +143,7 @@ class Chaos:
                 latest[match[1]] = max(latest.get(match[1], 0), int(match[2]))
         for folder, number in self.checkpoints.items():
             run = folder.replace("/unfinished/", "/cells/").rpartition("-")[0]
-            if latest.get(folder, 0) < number and f"{run}/" not in runs:
+            if latest.get(folder, 0) < number and f"{run}/" not in runs and self.hit.isdisjoint([folder, f"{run}/"]):
                 self.violations.append(f"{folder} has lost checkpoint {number}")
         self.checkpoints |= latest
 
@@ -128,11 +156,20 @@ def test_random_faults_change_neither_the_tables_nor_the_selection(bucket, undis
         chaos.begin_process()
         assert sweep(*flags, f"--shard={chaos.random.randrange(2)}/2") in (0, 2)
         assert not chaos.violations
+        chaos.damage("/checkpoints/")
+        chaos.damage(chaos.random.choice(["/cells/", r"/sweep\.json$"]))
     assert chaos.checkpoints
     bucket.give_up(False)
     bucket.watch(lambda kind, path: chaos.check())
-    for shard in (0, 1, 0):
-        assert sweep(*flags, f"--shard={shard}/2") == 0, capsys.readouterr().err
+
+    def submit_shards():
+        for shard in (0, 1, 0):
+            assert sweep(*flags, f"--shard={shard}/2") == 0, capsys.readouterr().err
+
+    submit_shards()
+    damaged = {chaos.damage(f"/{folder}/cells/") for folder in ("job", "job-trials")}
+    submit_shards()
+    assert damaged <= {*bucket.read("/damaged/").values()}
     assert not chaos.violations
     assert bucket.read("|".join(f"job{name}" for name in TABLES)) == undisturbed
     assert not bucket.read("/unfinished/|/failed/")
@@ -144,17 +181,12 @@ def test_a_trial_whose_checkpoint_cannot_be_read_delays_the_selection(bucket, un
     with monkeypatch.context() as patch:
         signal_at(patch, 3)
         assert sweep(*flags) == 143
-    saved = bucket.read()
     bucket.give_up()
     bucket.watch(lambda kind, path: "/unfinished/" in path and refuse(kind, path))
     assert sweep(*flags) == 2
     assert "503 Service Unavailable" in capsys.readouterr().err.splitlines()[-1]
     bucket.watch()
-    bucket.write(dict.fromkeys(bucket.read("progress/metadata"), b"{"))
-    assert sweep(*flags) == 2
-    assert "is damaged" in capsys.readouterr().err.splitlines()[-1]
     assert not bucket.read("/failed/|/job/")
-    bucket.write({path: saved[path] for path in bucket.read("progress/metadata")})
     assert sweep(*flags) == 0
     assert "resumed at round 3" in capsys.readouterr().err
     assert bucket.read("|".join(f"job{name}" for name in TABLES)) == undisturbed
@@ -253,9 +285,9 @@ def test_every_state_of_a_bucket_can_be_reported_and_no_shard_needs_the_runs_of_
 
     bucket.watch(record)
     assert sweep(*flags, "--shard=1/2") == 0
-    first_upload = next(n for n, (kind, path) in enumerate(requests) if kind == "write" and "/cells/" in path)
-    (download,) = [path for kind, path in requests[:first_upload] if kind == "read" and "/cells/" in path]
-    assert download.endswith("/config.json")
+    first_upload = next(n for n, (kind, path) in enumerate(requests) if kind == "stage" and "/cells/" in path)
+    downloads = [path for kind, path in requests[:first_upload] if kind == "read" and "/cells/" in path]
+    assert sorted(path.rpartition("/")[2] for path in downloads) == ["checksums.json", "config.json"]
     counts = set()
     for state in [states[n] for n, (kind, _) in enumerate(requests) if kind == "write"]:
         bucket.restore(state)
@@ -333,3 +365,63 @@ def test_the_cached_copy_of_a_dataset_serves_during_an_outage(bucket):
     bucket.give_up()
     with pytest.raises(retries.TransientError, match="503"):
         remote.find_local_copy("flaky://b/other.csv")
+
+
+def test_an_http_server_that_is_busy_or_signs_its_links_leaves_the_cached_copy_in_use(bucket):
+    pytest.importorskip("aiohttp")
+    content = b"a,b\n1,x\n"
+    bodies = [content, b"a,b\n3,x\n"]  # the first download has a changed bit, and there is no third
+    answer = 200
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_HEAD(self):
+            code = answer if "?" in self.path else 302
+            self.send_response_only(code)
+            self.send_header("Location", f"/table.csv?signature={uuid.uuid4()}")
+            self.send_header("Content-Length", str(len(content) if code == 200 else 0))
+            self.send_header("Content-MD5", base64.b64encode(hashlib.md5(content).digest()).decode())
+            self.end_headers()
+            if code == 200 and self.command == "GET":
+                self.wfile.write(bodies.pop())
+
+        do_GET = do_HEAD
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server, contextlib.ExitStack() as stack:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        stack.callback(server.shutdown)
+        url = f"http://127.0.0.1:{server.server_port}/table.csv"
+        copy = remote.find_local_copy(url)
+        assert Path(copy).read_bytes() == content
+        with warnings.catch_warnings(action="error", category=UserWarning):
+            assert remote.find_local_copy(url) == copy
+        for answer in (429, 503):
+            with pytest.warns(UserWarning, match=f"{answer}.*cached copy"):
+                assert remote.find_local_copy(url) == copy
+        bucket.give_up()
+        for answer in (503, 404):
+            with pytest.raises(ddjax.InputError) as failure:
+                remote.find_local_copy(f"{url}.new")
+            assert retries.is_transient(failure.value) == (answer == 503)
+
+
+@pytest.mark.parametrize("code", [401, 403])
+def test_a_refusal_of_gcs_is_not_awaited(bucket, code):
+    validate = pytest.importorskip("gcsfs.retry").validate_response
+    bucket.give_up(False)
+    bucket.watch(lambda kind, path: validate(code, b"no permission", path))
+    with pytest.raises(ddjax.InputError, match="access is refused"):
+        ddjax.train(**SMALL, output_dir=URL)
+
+
+def test_a_full_local_disk_is_named_and_keeps_no_partial_checkpoint(bucket, tmp_path, monkeypatch):
+    def fail(*arguments, **options):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    bucket.write({"/b/job/config.json": b"{}"})
+    bucket.watch(lambda kind, path: kind == "read" and fail())
+    with pytest.raises(ddjax.InputError, match=r"local disk .* is full"):
+        ddjax.load_run(URL)
+    monkeypatch.setattr("orbax.checkpoint.JsonCheckpointHandler.finalize", fail)
+    with pytest.raises(ddjax.InputError, match="local disk is full"):
+        ddjax.train(**SMALL, output_dir=tmp_path / "run", checkpoint_every=2)
+    assert not [*tmp_path.glob("run/checkpoints/*")]

@@ -45,6 +45,16 @@ def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     pd.testing.assert_frame_equal(pd.read_csv(out / "results.csv")[columns], pd.read_csv(then)[columns], rtol=1e-3)
 
 
+@pytest.mark.slow
+def test_the_second_shard_finishes_a_sweep_that_recorded_no_division(tmp_path, monkeypatch):
+    """Commit 294d11f4 gave the seeds 0 and 2 to the first of two shards, and the seed 1 to the second."""
+    out = copied("294d11f4", "sweeps/unfinished", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    flags = [*SYSTEMS, "--private_test=0.3", "--seeds=3", "--runs_at_once=1", f"--sweep_dir={out}"]
+    assert call(*flags, "--shard=1/2") == 0
+    assert {*pd.read_csv(out / "results.csv")["seed"]} == {0, 1}
+
+
 def test_an_unfinished_sweep_continues_from_its_checkpoint(tmp_path, monkeypatch):
     out = copied("294d11f4", "sweeps/unfinished", tmp_path)
     monkeypatch.chdir(tmp_path)

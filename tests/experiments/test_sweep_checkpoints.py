@@ -102,7 +102,7 @@ def test_a_killed_sweep_loses_only_the_rounds_since_its_last_checkpoint(tmp_path
     if flags is TINY:
         next(damaged.glob("unfinished/*/checkpoints/5/progress/metadata")).write_text("{")
         call(*flags, f"--sweep_dir={damaged}")
-        assert re.search("(?s)so the one before it is used.*resumed at round 4", capsys.readouterr().err)
+        assert re.search("(?s)is damaged.*resumed at round 4", capsys.readouterr().err)
         assert read_results(damaged) == read_results(whole)
 
 
@@ -139,7 +139,7 @@ def test_a_single_run_saves_itself_between_evaluations(tmp_path, monkeypatch):
 
 
 @posix_only
-def test_a_checkpoint_of_other_data_or_a_damaged_one_is_refused_and_kept(tmp_path, capsys, monkeypatch):
+def test_a_checkpoint_of_other_data_is_refused_and_kept(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text = "a,b\n" + "".join(f"{i % 7},{'xy'[i % 2]}\n" for i in range(100))
     Path("table.csv").write_text(text)
@@ -151,12 +151,6 @@ def test_a_checkpoint_of_other_data_or_a_damaged_one_is_refused_and_kept(tmp_pat
     assert call(*flags) == 2
     assert "was written with other data" in capsys.readouterr().err
     Path("table.csv").write_text(text)
-    (metadata,) = Path("sweep").glob("unfinished/*/checkpoints/1/progress/metadata")
-    content = metadata.read_bytes()
-    metadata.write_bytes(content[:50])
-    assert call(*flags) == 2
-    assert "is damaged" in capsys.readouterr().err
-    metadata.write_bytes(content)
     assert call(*flags) == 0
     assert "resumed at round 4" in capsys.readouterr().err
 

@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from commands import FAST, call, files, rows, settings, summary, sweep
+from released_files import remove_checksums
 
 from ddjax.cli import train
 from ddjax.errors import InputError
@@ -327,11 +328,11 @@ def test_rounds_cannot_change_under_a_schedule_stretched_over_them(tmp_path, cap
         ("config.json", b"[]"),
         ("config.json", b'{"flags": [1]}'),
         ("config.json", None),
-        ("checkpoints/6/progress/metadata", b"{"),
     ],
 )
 def test_a_damaged_run_is_not_resumed_and_loses_nothing(tmp_path, capsys, finished, name, content):
     out = shutil.copytree(finished, tmp_path / "run")
+    remove_checksums(out)
     if content is None:
         (out / name).unlink()
     else:
@@ -341,6 +342,29 @@ def test_a_damaged_run_is_not_resumed_and_loses_nothing(tmp_path, capsys, finish
     assert call(*FAST, "--rounds=12", "--checkpoint_every=3", f"--output_dir={out}", "--resume") == 2
     assert capsys.readouterr().err.count("\n") == 1
     assert files(out) == before
+
+
+@pytest.mark.parametrize(
+    ("pattern", "has_checksums", "round"),
+    [
+        ("checkpoints/6/progress/metadata", False, 3),
+        ("checkpoints/6/state/*/d/*", True, 3),
+        ("checkpoints/*/_CHECKPOINT_METADATA", True, 0),
+        ("metrics.csv", True, 6),
+    ],
+)
+def test_a_run_continues_from_its_newest_intact_checkpoint(tmp_path, capsys, finished, pattern, has_checksums, round):
+    out = shutil.copytree(finished, tmp_path / "run")
+    if not has_checksums:
+        remove_checksums(out)
+    for path in out.glob(pattern):
+        path.write_bytes(damaged := path.read_bytes()[: path.stat().st_size // 2])
+    assert call(*FAST, "--rounds=9", f"--output_dir={out}", "--resume") == 0
+    output = capsys.readouterr()
+    assert "damaged" in output.err
+    assert f"at round {round}" in output.out
+    assert damaged in files(out / "damaged").values()
+    assert rows(out)[:-1] == rows(finished)
 
 
 def test_a_row_cut_short_is_written_again(tmp_path, finished):

@@ -1,7 +1,6 @@
 """Support for reading and continuing sweeps that an earlier version of ddjax began."""
 
 import dataclasses
-import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -9,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.checksums import read_checked_json
 from ddjax.experiments.migration.runs import reset_replaced_settings, upgrade_flags
 from ddjax.experiments.options.fields import Deferred
 from ddjax.experiments.options.grids import LABEL
@@ -16,6 +16,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
 
 _ADDED_AFTER_294D11F4 = {"loss_function", "frozen"}  # a stored run without these settings needs no translation
+UNRECORDED_SHARDS = "unrecorded_shards"  # key of `sweep.json` that keeps the result of `has_unrecorded_shards`
 FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
 
 
@@ -62,7 +63,7 @@ def _run_flags(folder: Path) -> dict[str, Any]:
 def read_json(path: Path) -> dict[str, Any]:
     """Return the content of a JSON file; empty if it cannot be read."""
     try:
-        return dict(json.loads(path.read_text("utf-8")))
+        return read_checked_json(path)
     except (OSError, ValueError, TypeError):  # not finished, or damaged, which `Store` reports
         return {}
 
@@ -177,16 +178,22 @@ def _is_legacy_format(flags: Mapping[str, Any]) -> bool:
 def is_legacy_sweep(path: Path) -> bool:
     """Return whether the folder holds a sweep that was begun in ddjax's earliest storage format (commit 442a648)."""
     try:
-        plan = json.loads((path / "sweep.json").read_text("utf-8"))
+        plan = read_checked_json(path / "sweep.json")
         return plan.get("began") == FIRST or any(map(_is_legacy_format, plan["cells"].values()))
     except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `Store` reports damage
         return False
 
 
+def has_unrecorded_shards(plan: Mapping[str, Any]) -> bool:
+    """Return whether commit 294d11f4 or an earlier one began the sweep with this content of `sweep.json`."""
+    runs = plan.get("cells", {}).values()
+    return UNRECORDED_SHARDS in plan or any(_ADDED_AFTER_294D11F4.isdisjoint(values) for values in runs)
+
+
 def read_run_values(path: Path) -> list[dict[str, Any]]:
     """Return the `SweepRun.values` of the runs of the sweep stored in `path`; empty if there is no such sweep."""
     try:
-        runs = json.loads((path / "sweep.json").read_text("utf-8"))["cells"]
+        runs = read_checked_json(path / "sweep.json")["cells"]
         values = [upgrade_run_values(saved, path / "cells" / name) for name, saved in runs.items()]
     except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `Store` reports damage
         return []

@@ -10,10 +10,12 @@ whole or not at all:
 """
 
 import re
+import uuid
 from collections.abc import Collection, Iterable
 
 MARKER = ".incomplete"
 SUMMARY = "summary.json"
+DAMAGED = "damaged"  # the subfolder to which damaged files are moved
 _UNIT = re.compile(r"(cells/[^/]+|(?:unfinished/[^/]+/)?checkpoints/\d+)/")
 
 
@@ -26,6 +28,11 @@ def find_unit(name: str) -> str:
 def is_run(unit: str) -> bool:
     """Return whether a unit is a run of a sweep."""
     return unit.startswith("cells/")
+
+
+def name_damaged(name: str) -> str:
+    """Return a new path within a folder for one of its files or units that is damaged."""
+    return f"{DAMAGED}/{name.replace('/', '-')}-{uuid.uuid4().hex[:6]}"
 
 
 def is_hidden(name: str) -> bool:
@@ -41,8 +48,8 @@ def is_complete(unit: str, names: Collection[str]) -> bool:
 
 
 def select_complete(names: Collection[str]) -> list[str]:
-    """Return the files that may be read: those that are neither hidden nor part of an incomplete unit."""
-    visible = [name for name in names if not is_hidden(name)]
+    """Return the files that may be read: those that are not hidden, damaged or part of an incomplete unit."""
+    visible = [name for name in names if not is_hidden(name) and not name.startswith(f"{DAMAGED}/")]
     return [name for name in visible if not find_unit(name) or is_complete(find_unit(name), names)]
 
 

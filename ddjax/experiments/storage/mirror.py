@@ -1,7 +1,7 @@
 """Folders at fsspec URLs: ddjax works in a temporary local copy, and uploads what it writes.
 
 The bucket is the truth, and the local copy may vanish at any time. A file that is missing locally therefore means
-nothing: only `Mirror.remove` and the arrival of a newer checkpoint delete anything in the bucket.
+nothing: only `Mirror.remove`, `Mirror.set_aside` and the arrival of a newer checkpoint delete anything in the bucket.
 """
 
 import atexit
@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.backend import retries
-from ddjax.backend.remote import Remote, as_url, transfer_all
+from ddjax.backend.checksums import find_damage
+from ddjax.backend.remote import Remote, as_url, read_version, transfer_all
 from ddjax.backend.retries import OutageError, RemoteError, TransferQueue, TransientError
 from ddjax.errors import InputError
 from ddjax.experiments.formatting.units import format_duration
@@ -45,7 +46,7 @@ class _Folder:
 
     def is_changed(self, name: str) -> bool:
         """Return whether a local file exists, and was written after its last transfer."""
-        version = _read_version(self._path / name)
+        version = read_version(self._path / name)
         return version is not None and version != self._synced.get(name)
 
     def update_listing(self) -> None:
@@ -73,9 +74,9 @@ class _Folder:
         path = self._path / name
         staging = self._path.with_name(f".{uuid.uuid4().hex}")
         try:
-            self._remote.download(f"{self._path.name}/{name}", staging, info.get("size") or 0)
+            self._remote.download(f"{self._path.name}/{name}", staging, info)
             self._note_progress()
-            version = _read_version(staging)
+            version = read_version(staging)
             path.parent.mkdir(parents=True, exist_ok=True)
             staging.replace(path)
         except RemoteError as error:
@@ -106,7 +107,7 @@ class _Folder:
             self._upload_file(SUMMARY)
         if not all(map(layout.is_run, units)):
             for unit in layout.list_outdated_checkpoints(self.files):
-                self._delete_unit(unit)
+                self.delete_unit(unit)
 
     def _upload_unit(self, unit: str, names: Sequence[str]) -> None:
         is_sent = all(name in self.files and name in self._synced for name in names)
@@ -130,7 +131,7 @@ class _Folder:
 
     def _upload_file(self, name: str) -> None:
         path = self._path / name
-        version = _read_version(path)
+        version = read_version(path)
         if name in self.files and name in self._synced and version in (self._synced[name], None):
             return
         self._remote.upload(f"{self._path.name}/{name}", path)
@@ -145,10 +146,11 @@ class _Folder:
         """Delete files and checkpoints."""
         units = layout.group_by_unit(names)
         transfer_all(self._delete_file, units.pop("", []))
-        transfer_all(self._delete_unit, units)
+        assert not any(map(layout.is_run, units))
+        transfer_all(self.delete_unit, units)
 
-    def _delete_unit(self, unit: str) -> None:
-        assert not layout.is_run(unit)
+    def delete_unit(self, unit: str) -> None:
+        """Delete a unit, which counts as incomplete from the first step on."""
         marker = f"{unit}/{MARKER}"
         if names := [name for name in list(self.files) if name.startswith(f"{unit}/") and name != marker]:
             self._mark_incomplete(unit)
@@ -163,7 +165,7 @@ class _Folder:
 
 
 class Mirror:
-    """Local copy of a folder at a URL, and of folders beside it. For a local folder, all methods do nothing.
+    """Local copy of a folder at a URL, and of folders beside it. For a local folder, nothing is transferred.
 
     Methods take the local path of a folder, and names of files within it. Transfers are executed in order, in the
     background, and are repeated if they fail. A method that waits for them raises `OutageError` if the bucket stays
@@ -350,6 +352,59 @@ class Mirror:
         if self.url and names:
             self.queue.submit(functools.partial(self._find_folder(folder).delete, names))
 
+    def list_sizes(self, folder: Path) -> dict[str, dict[str, int | None]]:
+        """Return unit → name within it → bytes, for the complete units at the URL; `None` if not listed yet."""
+        files = self._find_folder(folder).files.copy()
+        units = layout.group_by_unit(layout.select_complete(files))
+        return {
+            unit: {name.removeprefix(f"{unit}/"): files[name].get("size") for name in names}
+            for unit, names in units.items()
+        }
+
+    def confirm_damage(self, folder: Path, names: Sequence[str], check: Callable[[], str]) -> str:
+        """Return the damage that `check` finds in the copies of these files, unless a new download cures it."""
+        with self.guard(folder, names):
+            damage = check()
+        if not (damage and self.url):
+            return damage
+        for name in names:
+            (folder / name).unlink(missing_ok=True)
+        self.fetch(folder, names)
+        with self.guard(folder, names):
+            return check()
+
+    def verify_unit(self, folder: Path, unit: str) -> str:
+        """Say which file of a downloaded unit does not match its checksum; empty if all do."""
+        return self.confirm_damage(folder, self._list_unit(folder, unit), lambda: find_damage(folder / unit))
+
+    def _list_unit(self, folder: Path, unit: str) -> list[str]:
+        return [name for name in self.list_names(folder) if name.startswith(f"{unit}/")]
+
+    def set_aside(self, folder: Path, unit: str, destination: str = "") -> str:
+        """Move a damaged unit to a path or a URL, by default within its folder, and return that place."""
+        destination = destination or self.locate(folder / layout.name_damaged(unit))
+        if not self.url:
+            Path(destination).parent.mkdir(parents=True, exist_ok=True)
+            with contextlib.suppress(FileNotFoundError):  # another process has moved it
+                shutil.move(folder / unit, destination)
+            return destination
+        names = self._list_unit(folder, unit)
+        remote = Remote(destination)
+
+        def copy(name: str) -> None:
+            remote.upload(name.removeprefix(f"{unit}/"), folder / name)
+
+        self.fetch(folder, names)
+        with self.guard(folder, names):
+            for name in names:
+                self.queue.submit(functools.partial(copy, name))
+            self.flush()
+        self.queue.submit(functools.partial(self._find_folder(folder).delete_unit, unit))
+        self.flush()
+        shutil.rmtree(folder / unit, ignore_errors=True)
+        self._sent_units.discard(folder / unit)
+        return destination
+
     def flush(self, patient: bool = True) -> bool:
         """Wait for the uploads, and return whether they are done; unless `patient`, do not wait during an outage."""
         return not self.url or self._wait_for_uploads(patient)
@@ -403,14 +458,6 @@ def _upload_empty_file(remote: Remote, name: str, scratch: Path) -> None:
         remote.upload(name, scratch / ".empty")
     except FileNotFoundError:
         raise RemoteError("the local copy was deleted during an upload") from None
-
-
-def _read_version(path: Path) -> tuple[int, ...] | None:
-    try:
-        status = path.stat()
-    except FileNotFoundError:
-        return None
-    return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 @contextlib.contextmanager

@@ -3,22 +3,26 @@
 import contextlib
 import csv
 import datetime
+import functools
 import io
 import json
 import math
-from collections.abc import Iterable, Mapping, Sequence
+import shutil
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import jax
 
-from ddjax.backend.processes import broadcast_from_first_process
+from ddjax.backend.checksums import CHECKSUMS
+from ddjax.backend.processes import broadcast_from_first_process, max_over_processes
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.migration.corrections import describe_resumed_run
-from ddjax.experiments.migration.runs import keep_origin
+from ddjax.experiments.migration.runs import find_stored_array, is_optional_array, keep_origin, upgrade_state
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage import records
+from ddjax.experiments.storage import layout, records
 from ddjax.experiments.storage.files import (
     FolderLock,
     csv_text,
@@ -31,8 +35,8 @@ from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.resuming import check_data, check_files, check_resume, saved_config
 from ddjax.experiments.trained.storage import Trained, remove_models, save_models
 from ddjax.phrases import format_count
-from ddjax.simulation import Checkpoints
-from ddjax.simulation.checkpoint import HostCheckpoints
+from ddjax.simulation import Checkpoints, Evaluation, Snapshot
+from ddjax.simulation.checkpoint import HostCheckpoints, UnreadableError, list_steps
 
 
 class RunFolder:
@@ -44,6 +48,7 @@ class RunFolder:
     Args:
       settings: settings of the run, whose `output_dir` is local.
       mirror: the mirror of which `output_dir` is the local copy, if the user has given a URL.
+      warn: function that is told about damaged files.
 
     Attributes:
       path: path of the folder.
@@ -54,14 +59,16 @@ class RunFolder:
         holds no run that matches `settings`.
     """
 
-    def __init__(self, settings: Settings, mirror: Mirror | None = None):
+    def __init__(self, settings: Settings, mirror: Mirror | None = None, warn: Callable[[str], None] = warnings.warn):
         if settings.resume and not settings.output_dir:
             raise InputError("--resume needs the --output_dir of the run to continue")
         self._settings = settings
+        self._warn = warn
         self._mirror = mirror or Mirror()
         self._writes = jax.process_index() == 0
         self._lock: FolderLock | None = None
         self._has_rows = False  # whether this process has opened the tables, so that they must exist
+        self._has_lost_checkpoint = False
         self._is_repeated = False  # whether the folder held this run as finished, with the same number of rounds
         self.path = Path(broadcast_from_first_process(self._acquire))
         self.path = Path(settings.output_dir) if self._mirror.url else self.path  # each process has its own copy
@@ -69,9 +76,18 @@ class RunFolder:
         self.checkpoints = (HostCheckpoints if is_apart else Checkpoints)(self.path / "checkpoints")
         self._metrics = self.path / "metrics.csv"
         self._devices = self.path / "devices.csv"
+        self.checkpoints._tables = [self._metrics]
+        try:
+            if settings.resume:
+                self._verify_checkpoints()
+                self._repair_metrics()
+                broadcast_from_first_process(self._index_tables)
+        except BaseException:
+            self.close()
+            raise
 
     def _acquire(self) -> str:
-        """Lock the folder and return its path; when resuming, also check the saved settings and CSV files."""
+        """Lock the folder and return its path; when resuming, also check the saved settings."""
         settings = self._settings
         stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
         name = Path(settings.dataset.split(":")[0]).name.split(".")[0]
@@ -79,19 +95,39 @@ class RunFolder:
         default = f"runs/{settings.algorithm.replace(':', '_')}-{name}-{stamp}"
         lock = FolderLock(settings.output_dir, default, settings.resume, ", or continue with --resume")
         try:
-            self._metrics = lock.path / "metrics.csv"
-            self._devices = lock.path / "devices.csv"
             if settings.resume:
                 check_resume(settings, saved_config(lock.path))
-                if Checkpoints(lock.path / "checkpoints").latest() is not None:
-                    self.rows()
-                heads = {self._metrics: b"round,", self._devices: b"round,device,"}
-                self._starts = {path: _round_offsets(path, head) for path, head in heads.items()}
         except InputError:
             lock.release()
             raise
         self._lock = lock
         return str(lock.path)
+
+    def _index_tables(self) -> str:
+        """Find where each round begins in the CSV files; raise `InputError` if one is damaged."""
+        if self.checkpoints.latest() is not None:
+            self.rows()
+        heads = {self._metrics: b"round,", self._devices: b"round,device,"}
+        self._starts = {path: _round_offsets(path, head) for path, head in heads.items()}
+        return ""
+
+    def _repair_metrics(self) -> None:
+        """Replace `metrics.csv` by its copy in the last checkpoint, unless it has the earlier rows of that copy."""
+        copy = self.checkpoints.directory / str(self.checkpoints.latest()) / self._metrics.name
+        if not (copy.exists() and (self._writes or self._mirror.url)):
+            return
+        with contextlib.suppress(InputError):
+            _round_offsets(self._metrics, b"round,")
+            expected = _read_rows(copy)[:-1]  # a resumed run writes the last row again
+            rows = self.rows()[: len(expected)]
+            # The table may have gained columns since.
+            if len(rows) == len(expected) and all(a.items() <= b.items() for a, b in zip(expected, rows, strict=True)):
+                return
+        if self._metrics.exists():
+            (self.path / layout.DAMAGED).mkdir(exist_ok=True)
+            self._metrics.rename(self.path / layout.name_damaged(self._metrics.name))
+        write_atomically(self._metrics, copy.read_bytes())
+        self._warn(f"{str(self._metrics)!r} was missing or damaged, and is restored from the last checkpoint")
 
     def check_data(self, metadata: Mapping[str, Any]) -> str:
         """Refuse to resume a run on other data or on another graph; see `resuming.check_data`."""
@@ -103,6 +139,42 @@ class RunFolder:
         """Return a warning for each corrected fault that concerns the earlier rounds of a resumed run."""
         return describe_resumed_run(saved_config(self.path)) if self._settings.resume and self._writes else []
 
+    def _verify_checkpoints(self) -> None:
+        """Move the damaged checkpoints aside; Orbax reads some files of the older one too."""
+        for step in reversed(list_steps(self.checkpoints.directory)):
+            has_own_copy = self._writes or self._mirror.url
+            damage = self._mirror.verify_unit(self.path, f"checkpoints/{step}") if has_own_copy else ""
+            if max_over_processes(bool(damage)):
+                self._set_aside(step, damage or "as another process has found")
+        self.checkpoints._accept_latest()
+
+    def _set_aside(self, step: int, damage: str) -> None:
+        unit = f"checkpoints/{step}"
+        place = broadcast_from_first_process(lambda: self._mirror.set_aside(self.path, unit))
+        if self._mirror.url:
+            shutil.rmtree(self.path / unit, ignore_errors=True)
+        self._has_lost_checkpoint = True
+        self._warn(f"the checkpoint of round {step:,} is damaged ({damage}), so it is not used; it is now in {place!r}")
+
+    def restore(self, experiment: Experiment) -> tuple[Snapshot, Evaluation] | None:
+        """Load the newest intact checkpoint; `None` if there is none."""
+        steps = list_steps(self.checkpoints.directory)
+        if not steps:
+            return None
+        upgrade = functools.partial(upgrade_state, experiment)
+        is_optional = functools.partial(is_optional_array, experiment)
+        try:
+            return self.checkpoints.restore(experiment.simulation, upgrade, find_stored_array, is_optional)
+        except UnreadableError:
+            # Without checksums, the cause may be another, so the only checkpoint stays.
+            is_intact = (self.checkpoints.directory / str(steps[-1]) / CHECKSUMS).exists()
+            if is_intact or len(steps) == 1 or jax.process_count() > 1:
+                raise
+        self._mirror.require(self.path, self._mirror.list_names(self.path))
+        self._set_aside(steps[-1], "it cannot be read")
+        self._verify_checkpoints()
+        return self.restore(experiment)
+
     def complete(self) -> bool:
         """Return whether the run to resume is complete and has no checkpoint from which to continue.
 
@@ -112,13 +184,17 @@ class RunFolder:
         """
         if not ((self.path / "summary.json").exists() and self.checkpoints.latest() is None):
             return False
-        if (rounds := saved_config(self.path)["flags"]["rounds"]) != self._settings.rounds:
+        rounds = saved_config(self.path)["flags"]["rounds"]
+        is_measured = "unfinished_measurements" not in (self.path / "summary.json").read_text("utf-8")
+        if self._has_lost_checkpoint and (rounds < self._settings.rounds or not is_measured):
+            return False  # the run begins again
+        if rounds != self._settings.rounds:
             raise InputError(
                 f"cannot resume with --rounds={self._settings.rounds}: the run ended after "
                 f"{format_count(rounds, 'round')} without a checkpoint; begin a new run in another --output_dir, with "
                 "--checkpoint_every if it may go on later"
             )
-        if "unfinished_measurements" in (self.path / "summary.json").read_text("utf-8"):
+        if not is_measured:
             raise InputError(
                 "cannot resume: the run was killed during the measurements after its last round, without a checkpoint; "
                 f"its other results and its models are in {str(self.path)!r}"
@@ -165,16 +241,7 @@ class RunFolder:
         Raises:
           InputError: the file is missing or damaged.
         """
-        try:
-            text = self._metrics.read_bytes().decode()
-            table = csv.DictReader(io.StringIO(text[: text.rfind("\n") + 1], newline=""), strict=True)
-            rows = list(table)
-            complete = all(int(row["round"]) >= 0 and None not in row and None not in row.values() for row in rows)
-            if "round" in (table.fieldnames or ()) and complete:
-                return rows
-        except (OSError, ValueError, KeyError, TypeError, csv.Error):
-            pass
-        raise InputError(f"cannot resume: {str(self._metrics)!r} is missing or damaged")
+        return _read_rows(self._metrics)
 
     def create(self, experiment: Experiment, resumed_round: int = 0) -> None:
         """Write `config.json`; when resuming, also remove the CSV rows from the round of the checkpoint onwards.
@@ -255,6 +322,19 @@ class RunFolder:
         """Write `summary.json`."""
         if self._writes:
             write_atomically(self.path / "summary.json", json.dumps(summary, indent=2, allow_nan=False) + "\n")
+
+
+def _read_rows(path: Path) -> list[dict[str, str]]:
+    try:
+        text = path.read_bytes().decode()
+        table = csv.DictReader(io.StringIO(text[: text.rfind("\n") + 1], newline=""), strict=True)
+        rows = list(table)
+        complete = all(int(row["round"]) >= 0 and None not in row and None not in row.values() for row in rows)
+        if "round" in (table.fieldnames or ()) and complete:
+            return rows
+    except (OSError, ValueError, KeyError, TypeError, csv.Error):
+        pass
+    raise InputError(f"cannot resume: {str(path)!r} is missing or damaged")
 
 
 def _append_rows(path: Path, rows: Sequence[dict]) -> None:

@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.checksums import read_checked_json
 from ddjax.backend.sharding import make_device_mesh
 from ddjax.backend.waits import waiting_for
 from ddjax.data import find_dataset
@@ -181,7 +182,7 @@ def _choose_defaults(lists: dict[str, Any], grids: Sequence[Grid], study: StudyS
 def _read_stored_runs(folder: Path) -> list[dict[str, Any]]:
     """Return the `SweepRun.values` of the runs that a folder has planned; `Store` reports a damaged file."""
     try:
-        return [dict(values) for values in json.loads((folder / "sweep.json").read_text("utf-8"))["cells"].values()]
+        return [dict(values) for values in read_checked_json(folder / "sweep.json")["cells"].values()]
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return []
 

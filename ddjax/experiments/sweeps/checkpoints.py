@@ -6,12 +6,14 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ddjax.backend.retries import TransientError
+from ddjax.backend.checksums import CHECKSUMS
+from ddjax.backend.retries import TransientError, is_transient
 from ddjax.errors import InputError
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.options.objects import record_identities
 from ddjax.experiments.runner import Run
+from ddjax.experiments.storage import layout
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.cells import Stopped
@@ -25,19 +27,21 @@ class BatchCheckpoints:
     """Checkpoints of one batch, each of which holds all its runs. Nothing is read or written before it is needed.
 
     Args:
-      location: path or URL of the batch's folder.
-      width: the batch's `RunBatch.width`.
-      warn: function that is told if a checkpoint cannot be written.
+      sweep: path or URL of the sweep's folder.
+      batch: the batch.
+      warn: function that is told if a checkpoint is damaged or cannot be written.
 
     Attributes:
+      location: path or URL of the batch's folder.
       mirror: mirror of that folder.
     """
 
-    def __init__(self, location: str, width: int, warn: Callable[[str], None]):
-        self.location = location
-        self._width = width
+    def __init__(self, sweep: str, batch: RunBatch, warn: Callable[[str], None]):
+        self.location = f"{sweep}/{UNFINISHED}/{batch.key}"
+        self._sweep = sweep
+        self._batch = batch
         self._warn = warn
-        self.mirror = Mirror(location, warn)
+        self.mirror = Mirror(self.location, warn)
         self.mirror.queue.is_connected = True  # the sweep has tried the bucket
         self._path = Path(self.mirror.local)
         self._arrays: dict[str, Any] = {}
@@ -52,32 +56,46 @@ class BatchCheckpoints:
         return Checkpoints(self._path / "checkpoints").latest() or 0
 
     def load(self) -> None:
-        """Read the last checkpoint that is not damaged, if there are any.
+        """Read the last intact checkpoint, if there is one, and move the damaged ones after it aside.
 
         Raises:
-          TransientError: the checkpoints cannot be read, or all are damaged.
+          TransientError: the checkpoints cannot be read.
         """
         self.mirror.attach(self._path, ".*")
-        names = self.mirror.list_names(self._path)
-        with self.mirror.guard(self._path, names):
-            steps = [int(path.name) for path in self._path.glob("checkpoints/*") if path.name.isdecimal()]
-            self._step = max(steps, default=0)
-            damage = ""
-            for step in sorted(steps, reverse=True):
-                try:
-                    self._read(step)
-                    break
-                except Exception as error:  # Orbax and TensorStore raise many kinds of errors
-                    damage = f"is damaged ({str(error).partition(chr(10))[0][:120]})"
-            if damage and not self._runs:
-                raise self._make_error(damage)
-        if damage:
-            self._warn(f"the last checkpoint in {self.location!r} {damage}, so the one before it is used")
+        with self.mirror.guard(self._path, self.mirror.list_names(self._path)):
+            steps = checkpoint.list_steps(self._path / "checkpoints")
+        self._step = max(steps, default=0)
+        # Orbax's manager reads from every checkpoint of its folder, so all are verified first.
+        for step in steps:
+            if damage := self.mirror.verify_unit(self._path, f"checkpoints/{step}"):
+                self._set_aside(step, damage)
+        for step in reversed(checkpoint.list_steps(self._path / "checkpoints")):
+            with self.mirror.guard(self._path, self.mirror.list_names(self._path)):
+                damage = self._read(step)
+            if not damage:
+                break
+            self._set_aside(step, damage)
+        self.mirror.require(self._path, self.mirror.list_names(self._path))
 
-    def _read(self, step: int) -> None:
-        with self._open_manager() as manager:
-            self._arrays, content = checkpoint.read_checkpoint(manager, step)
-        self._runs = content["runs"]
+    def _read(self, step: int) -> str:
+        """Read a checkpoint; if that fails, and there are no checksums that show it to be intact, return why."""
+        try:
+            with self._open_manager() as manager:
+                self._arrays, content = checkpoint.read_checkpoint(manager, step)
+            self._runs = content["runs"]
+        except Exception as error:  # Orbax and TensorStore raise many kinds of errors
+            reason = str(error).partition("\n")[0][:120] or type(error).__name__
+            if is_transient(error) or (self._path / "checkpoints" / str(step) / CHECKSUMS).exists():
+                raise self._make_error(f"cannot be read ({reason})") from None
+            return reason
+        return ""
+
+    def _set_aside(self, step: int, damage: str) -> None:
+        name = layout.name_damaged(f"{self._batch.key}/checkpoints/{step}")
+        place = self.mirror.set_aside(self._path, f"checkpoints/{step}", f"{self._sweep}/{name}")
+        self._warn(
+            f"a checkpoint in {self.location!r} is damaged ({damage}), so it is not used; it is now in {place!r}"
+        )
 
     def _make_error(self, reason: str) -> TransientError:
         return TransientError(
@@ -133,7 +151,7 @@ class BatchCheckpoints:
                 arrays |= {f"{number}{path}": checkpoint.copy_to_host(leaf) for path, leaf in leaves.items()}
         self._step = max(self._step, self._find_latest()) + 1
         try:
-            names = self._write(arrays, {"runs": records, "width": self._width})
+            names = self._write(arrays, {"runs": records, "width": self._batch.width})
         except (OSError, TransientError) as error:
             self._warn(f"cannot write a checkpoint into {self.location!r}: {error}")
             return False
@@ -178,7 +196,7 @@ class CheckpointFolder(NamedTuple):
         Raises:
           TransientError: the checkpoints cannot be read, or the last one cannot be uploaded.
         """
-        checkpoints = BatchCheckpoints(f"{self.sweep}/{UNFINISHED}/{batch.key}", batch.width, warn)
+        checkpoints = BatchCheckpoints(self.sweep, batch, warn)
         checkpoints.mirror.queue.interrupted = is_stopped
         try:
             if self.begun is None or batch.key in self.begun:

@@ -43,7 +43,7 @@ from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
 from ddjax.experiments.sweeps.shards import Shard
 from ddjax.experiments.sweeps.store import Store
-from ddjax.experiments.sweeps.tables import csv_text, read_configs
+from ddjax.experiments.sweeps.tables import csv_text
 from ddjax.experiments.sweeps.training_job import TrainingJob
 from ddjax.experiments.sweeps.worker import Job
 from ddjax.phrases import format_count
@@ -294,7 +294,7 @@ def select(
     is_selected = Inventory(path, context.mirror).has_plan()
     if not is_selected:
         Store(path, [])  # raises an error if the folder cannot hold a sweep
-    elif missing := Store(trials_path, trials, context.mirror).count_waiting():
+    elif missing := Store(trials_path, trials, context.mirror).count_unplanned():
         raise InputError(
             f"{str(path)!r} holds runs of selected settings on the test set, but {missing} of these trials were not "
             "run before them; name a new sweep_dir"
@@ -411,6 +411,7 @@ def execute(
         if shard.total > 1 and todo:
             reporter.say(f"{len(shard_runs)} of them in shard {shard}")
         todo = [run for run in _select_shard(todo, shard, division) if not store.holds(run)]
+        store.set_damaged_aside(todo)
         finished = {run.name for run in cells if store.holds(run)}
         programs = _select_batches(programs, {run.name for run in todo}, {run.name for run in shard_runs} | finished)
         if todo:
@@ -434,7 +435,7 @@ def execute(
             finally:
                 with waiting_for("writing the tables"):
                     failures = store.collect(count_overhead)
-    store.check_ended(todo)
+    store.check_ended([*todo, *(run for run in shard_runs if run.name in store.inventory.damaged)])
     if shard.is_joined:
         shard.wait_for_others(stage)
         failures = store.collect(count_overhead)
@@ -446,9 +447,11 @@ def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Stor
     """Check the runs against the folder, and warn of faults in the results that earlier versions stored there."""
     with waiting_for("checking the settings and the stored runs"):
         check_runs(cells)
-        store = Store(path, cells, context.mirror)
-        store.check_finished_runs(context.reporter.warn)
-        corrections = describe_corrections(context.mirror.locate(path), read_configs(path).values())
+        store = Store(path, cells, context.mirror, context.reporter.warn)
+        division = store.inventory.read_division() if context.shard.total > 1 else None
+        store.verify_runs(_select_shard(store.distinct, context.shard, division))
+        store.check_finished_runs()
+        corrections = describe_corrections(context.mirror.locate(path), store.read_configs().values())
     for warning in corrections:
         context.reporter.warn(warning)
     return store
@@ -498,6 +501,8 @@ def _update_division(programs: Sequence[Program], store: Store, shard: Shard, va
     recorded = store.inventory.read_division()
     if valid and recorded != valid:  # another array has divided the sweep in the meantime
         return valid
+    if store.has_unrecorded_shards and not recorded:  # its shards divided all runs, whether finished or not
+        finished = set()
     division = shard.divide(programs, finished, recorded)
     if division != recorded:
         store.record_division(division)

@@ -2,15 +2,20 @@
 
 import contextlib
 import fnmatch
+import functools
 import json
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ddjax.backend.checksums import CHECKSUMS, find_damage, list_sizes
+from ddjax.backend.remote import read_version
 from ddjax.errors import InputError
+from ddjax.experiments.migration.sweeps import read_json
 from ddjax.experiments.storage import layout
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.sweeps.batches import SavedBatch
+from ddjax.experiments.sweeps.tables import read_run
 
 UNFINISHED = "unfinished"
 DIVISION = "shards.json"
@@ -42,10 +47,15 @@ class Inventory:
     Args:
       path: path of the folder or of its local copy, which need not exist.
       mirror: the mirror to which the folder is attached.
+
+    Attributes:
+      damaged: name → what is wrong, for the runs in which `verify_runs` has found damage; they count as unfinished.
     """
 
     def __init__(self, path: Path, mirror: Mirror):
         self._path, self._mirror = path, mirror
+        self.damaged: dict[str, str] = {}
+        self._verified: dict[str, list] = {}  # folder of an intact run → versions of the files that were read
 
     def _list_names(self, pattern: str) -> list[str]:
         """Return the paths within the folder that match a glob pattern."""
@@ -62,7 +72,40 @@ class Inventory:
 
     def list_finished(self) -> set[str]:
         """Return the names of the finished runs, including those that have diverged."""
-        return {name.removeprefix("cells/") for name in self._list_names("cells/*")}
+        return {name.removeprefix("cells/") for name in self._list_names("cells/*")} - self.damaged.keys()
+
+    def verify_runs(self, wanted: Collection[str] = ()) -> None:
+        """Update `damaged`. Of the files of models, which can be large, only the sizes are checked.
+
+        At a URL, the `wanted` runs are downloaded; of the others, only what has been downloaded before is checked.
+        """
+        units = self._list_names("cells/*")
+        sizes: Mapping[str, Mapping[str, int | None]]
+        if self._mirror.url:
+            sizes = self._mirror.list_sizes(self._path)
+        else:
+            sizes = {unit: list_sizes(self._path / unit) for unit in units}
+        selected = {unit: self._select_files(unit, sizes[unit], Path(unit).name in wanted) for unit in units}
+        self._mirror.fetch(self._path, [f"{unit}/{name}" for unit, names in selected.items() for name in names])
+        self.damaged = {}
+        for unit, names in selected.items():
+            paths = [f"{unit}/{name}" for name in names]
+            versions = [read_version(self._path / path) for path in paths]
+            if self._verified.get(unit) == versions:
+                continue
+            check = functools.partial(_find_run_damage, self._path / unit, names, sizes[unit])
+            if damage := self._mirror.confirm_damage(self._path, paths, check):
+                self.damaged[Path(unit).name] = damage
+            else:
+                self._verified[unit] = versions
+
+    def _select_files(self, unit: str, names: Collection[str], is_wanted: bool) -> list[str]:
+        """Return the files of a run whose contents `verify_runs` reads."""
+        tables = sorted(name for name in names if "/" not in name)
+        if is_wanted or not self._mirror.url:
+            return tables
+        copied = [name for name in tables if (self._path / unit / name).exists()]
+        return [name for name in tables if name in (*copied, CHECKSUMS)] if copied else []
 
     def list_failed(self) -> set[str]:
         """Return the names of the runs whose last attempt has failed."""
@@ -79,18 +122,21 @@ class Inventory:
         return latest
 
     def read_checkpoints(self, keys: Collection[str]) -> list[SavedBatch]:
-        """Describe the last checkpoints of these batches; leave out those that are damaged or have been replaced."""
-        latest = {key: number for key, number in self.list_checkpoints().items() if key in keys}
-        names = {key: f"{UNFINISHED}/{key}/checkpoints/{latest[key]}/{_PROGRESS}" for key in sorted(latest)}
-        self._mirror.fetch(self._path, [*names.values()])
-        batches = []
-        for key, name in names.items():
-            with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
-                content = json.loads((self._path / name).read_text("utf-8"))
+        """Describe the last checkpoints of these batches that are neither damaged nor replaced."""
+        folders = self._list_names(f"{UNFINISHED}/*/checkpoints/*")
+        units = [unit for unit in folders if unit.split("/")[1] in keys and Path(unit).name.isdecimal()]
+        self._mirror.fetch(self._path, [f"{unit}/{name}" for unit in units for name in (_PROGRESS, CHECKSUMS)])
+        batches = {}
+        for unit in sorted(units, key=lambda unit: -int(Path(unit).name)):
+            key = unit.split("/")[1]
+            if key in batches or find_damage(self._path / unit, [_PROGRESS]):
+                continue
+            with contextlib.suppress(FileNotFoundError, ValueError, LookupError, TypeError, AttributeError):
+                content = json.loads((self._path / unit / _PROGRESS).read_text("utf-8"))
                 records = sorted(content["runs"].items(), key=lambda item: item[1]["number"])
                 rounds = {run: _find_round(record) for run, record in records}
-                batches.append(SavedBatch(key, rounds, content.get("width", len(rounds)), records[0][1]))
-        return batches
+                batches[key] = SavedBatch(key, rounds, content.get("width", len(rounds)), records[0][1])
+        return [batches[key] for key in sorted(batches)]
 
     def read_division(self) -> Division | None:
         """Return the recorded division into shards, if there is one; raise `InputError` if its file is damaged."""
@@ -103,6 +149,22 @@ class Inventory:
                 return Division(int(content["total"]), tuple(content["tasks"]), dict(content["runs"]))
             except (ValueError, KeyError, TypeError):
                 raise InputError(f"{str(path)!r} is damaged; remove it, and submit all shards again") from None
+
+
+def _find_run_damage(folder: Path, names: Collection[str], sizes: Mapping[str, int | None]) -> str:
+    """Say what is wrong with a finished run, as `find_damage` does; without checksums, try to read its files."""
+    if CHECKSUMS in names:
+        return find_damage(folder, names, sizes)
+    if missing := [name for name in ("config.json", "metrics.csv", layout.SUMMARY) if name not in sizes]:
+        return f"{missing[0]} is missing"
+    if "config.json" in names and not read_json(folder / "config.json"):
+        return "config.json cannot be read"
+    try:
+        if {"metrics.csv", layout.SUMMARY} <= {*names}:
+            read_run(folder)
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 def _find_round(record: Mapping[str, Any]) -> int | None:

@@ -82,6 +82,7 @@ def _read_folder(path: Path, mirror: Mirror) -> SweepStatus:
         plan = {name: dict(values) for name, values in stored.items()}
     except (ValueError, KeyError, TypeError, AttributeError):
         raise InputError(f"{f'{location}/sweep.json'!r} is damaged; restore it") from None
+    inventory.verify_runs()
     finished = inventory.list_finished()
     failed = inventory.list_failed()
     division = inventory.read_division()

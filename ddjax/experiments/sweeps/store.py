@@ -2,7 +2,8 @@
 
 Each file or folder is written under another name and then renamed, so that it is always complete. A sweep may therefore
 be killed at any time, and several processes may share the folder. The finished runs are the truth, and are only
-ever added; the tables are derived from them.
+ever added; the tables are derived from them. A damaged run counts as unfinished, and only the process that repeats
+it moves it aside.
 """
 
 import contextlib
@@ -19,6 +20,7 @@ from typing import Any
 
 import pandas as pd
 
+from ddjax.backend.checksums import CHECKSUMS, add_checksum, format_checksums, read_checked_json
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.backend.retries import TransientError
 from ddjax.data import digest_path
@@ -47,20 +49,29 @@ class Store:
       path: path of the folder, which need not exist.
       cells: all runs of the sweep, whichever process executes them.
       mirror: the mirror to which the folder is attached, if the user has given a URL.
+      warn: function that is told about damaged runs and about upgrades.
 
     Attributes:
       cells: the given runs, each with the name under which the folder stores it. This name can differ from the given
         one if an earlier version of ddjax began the sweep.
       distinct: the `cells` that have to be executed. A run with a further label gets a copy of the results.
       inventory: what the folder holds.
+      has_unrecorded_shards: whether a release that recorded no division into shards began the sweep.
       postponed: name → reason, for the runs that a failure of storage or of a worker has left unfinished.
 
     Raises:
       InputError: the path is a file or a broken link, or the folder holds another sweep, other files, or a damaged
-        run.
+        list of runs that `cells` cannot replace.
     """
 
-    def __init__(self, path: Path, cells: Sequence[SweepRun], mirror: Mirror | None = None):
+    def __init__(
+        self,
+        path: Path,
+        cells: Sequence[SweepRun],
+        mirror: Mirror | None = None,
+        warn: Callable[[str], None] = warnings.warn,
+    ):
+        self._warn = warn
         self.path = path
         self._mirror = mirror or Mirror()
         self.inventory = Inventory(path, self._mirror)
@@ -77,8 +88,11 @@ class Store:
 
     def _open(self, cells: Sequence[SweepRun]) -> None:
         _check_folder(self.path)
-        saved = read_plan(self.path)
-        self._code = StoredCode(legacy.read_json(self.path / "sweep.json"), cells)
+        saved = self._read_plan(cells)
+        plan = legacy.read_json(self.path / "sweep.json")
+        self.has_unrecorded_shards = legacy.has_unrecorded_shards(plan)
+        self._code = StoredCode(plan, cells)
+        self._planned = {run.name for run in cells} if self._has_damaged_plan else {*saved}
         saved = self._code.translate(saved)
         # The name that this version gives to a stored run → the name under which it is stored.
         names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}
@@ -93,9 +107,18 @@ class Store:
         copies = {run.name for _, run in self._copies}
         self.distinct = [run for run in self.cells if run.name not in copies]
         self._check()
-        # Report damaged files before any run starts. A bucket has only whole files, so a shard need not fetch them.
-        if not self._mirror.url:
-            read_tables(read_plan(self.path), self._folder, self._failure)
+
+    def _read_plan(self, cells: Sequence[SweepRun]) -> dict[str, dict[str, Any]]:
+        """Read `sweep.json`; a damaged file counts as empty if `cells` account for all work in the folder."""
+        self._has_damaged_plan = False
+        try:
+            return read_plan(self.path)
+        except InputError:
+            begun = {*map(find_first_run, self.inventory.list_checkpoints())}
+            if not self.inventory.list_finished() | begun <= {run.name for run in cells}:
+                raise
+        self._has_damaged_plan = True
+        return {}
 
     def _refresh(self, pattern: str, patient: bool = True) -> bool:
         """At a URL, upload what has ended, and download the files that match `pattern`; see `Mirror.pull`."""
@@ -110,6 +133,26 @@ class Store:
         self._finished = finished
         return True
 
+    def verify_runs(self, wanted: Sequence[SweepRun] = ()) -> None:
+        """Look for damaged runs, and warn of each; see `Inventory.verify_runs`."""
+        reported = {*self.inventory.damaged}
+        self.inventory.verify_runs({run.name for run in wanted})
+        self._finished = self.inventory.list_finished()
+        for name, damage in self.inventory.damaged.items():
+            if name not in reported:
+                place = self._mirror.locate(self._folder(name))
+                self._warn(f"{place!r} is damaged ({damage}), so this run counts as unfinished until it is repeated")
+
+    def set_damaged_aside(self, runs: Sequence[SweepRun]) -> None:
+        """Make room for those of these runs that are damaged."""
+        for run in runs:
+            if self.inventory.damaged.pop(run.name, ""):
+                self._mirror.set_aside(self.path, f"cells/{run.name}")
+
+    def _read_tables(self) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]:
+        intact = {name: values for name, values in read_plan(self.path).items() if name not in self.inventory.damaged}
+        return read_tables(intact, self._folder, self._failure)
+
     @contextlib.contextmanager
     def reading_runs(self, pattern: str = _RESULTS) -> Iterator[None]:
         """Let the `with` block read the finished runs; raise `TransientError` if their copies vanish meanwhile."""
@@ -121,7 +164,7 @@ class Store:
     def _check(self) -> None:
         """Raise `InputError` if the folder lists a run that this sweep lacks; a copy for a further label may go."""
         path = self.path
-        saved = self._code.translate(read_plan(path))
+        saved = self._code.translate(self._read_plan(self.cells))
         names = {*self._earlier, *(run.name for run in self.cells)}
         foreign = [settings for name, settings in saved.items() if name not in names and not split_copy(name)[1]]
         if foreign and names < set(saved):
@@ -145,7 +188,7 @@ class Store:
                     "or name a new sweep_dir"
                 )
 
-    def check_finished_runs(self, warn: Callable[[str], None] = warnings.warn) -> None:
+    def check_finished_runs(self) -> None:
         """Raise `InputError` if a file or a user's code has changed since the finished runs used it."""
         configs = self.read_configs()
         for run in self.cells:
@@ -154,15 +197,17 @@ class Store:
         self.check_data({path: digest_path(find_local_copy(path)) for path in present})
         since = f"since runs of {self._mirror.locate(self.path)!r} were executed"
         for warning in self._code.check(self.cells, configs, self.inventory, since):
-            warn(warning)
+            self._warn(warning)
 
     def read_configs(self) -> dict[str, dict[str, Any]]:
         """Return name → `config.json` for the finished runs; at a URL, at least for those of `_fetch_configs`."""
         with self._mirror.guard(self.path, _fetch_configs(self._mirror, self.path)):
-            return read_configs(self.path)
+            return read_configs(self.path, self.inventory.damaged)
 
     def holds(self, cell: SweepRun) -> bool:
         """Return whether a run is finished."""
+        if cell.name in self.inventory.damaged:
+            return False
         return cell.name in self._finished if self._mirror.url else self._folder(cell.name).is_dir()
 
     def has_failed(self, cell: SweepRun) -> bool:
@@ -173,6 +218,10 @@ class Store:
         """Count the runs that have neither finished nor failed, including those of other processes."""
         ended = self.inventory.list_finished() | self.inventory.list_failed()
         return sum(run.name not in ended for run in self.cells)
+
+    def count_unplanned(self) -> int:
+        """Count the runs that the folder did not list when it was opened."""
+        return sum(run.name not in self._planned for run in self.cells)
 
     def count_runs_without_models(self) -> int:
         """Count the finished runs that were not asked to keep their models."""
@@ -187,7 +236,7 @@ class Store:
     def read_results(self) -> pd.DataFrame:
         """Return the table of `results.csv` for the runs that are stored now; another process may be replacing it."""
         with self.reading_runs():
-            results = read_tables(read_plan(self.path), self._folder, self._failure)[0]
+            results = self._read_tables()[0]
         return pd.read_csv(io.StringIO(csv_text(results)))
 
     def release_checkpoints(self, batch: RunBatch) -> None:
@@ -214,11 +263,16 @@ class Store:
         self._refresh(INDEX)
         with self._mirror.guard(self.path, _fetch_configs(self._mirror, self.path, {run.name for run in self.cells})):
             self._check()
+            if self._has_damaged_plan:
+                self.write_files({layout.name_damaged("sweep.json"): (self.path / "sweep.json").read_bytes()})
+                self._warn(f"sweep.json in {self._mirror.locate(self.path)!r} was damaged, and is written anew")
             began = {"began": legacy.FIRST} if legacy.is_legacy_sweep(self.path) else {}
         runs = {run.name: run.values | {"target_accuracy": run.settings.target_accuracy} for run in self.cells}
         runs |= self._earlier
         plan = {"command": command, "cells": runs, **self._code.to_json(), **began, **environment}
-        self.write_files({"sweep.json": json.dumps(plan, indent=1) + "\n", **tables})
+        if self.has_unrecorded_shards:
+            plan[legacy.UNRECORDED_SHARDS] = True
+        self.write_files({"sweep.json": json.dumps(add_checksum(plan), indent=1) + "\n", **tables})
         (self.path / "cells").mkdir(exist_ok=True)
         self._mirror.flush()
 
@@ -266,6 +320,8 @@ class Store:
 
     def put(self, cell: SweepRun, texts: Mapping[str, str | bytes]) -> None:
         """Store the files of a finished run, either all or none; `texts` maps file names to contents."""
+        self.set_damaged_aside([cell])
+        texts = {CHECKSUMS: format_checksums(texts), **texts}  # the copy of a run keeps the checksums of that run
         temporary = self.path / "cells" / f".{cell.name}-{uuid.uuid4().hex[:8]}"
         try:
             temporary.mkdir(parents=True)
@@ -300,6 +356,8 @@ class Store:
             return
         if self.postponed:
             reason = next(iter(self.postponed.values()))
+        elif missing[0] in self.inventory.damaged:
+            reason = f"{missing[0]} is damaged"
         elif self._mirror.url:
             reason = str(self._mirror.explain_loss())
         else:
@@ -325,13 +383,15 @@ class Store:
     def _collect(self, overhead: Callable[[], float], patient: bool) -> pd.DataFrame | None:
         if not self._refresh(_RESULTS, patient):
             return None
+        self.verify_runs()
         if self._copy_shared_runs() and not self._refresh(_RESULTS, patient):
             return None
         self._remove_checkpoints()
         while True:
+            self.verify_runs()
             before = self._list_ended()
             with self.reading_runs():
-                results, timings, failures = read_tables(read_plan(self.path), self._folder, self._failure)
+                results, timings, failures = self._read_tables()
                 shares = self._read_overheads()
             shares |= dict.fromkeys(self._executed, overhead() / max(len(self._executed), 1))
             timings["seconds_overhead"] = timings["cell"].map(shares).astype(float).round(5)
@@ -426,7 +486,7 @@ def _fetch_configs(mirror: Mirror, path: Path, planned: Collection[str] | None =
     if "sweep.json" not in stored:
         return []
     try:
-        runs = dict(json.loads((path / "sweep.json").read_text("utf-8"))["cells"])
+        runs = dict(read_checked_json(path / "sweep.json")["cells"])
     except (OSError, ValueError, KeyError, TypeError):  # `Store` reports damage
         return ["sweep.json"]
     samples: dict[object, str] = {}

@@ -4,12 +4,13 @@ import csv
 import json
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pandas as pd
 
+from ddjax.backend.checksums import find_damage, read_checked_json
 from ddjax.errors import InputError
 from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.options.parameters import setting_fields
@@ -18,6 +19,7 @@ from ddjax.experiments.options.settings import Settings
 _CLOCK = ["seconds_train", "rounds_per_second"]  # columns that differ when a run is repeated
 _TIMES = ["cell", "seconds_compile", "seconds_train", "us_per_device_step"]
 _TIMES += ["seconds_prepare", "seconds_evaluate", "seconds_overhead", "runs_at_once"]
+_REMEDY = "the command of the sweep repeats that run"
 _TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean", object: "Float64"}
 
 
@@ -29,12 +31,14 @@ def read_plan(folder: Path) -> dict[str, dict[str, Any]]:
     """
     path = folder / "sweep.json"
     try:
-        plan = json.loads(path.read_text("utf-8"))["cells"]
+        plan = read_checked_json(path)["cells"]
         return {name: legacy.upgrade_run_values(settings, folder / "cells" / name) for name, settings in plan.items()}
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        raise InputError(f"{str(path)!r} is damaged; restore it, or name a new sweep_dir") from None
+        raise InputError(
+            f"{str(path)!r} is damaged; restore it, or repeat the command with all runs of the sweep"
+        ) from None
 
 
 def read_tables(
@@ -58,32 +62,24 @@ def read_tables(
     timings: list[dict[str, Any]] = []
     failures: list[dict[str, Any]] = []
     for name, settings in plan.items():
-        source = folder = folder_of(name)
-        try:
-            if folder.is_dir():
-                with (source := folder / "metrics.csv").open(encoding="utf-8", newline="") as file:
-                    table = [{n: _parse_number(text) for n, text in row.items()} for row in csv.DictReader(file)]
-                seconds = float(table[-1]["seconds_train"])
-                summary = json.loads((source := folder / "summary.json").read_text("utf-8"))
-                if summary["status"] == "done" and table[-1]["round"] != summary["rounds"]:
-                    raise ValueError("lines are missing")
-                status = {"cell": name, "status": summary["status"]}
-                runs.append(status | settings)
-                rows += table
-                lengths.append(len(table))
-                rate = summary["status"] == "done" and summary["device_steps_per_second"]
-                speed = {"cell": name, "seconds_train": seconds, "us_per_device_step": 1e6 / rate if rate else None}
-                timings.append({column: summary.get(column) for column in _TIMES} | speed)
-                if summary["status"] != "done":
-                    failures.append(status | settings | {"reason": summary["reason"]})
-            elif (source := failure_of(name)).exists():
-                reason = json.loads(source.read_text("utf-8"))["reason"]
+        folder = folder_of(name)
+        if not folder.is_dir():
+            if (reason := _read_reason(failure_of(name))) is not None:
                 failures.append({"cell": name, "status": "failed"} | settings | {"reason": reason})
-        except (OSError, ValueError, KeyError, TypeError, IndexError, AttributeError):
-            if not source.exists():  # another process has finished this failed run in the meantime
+            continue
+        try:
+            run = read_run(folder)
+        except ValueError as error:
+            if not folder.is_dir():  # another process has moved it aside
                 continue
-            place = source if source.parent.name == "failed" else folder
-            raise InputError(f"{str(source)!r} is damaged; remove {str(place)!r} to repeat that run") from None
+            raise InputError(f"{str(folder)!r} is damaged ({error}); {_REMEDY}") from None
+        status = {"cell": name, "status": run.status}
+        runs.append(status | settings)
+        rows += run.rows
+        lengths.append(len(run.rows))
+        timings.append(run.timing | {"cell": name})
+        if run.status != "done":
+            failures.append(status | settings | {"reason": run.reason})
     flags = _build_typed_table(runs)
     metrics = pd.DataFrame(rows).drop(columns=_CLOCK, errors="ignore")
     results = pd.concat([flags.take(flags.index.repeat(lengths)).reset_index(drop=True), metrics], axis=1)
@@ -92,18 +88,65 @@ def read_tables(
     return results, times, _build_typed_table(failures, "reason")
 
 
-def read_configs(folder: Path) -> dict[str, dict[str, Any]]:
-    """Return run name → content of its `config.json`, for the finished runs in the folder of a sweep.
+class StoredRun(NamedTuple):
+    """What the tables show of a finished run: its `rows` of metrics, its `timing`, and the `reason` for its end."""
+
+    status: str
+    rows: list[dict[str, float]]
+    timing: dict[str, Any]
+    reason: str
+
+
+def read_run(folder: Path) -> StoredRun:
+    """Read a finished run; raise `ValueError`, which names the file, if one is missing or damaged."""
+    name = "metrics.csv"
+    try:
+        with (folder / name).open(encoding="utf-8", newline="") as file:
+            rows = [{column: _parse_number(text) for column, text in row.items()} for row in csv.DictReader(file)]
+        seconds = float(rows[-1]["seconds_train"])
+        name = "summary.json"
+        summary = json.loads((folder / name).read_text("utf-8"))
+        is_done = summary["status"] == "done"
+        lacks_rows = is_done and rows[-1]["round"] != summary["rounds"]
+        rate = is_done and summary["device_steps_per_second"]
+        timing = {column: summary.get(column) for column in _TIMES}
+        timing |= {"seconds_train": seconds, "us_per_device_step": 1e6 / rate if rate else None}
+        reason = "" if is_done else summary["reason"]
+    except FileNotFoundError:
+        raise ValueError(f"{name} is missing") from None
+    except (ValueError, KeyError, TypeError, IndexError, AttributeError, csv.Error):
+        raise ValueError(f"{name} cannot be read") from None
+    if lacks_rows:
+        raise ValueError("metrics.csv lacks rows")
+    if damage := find_damage(folder, ["metrics.csv", "summary.json"]):
+        raise ValueError(damage)
+    return StoredRun(summary["status"], rows, timing, reason)
+
+
+def _read_reason(path: Path) -> str | None:
+    """Return why a run has failed; `None` if it has not, or if another process has finished it in the meantime."""
+    try:
+        return json.loads(path.read_text("utf-8"))["reason"]
+    except FileNotFoundError:
+        return None
+    except (ValueError, KeyError, TypeError):
+        return f"unknown, because failed/{path.name} is damaged"
+
+
+def read_configs(folder: Path, omitted: Collection[str] = ()) -> dict[str, dict[str, Any]]:
+    """Return run name → content of its `config.json`, for the finished runs of a sweep except the `omitted` ones.
 
     Raises:
       InputError: a file is damaged.
     """
     configs = {}
     for path in sorted(folder.glob("cells/[!.]*/config.json")):
+        if path.parent.name in omitted:
+            continue
         try:
             configs[path.parent.name] = dict(json.loads(path.read_text(encoding="utf-8")))
         except (OSError, ValueError, TypeError):
-            raise InputError(f"{str(path)!r} is damaged; remove {str(path.parent)!r} to repeat that run") from None
+            raise InputError(f"{str(path)!r} is damaged; {_REMEDY}") from None
     return configs
 
 

@@ -16,6 +16,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
 from ddjax.backend import sharding
+from ddjax.backend.checksums import find_damage
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import device_groups
@@ -227,6 +228,8 @@ def load_models(folder: Path) -> list[Trained]:
     """
     models = []
     for path in (folder / _FOLDER).glob("*.safetensors"):
+        if damage := find_damage(folder, [f"{_FOLDER}/{path.name}"]):
+            raise InputError(f"the run is damaged ({damage}); move its folder away, and its sweep will repeat it")
         try:
             with safe_open(path, "numpy") as file:
                 about: Any = {name: json.loads(text) for name, text in file.metadata().items()}
