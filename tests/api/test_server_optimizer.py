@@ -23,7 +23,7 @@ def test_objects_give_the_numbers_of_names(tmp_path):
     complete = train(server_optimizer=optax.sgd(3.0), **stored)
     for run in (function, complete):
         np.testing.assert_allclose(run.metrics["loss"], named, rtol=1e-6)
-    with pytest.raises(InputError, match=r"\(server_optax\) that are missing or have changed"):
+    with pytest.raises(InputError, match=r"optimizer server_optax.* has changed"):
         train(server_optimizer=optax.sgd(2.0), resume=True, **stored)
 
 

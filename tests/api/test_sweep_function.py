@@ -40,7 +40,7 @@ def test_a_sweep_of_objects_grows_but_does_not_mix_changed_ones(capsys):
     results = ddjax.sweep(**settings | {"models": [model(2), "linear"], "verbose": True})
     assert "1 done already" in capsys.readouterr().out
     assert results["models"].unique().tolist() == ["Net", "linear"]
-    with pytest.raises(ddjax.InputError, match="holds another sweep"):
+    with pytest.raises(ddjax.InputError, match=r"model Net.* has changed"):
         ddjax.sweep(**settings | {"models": [model(5), "linear"]})
 
 

@@ -7,6 +7,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from commands import sweep as call
+from released_files import remove_checksums
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -228,6 +229,7 @@ def test_reports_and_continued_sweeps_warn_of_shared_noise(tmp_path):
     with warnings.catch_warnings():
         warnings.filterwarnings("error", ".*shared their noise")
         assert not ddjax.report(ddjax.sweep(**settings)).note
+    remove_checksums(tmp_path)
     for path in tmp_path.glob("cells/*/config.json"):
         path.write_text(json.dumps({key: v for key, v in json.loads(path.read_text()).items() if key != "revision"}))
     with pytest.warns(UserWarning, match="shared their noise across values of delta"):

@@ -89,7 +89,7 @@ def name_function(function: types.FunctionType) -> str:
     code = function.__code__  # a wrapper copies the name and the module of the function that it wraps
     module = function.__globals__.get("__name__", "")
     name = qualify_name(module, code.co_qualname).replace(".<locals>", "")
-    namesakes = [other for other in _list_module_code(module) if other.co_qualname == code.co_qualname]
+    namesakes = [inner for inner in _list_module_code(module) if inner.co_qualname == code.co_qualname]
     return f"{name}#{namesakes.index(code)}" if code in namesakes[1:] else name
 
 
