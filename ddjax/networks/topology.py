@@ -27,7 +27,7 @@ from ddjax.networks.links import from_matrices
 from ddjax.networks.matrices import Dense
 from ddjax.networks.matrix_files import read_matrices
 from ddjax.networks.network import Network
-from ddjax.networks.weights import Adjacency, default_weights, metropolis_hastings, mixing_matrix
+from ddjax.networks.weights import MIXING_WEIGHTS, Adjacency, default_weights, metropolis_hastings, mixing_matrix
 from ddjax.registry import Argument, Entry, Registry, integer_in_range, number_in_range
 
 if TYPE_CHECKING:
@@ -183,12 +183,25 @@ def build_topology(
     try:
         if choice.entry.whole:
             return choice.build(request)._replace(name=spec)
+        if spec == "complete" and TOPOLOGIES.is_builtin(spec) and devices > 1:
+            return _build_complete(request)._replace(name=spec)
         return topology_from_graphs([build_graph(spec, devices, seed)], request)._replace(name=spec)
     except InputError as error:
         names_topology = str(error).startswith("topology")
         if names_topology:
             raise error from None
         raise InputError(f"topology {spec!r}: {error}") from None
+
+
+def _build_complete(request: Request) -> Topology:
+    """Build the complete graph from arrays; NetworkX would need Python objects for each of its `N²` links."""
+    links = scipy.sparse.csr_array(~np.eye(request.devices, dtype=bool), dtype=float)
+    links.indices = links.indices.astype(np.int64)  # as from NetworkX; the digests of stored runs cover these arrays
+    links.indptr = links.indptr.astype(np.int64)
+    degrees = links.sum(1)
+    weights = request.weights or "metropolis_hastings"
+    matrix = MIXING_WEIGHTS.parse(weights).build(Adjacency(links, degrees, degrees, directed=False))
+    return topology_from_matrices([matrix], request)._replace(weights=weights)
 
 
 def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:

@@ -290,3 +290,12 @@ def test_the_idle_ring_has_the_bits_of_the_ring_so_that_stored_runs_resume(devic
     for part in ("indptr", "indices", "data"):
         np.testing.assert_array_equal(*(getattr(built.matrices[0], part) for built in (idle, ring)), strict=True)
     jax.tree.map(np.testing.assert_array_equal, idle.network, ring.network)
+
+
+@pytest.mark.parametrize("weights", ["", "column_uniform", "lazy_uniform"])
+@pytest.mark.parametrize("devices", [2, 7, 70])
+def test_the_complete_graph_has_the_bits_of_that_of_networkx(devices, weights):
+    (matrix,) = build_topology("complete", devices, weights).matrices
+    expected = mixing_matrix(nx.complete_graph(devices), weights)
+    for part in ("indptr", "indices", "data"):
+        np.testing.assert_array_equal(getattr(matrix, part), getattr(expected, part), strict=True)
