@@ -128,7 +128,7 @@ def choose_evaluation_chunk(platform: str, parameter_bytes: int) -> int:
     """
     if platform != "cpu":
         return chunk_size_that_fits(platform, 256, 4 * parameter_bytes)
-    return min(64, max(1, 4 * _CHUNK_BYTES // parameter_bytes))
+    return min(64, max(1, _CHUNK_BYTES // parameter_bytes))
 
 
 def chunk_size_that_fits(platform: str, count: int, bytes_each: float) -> int:
