@@ -28,7 +28,8 @@ def run_once(**settings: Any) -> pd.DataFrame:
             results = ddjax.sweep(**settings, verbose=False)
         path.parent.mkdir(parents=True, exist_ok=True)
         results.to_parquet(path)
-        print(settings, f"{results.accuracy_mean.iloc[-1]:.3f}", flush=True)
+        scores = results.accuracy_mean if "accuracy_mean" in results else results.mse_mean
+        print(settings, f"{scores.iloc[-1]:.3f}", flush=True)
     results = pd.read_parquet(path)
     return pd.concat([results, total_traffic_bytes(results).rename("MB") / 1e6], axis=1)
 

@@ -25,6 +25,7 @@ from common import (
     run_sweep,
     write_table,
 )
+from defaults import default_weight, without_tuning
 from distillation import defaults_on_cnns, different_architectures, without_reference
 from scaling import scaling_mixed
 from students import own_architectures, participation_mixed, students_on_cnns, students_on_speech, students_varied
@@ -197,7 +198,7 @@ RESULTS = {
     for function in (
         *(different_architectures, logits_against_dsgd, one_bit_logits, convergence),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_speech, students_varied),
-        *(participation_mixed, defaults_on_cnns, without_reference),
+        *(participation_mixed, defaults_on_cnns, without_reference, default_weight, without_tuning),
         *(asynchronous_server, convergence_studies),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial, flax_tutorial),
     )

@@ -49,3 +49,6 @@ if __name__ == "__main__":
     students |= {"models": "linear:75%+mlp_32:12.5%+mlp_32_32:12.5%", "reference_batch_size": 128, "mixing": "server"}
     for devices in (128, 1024):
         compare(devices, 50, {"students": students, "a tenth": students | {"participation": 0.1}})
+    for model, devices in ("linear", 256), ("mlp_32", 64), ("mlp", 32):
+        paper = {"models": model, "reference_dataset": "", "reference_size": 256, "local_steps": 1, "batch_size": 16}
+        compare(devices, 50, {"constant": paper | {"distillation_weight": 3.0}, "limited": paper})

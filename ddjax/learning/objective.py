@@ -32,7 +32,7 @@ class _JointActivations(Activations):
     """The activations under a loss that has no value for a single example."""
 
     @property
-    def loss(self) -> jax.Array:  # type: ignore[override]
+    def loss(self) -> jax.Array:
         raise InputError(NEEDS_EXAMPLE_LOSSES)
 
 
