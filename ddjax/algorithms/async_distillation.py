@@ -9,6 +9,7 @@ import optax
 
 from ddjax.algorithms import events
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
+from ddjax.algorithms.weaknesses import warn_of_rare_draws
 from ddjax.learning import Population, draw_without_replacement, round_keys
 from ddjax.learning.reference_phase import check_reference_batch
 from ddjax.mixing import Compressor
@@ -78,9 +79,11 @@ def async_distillation(
     size = population.size
 
     def with_own_rows(learner: Learner) -> Learner:
-        def gradient(key: jax.Array, params: PyTree, batch: Any, reference: Any, targets: Any, rows: Any) -> tuple:
+        def gradient(
+            key: jax.Array, params: PyTree, batch: Any, reference: Any, targets: Any, rows: Any, **options: Any
+        ) -> tuple:
             x = learner.augment(round_keys(key).reference, reference[rows])
-            return learner.gradient(key, params, batch, x, targets)
+            return learner.gradient(key, params, batch, x, targets, **options)
 
         return learner._replace(gradient=gradient)
 
@@ -163,7 +166,15 @@ ALGORITHMS.add(
         "async_distillation",
         async_distillation,
         settings={name: name for name in ("reference_batch_size", "consensus_step_size", "compressor")},
-        uses=(*TRAINING, *ON_GRAPH, "distillation_weight", "divergence", "consensus_step_size_schedule"),
+        uses=(
+            *TRAINING,
+            *ON_GRAPH,
+            "distillation_weight",
+            "polyak_limit",
+            "position_mask",
+            "divergence",
+            "consensus_step_size_schedule",
+        ),
         weights=lambda mixer, settings: "row",
         refuses=events.REFUSED
         | {
@@ -176,7 +187,8 @@ ALGORITHMS.add(
         family="asynchronous",
         contents={"value": "estimates of {batch} {decisions}"},
         title="Asynchronous distillation",
-        # With the default loss, several local steps overshoot their targets. A higher temperature flattens the loss.
+        warnings=(warn_of_rare_draws,),
+        # A higher temperature flattens the loss, so that several local steps do not overshoot with a constant weight.
         recommended={
             "divergence": "kl",
             "temperature": 2.0,

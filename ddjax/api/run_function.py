@@ -122,6 +122,8 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         if key.shape != (() if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.PRNGKey(0).shape):
             raise InputError("the first argument must be one key, such as jax.random.key(0); for several, use jax.vmap")
         typed = jax.random.wrap_key_data(key) if key.shape else key
+        if "distillation_weight" in hyperparameters and "polyak_limit" in keys.keys() - request.present:
+            hyperparameters.setdefault("polyak_limit", 0.0)  # as in `train`, a given weight is constant
         hyperparameters = {keys[name]: value for name, value in hyperparameters.items()}
         with execution.precision_scope(chosen):
             algorithm = make_algorithm(watch_derivative(hyperparameters))
@@ -137,6 +139,10 @@ def _check_purity(experiment: Experiment, request: GivenSettings) -> None:
     fields = setting_fields(Settings)
     if "start" in experiment.algorithm.extras:
         raise InputError(f"{settings.algorithm} solves equations outside of JAX, so it cannot be a pure function")
+    for name, score in experiment.customization.scores:
+        is_compiled = score is experiment.customization.loss and experiment.problem.private_test is None
+        if score.is_joint and not is_compiled:
+            raise InputError(f"the host computes {name} from whole test sets, so it cannot be part of a pure function")
     if (settings.precision == "float64") != jax.enable_x64.value:
         raise InputError("give --precision=float64 and set JAX's option jax_enable_x64, or do neither")
     present = request.present - request.inherited - {"recommended", "include"}

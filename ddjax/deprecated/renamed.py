@@ -623,10 +623,10 @@ NAMES: dict[str, dict[str, str]] = {
         "train_joined": "train_on_union",
     },
     "learning.supervised": {
-        "LEAST_SHARE": "MIN_CLASS_FREQUENCY",
+        "LEAST_SHARE": "learning.objective.MIN_CLASS_FREQUENCY",
         "LEAST_TEMPERATURE": "MIN_TEMPERATURE",
-        "in_parts": "accumulate_gradients",
-        "sum_in_parts": "sum_micro_batches",
+        "in_parts": "learning.micro_batches.accumulate_gradients",
+        "sum_in_parts": "learning.micro_batches.sum_micro_batches",
     },
     "learning.weights": {
         "unmatched": "find_unmatched_weights",
@@ -781,7 +781,8 @@ NAMES: dict[str, dict[str, str]] = {
         "estimate": "estimate_run_memory",
     },
     "simulation.metrics": {
-        "blocks": "map_in_blocks",
+        "blocks": "simulation.blocks.map_in_blocks",
+        "decisions_per_example": "simulation.blocks.decisions_per_example",
         "evaluate": "evaluate_devices",
         "of_scored": "mask_unscored",
         "score_holders": "score_local_test_sets",

@@ -10,6 +10,8 @@ import jax.numpy as jnp
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.learning import Population
+from ddjax.learning.draws import pad_with_own_example
+from ddjax.learning.supervised import with_separate_passes
 from ddjax.types import Device, Mixer, MixerState, Problem, PyTree
 
 
@@ -67,7 +69,8 @@ def measure_distillation(
     s = population.predict(state.devices, problem.reference[:])
     mean = s.mean(0)
     estimates = state.estimate
-    if estimates is None:
+    if estimates is None:  # the rule `neighbors`
+        population = with_separate_passes(population)
         estimates = jnp.full_like(s, jnp.nan)
         if mixer is not None:
             key = jax.random.key(0)
@@ -151,6 +154,7 @@ def full_batch_gradients(
         learner: Any, shared: PyTree, carry: tuple, device: Device, indices: jax.Array, mask: jax.Array, target: Any
     ):
         x, y, reference = shared
+        indices = pad_with_own_example(indices, mask.sum(dtype=int))
         batch = x[indices], y[indices], mask, (y[indices], mask)
         return carry, jax.value_and_grad(learner.objective)(device.params, batch, reference, target)
 

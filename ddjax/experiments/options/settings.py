@@ -605,9 +605,23 @@ class Settings:
     )
     distillation_weight: float = _strength(
         10.0,
-        "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data). With "
-        "--augment, the default of distillation and server_distillation is 6.",
+        "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data). If "
+        "you give no weight, --polyak_limit lowers the default in steps that would overshoot. With --augment, the "
+        "default of distillation and server_distillation is 6.",
         shared=True,
+    )
+    polyak_limit: float = _strength(
+        0.0,
+        "c: limit on the distillation weight in each step, as a multiple of Polyak's step size; 0 means the paper's "
+        "constant weight. Without --distillation_weight, the default is 1. The limit needs the optimizer sgd, "
+        "momentum or nesterov, and a model without BatchNorm.",
+        kw_only=True,
+    )
+    position_mask: str = _distillation(
+        "",
+        "Name of the input, such as attention_mask, that is 0 at the positions which distillation leaves out. It needs "
+        "--loss and a dictionary of inputs.",
+        kw_only=True,
     )
     divergence: str = _distillation(
         "squared_euclidean",
@@ -716,9 +730,9 @@ class Settings:
 
     loss_function: str = _training(
         "",
-        "Your own loss, a function (outputs, y) that returns a value for each example: its name in a file of --include "
-        "or, in Python, the function itself. The model and the loss then get the data as they are. Default: "
-        "cross-entropy for classification, and the squared error for regression.",
+        "Your own loss, a function (outputs, y) that returns a scalar or a value for each example: its name in a file "
+        "of --include or, in Python, the function itself. Your model and the loss then get the data as they are. "
+        "Default: cross-entropy for classification, and the squared error for regression.",
         kw_only=True,
         alters="loss",
         yields=True,
