@@ -122,7 +122,7 @@ class _Walk:
         elif isinstance(value, types.FunctionType):
             names = sorted(set(_global_names(value.__code__)) & value.__globals__.keys())
             used = [value.__globals__[name] for name in names]
-            cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
+            cells = [_read_cell(cell) for cell in value.__closure__ or () if cell != types.CellType()]
             parts = [value.__code__, value.__defaults__, value.__kwdefaults__, *cells]
             parts += [part for part in used if self.follows(part, value.__module__)]
         elif isinstance(value, types.CodeType):
@@ -170,7 +170,7 @@ class _WideWalk(_Walk):
             for cell in getattr(value, "__closure__", None) or ():  # such as the learning rate of an optimizer
                 if cell != types.CellType() and id(cell) not in self.seen:
                     self.seen.add(id(cell))
-                    yield from self.describe(cell.cell_contents)
+                    yield from self.describe(_read_cell(cell))
             return
         if isinstance(value, types.CodeType):
             texts = [constant for constant in value.co_consts if isinstance(constant, str)]
@@ -293,7 +293,7 @@ class _ContentWalk(_ConfigurationWalk):
 
     def _list_overlooked(self, value: Any) -> list[Any]:
         if isinstance(value, types.FunctionType) and is_library_file(value.__code__.co_filename):
-            return [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
+            return [_read_cell(cell) for cell in value.__closure__ or () if cell != types.CellType()]
         if isinstance(value, types.CodeType):  # a function may import a module that is not loaded yet
             names = [step.argval for step in dis.get_instructions(value) if step.opname == "IMPORT_NAME"]
             return [*map(read_user_module, names)]
@@ -324,6 +324,14 @@ class _ContentWalk(_ConfigurationWalk):
         except Exception:  # of any type, from any library
             raise _OpaqueError(kind.__name__) from None
         return [recipe] if isinstance(recipe, str) else [*recipe[1:3], *(list(items or ()) for items in recipe[3:5])]
+
+
+def _read_cell(cell: types.CellType) -> Any:
+    """Return a variable that a function has captured, without the wrapper that ddjax has since put around it."""
+    value = cell.cell_contents
+    if isinstance(value, types.FunctionType) and value.__globals__.get("__name__") == "ddjax.backend.precision":
+        return inspect.getclosurevars(value).nonlocals.get("function", value)
+    return value
 
 
 def _drop_later_fields(items: Any) -> Any:

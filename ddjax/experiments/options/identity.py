@@ -19,7 +19,7 @@ import importlib.util
 import io
 import os
 import types
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -39,7 +39,7 @@ _READ_ALL = {"asdict", "astuple", "fields", "vars", "__dict__", "__slots__", "mo
 _CONFIGURATIONS = ("Namespace", "FlagValues", "FlagHolder", "Config", "ConfigDict")  # endings of the names of types
 # Packages whose objects, such as locks, loggers and type annotations, do not determine what code computes.
 _INERT = {"_abc", "_thread", "threading", "logging", "tqdm", "typing", "ipykernel"}
-_UNCALLED = ("__annotate__", "__annotate_func__", "__repr__", "__str__")
+_UNCALLED = ("__annotate__", "__annotate_func__", "__replace__", "__repr__", "__str__")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -50,6 +50,7 @@ class Identity:
       digest: hash of the whole object.
       parts: name → hash, for each argument, such as `optax.scale.step_size`. If an upgrade has changed the digest,
         they show whether the arguments are the same.
+      definitions: `MODULE:QUALNAME` of the libraries' functions and classes, whose modules the parts leave out.
       versions: package → version, for Python and for the libraries whose code the object uses.
       opaque: type of a value that does not reveal its contents, so that the hashes miss it; empty if there is none.
       sources: the two values that earlier releases hashed, for `migration`; a pickle leaves them out.
@@ -57,16 +58,17 @@ class Identity:
 
     digest: str
     parts: Mapping[str, str] = dataclasses.field(compare=False, repr=False)
+    definitions: Sequence[str] = dataclasses.field(compare=False, repr=False)
     versions: Mapping[str, str] = dataclasses.field(compare=False, repr=False)
     opaque: str = ""
     sources: tuple[Any, ...] = dataclasses.field(default=(), compare=False, repr=False)
 
     def __reduce__(self) -> tuple:
-        return Identity, (self.digest, self.parts, self.versions, self.opaque)
+        return Identity, (self.digest, self.parts, self.definitions, self.versions, self.opaque)
 
     def to_json(self) -> dict[str, Any]:
         """Return what a folder records."""
-        return {"digest": self.digest, "parts": self.parts, "versions": self.versions}
+        return {"digest": self.digest, "parts": self.parts, "definitions": self.definitions, "versions": self.versions}
 
 
 class Instance(NamedTuple):
@@ -92,7 +94,9 @@ def identify(value: Any, sources: tuple[Any, Any] | None = None) -> Identity:
         if len(names) + len(texts) == count or not walk.has_selected:
             parts = {name: part.hexdigest()[:12] for name, part in walk.parts.items()}
             versions = {package: libraries.find_version(package) for package in sorted(walk.packages)}
-            return Identity(walk.whole.hexdigest()[:12], parts, versions, walk.opaque, sources)
+            return Identity(
+                walk.whole.hexdigest()[:12], parts, sorted(walk.definitions), versions, walk.opaque, sources
+            )
 
 
 class _Walk:
@@ -111,6 +115,7 @@ class _Walk:
         self.whole = hashlib.sha256()
         self.parts: dict[str, Any] = collections.defaultdict(hashlib.sha256)
         self.packages = {"python"}
+        self.definitions: set[str] = set()
         self.opaque = ""
         self.has_selected = False  # whether the hashes depend on `names` and `texts`
 
@@ -130,8 +135,12 @@ class _Walk:
         self.parts[part].update(digest)
 
     def _add_library_name(self, name: str, part: str) -> None:
-        self.packages.add(libraries.find_package(name))
-        self._add(name, part)
+        short = libraries.shorten_name(name)
+        self.packages.add(libraries.find_package(short))
+        self._add(short, part)
+        self.whole.update(name.encode())
+        if name != short:
+            self.definitions.add(name)
 
     def _visit_value(self, value: Any, part: str) -> None:
         if isinstance(value, enum.Enum):
@@ -147,7 +156,8 @@ class _Walk:
         elif isinstance(value, Instance):
             self._visit_instance(value.kind, value.fields, part)
         elif isinstance(value, tuple) and hasattr(value, "_fields"):
-            self._visit_instance(type(value), dict(zip(value._fields, value, strict=True)), part)
+            fields = dict(zip(value._fields, value, strict=True))
+            self._visit_instance(type(value), fields | getattr(value, "__dict__", {}), part)
         elif isinstance(value, tuple):
             self._visit_items(value, part)
         elif isinstance(value, set | frozenset):
@@ -157,7 +167,7 @@ class _Walk:
         elif isinstance(value, types.ModuleType) and is_library(value):
             self._add_library_name(value.__name__, part)
         elif isinstance(value, type) and is_library(value):
-            self._add_library_name(_name_class(value), part)
+            self._add_library_name(f"{value.__module__}:{value.__qualname__}", part)
         elif callable(value) and (name := libraries.name_import(value)):
             self._add_library_name(name, part)
         elif not isinstance(value, type) and hasattr(type(value), "__array__"):
@@ -244,11 +254,14 @@ class _Walk:
             name = libraries.name_function(function)
             self._add_library_name(name, part)
             # An argument belongs to the enclosing function, whichever of its inner functions has captured it.
-            self._visit_fields(name.rpartition(".")[0] if "<locals>" in code.co_qualname else name, arguments)
+            owner = name.rpartition(".")[0] if "<locals>" in code.co_qualname else name
+            self._visit_fields(libraries.shorten_name(owner), arguments)
             return
         self._add(function.__name__, part)
         self._visit_bytecode(code)
-        names = {name for inner in libraries.walk_code(code) for name in inner.co_names if not name.startswith("__")}
+        steps = [step for inner in libraries.walk_code(code) for step in dis.get_instructions(inner)]
+        names = {step.argval for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
+        names = {name for name in names if not name.startswith("__")}
         used = {f"global {name}": function.__globals__[name] for name in names & function.__globals__.keys()}
         self._visit_fields(f"{OWN}{function.__name__}", arguments | used)
 
@@ -333,7 +346,11 @@ class _Walk:
 
 
 def _name_class(kind: type) -> str:
-    return libraries.qualify_name(kind.__module__, kind.__qualname__) if is_library(kind) else f"{OWN}{kind.__name__}"
+    return (
+        libraries.shorten_name(f"{kind.__module__}:{kind.__qualname__}")
+        if is_library(kind)
+        else f"{OWN}{kind.__name__}"
+    )
 
 
 def _make_sort_key(item: Any) -> str:

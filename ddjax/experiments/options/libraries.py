@@ -63,32 +63,32 @@ def find_version(package: str) -> str:
     return f"{distribution.version}+{hashlib.sha256(sources.encode()).hexdigest()[:6]}"
 
 
-def qualify_name(module: str, name: str) -> str:
-    """Prefix a `__qualname__` with the outermost package that exports it, so that a library may move its files."""
-    outer = name.partition(".")[0]
-    definition = _list_members(module).get(outer)
-    parts = module.split(".")
-    for length in range(1, len(parts)):
-        package = ".".join(parts[:length])
-        if outer in _list_members(package).get("__all__", ()) and getattr(sys.modules[package], outer) is definition:
-            return f"{package}.{name}"
-    return f"{module}.{name}"
+def shorten_name(name: str) -> str:
+    """Reduce `MODULE:QUALNAME` to `PACKAGE.QUALNAME`, which stays if a library moves its code; keep other names."""
+    module, colon, qualified = name.partition(":")
+    return f"{module.partition('.')[0]}.{qualified}" if colon else name
+
+
+def is_defined(name: str) -> bool:
+    """Return whether the module in `MODULE:QUALNAME` is loaded, and itself defines the outermost function or class."""
+    module, _, qualified = name.partition(":")
+    return getattr(_list_members(module).get(qualified.partition(".")[0]), "__module__", None) == module
 
 
 def name_import(value: Any) -> str:
-    """Return the name under which a callable can be imported from a library; empty if there is none."""
+    """Return `MODULE:NAME` for a callable that can be imported from a library; otherwise an empty text."""
     with contextlib.suppress(Exception):  # of any type, for an attribute that the object lacks
         module = value.__module__
         if _list_members(module).get(value.__name__) is value and is_library(sys.modules[module]):
-            return qualify_name(module, value.__name__)
+            return f"{module}:{value.__name__}"
     return ""
 
 
 def name_function(function: types.FunctionType) -> str:
-    """Return the qualified name of a library's function, with a number if it has namesakes, as lambdas do."""
+    """Return `MODULE:QUALNAME` for a library's function, with a number if it has namesakes, as lambdas do."""
     code = function.__code__  # a wrapper copies the name and the module of the function that it wraps
     module = function.__globals__.get("__name__", "")
-    name = qualify_name(module, code.co_qualname).replace(".<locals>", "")
+    name = f"{module}:{code.co_qualname}".replace(".<locals>", "")
     namesakes = [inner for inner in _list_module_code(module) if inner.co_qualname == code.co_qualname]
     return f"{name}#{namesakes.index(code)}" if code in namesakes[1:] else name
 

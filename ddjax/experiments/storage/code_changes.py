@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from ddjax.experiments.migration import objects as legacy
 from ddjax.experiments.options.identity import BYTECODE, OWN
+from ddjax.experiments.options.libraries import is_defined, shorten_name
 from ddjax.experiments.options.objects import Code
 
 # The digests of the objects that the user declares unchanged. A digest holds for no later edit of its object.
@@ -72,7 +73,7 @@ def _compare_identity(code: Code, record: Mapping[str, Any], since: str) -> Verd
         common = {name for name in parts.keys() & stored.keys() if name != BYTECODE and "__" not in name}
         parts = {name: digest for name, digest in parts.items() if name in common or not name.startswith(OWN)}
         stored = {name: digest for name, digest in stored.items() if name in common or not name.startswith(OWN)}
-    changed = _list_changed_parts(stored, parts)
+    changed = _list_changed_parts(stored, parts) or _list_replaced(record["definitions"], code.identity.definitions)
     if upgrades and not changed:
         return _accept(code, upgrades, "its own code" if ignores_bytecode else "")
     where = changed[-1].removeprefix(OWN) if changed else "its structure"
@@ -93,6 +94,12 @@ def _list_changed_parts(stored: Mapping[str, str], parts: Mapping[str, str]) -> 
     new = [name for name, digest in added.items() if digest not in removed.values()]
     lost = [name for name, digest in removed.items() if digest not in added.values()]
     return changed or own or (new if lost else [])
+
+
+def _list_replaced(stored: Collection[str], definitions: Collection[str]) -> list[str]:
+    """List the functions and classes that have given way to a namesake in another module, although they still exist."""
+    new = {shorten_name(name) for name in definitions if name not in stored}
+    return [name for name in stored if name not in definitions and shorten_name(name) in new and is_defined(name)]
 
 
 def _compare_earlier_hashes(code: Code, record: Mapping[str, Any], since: str) -> Verdict:
