@@ -15,15 +15,9 @@ from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
 
-<<<<<<< HEAD
-UNRECORDED_SHARDS = "unrecorded_shards"  # key of `sweep.json` that keeps the result of `has_unrecorded_shards`
-# A stored run without these settings needs no translation.
-_ADDED_AFTER_294D11F4 = {"loss_function", "frozen", "polyak_limit", "position_mask"}
-=======
 # A stored run without these settings needs no translation.
 _ADDED_AFTER_294D11F4 = {"loss_function", "frozen", "polyak_limit", "position_mask"}
 UNRECORDED_SHARDS = "unrecorded_shards"  # key of `sweep.json` that keeps the result of `has_unrecorded_shards`
->>>>>>> main
 FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
 
 
