@@ -33,8 +33,8 @@ from ddjax.experiments.options.fields import setting
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.files import atomic_output_path, errors_with_filename
+from ddjax.models.features import module_features
 from ddjax.models.hub import Pretrained, is_pretrained
-from ddjax.models.modules import module_features
 from ddjax.phrases import format_count
 
 _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal

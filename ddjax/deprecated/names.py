@@ -51,6 +51,8 @@ NAMES = {
     "centralized": "pool",
     "evaluations": "iterate",
     "learner": "supervised_learner",
+    "models.modules.is_torch": "models.recognition.is_torch",
+    "models.modules.module_features": "models.features.module_features",
     "algorithms.centralized": "pool",
     **{f"algorithms.{name}": name for name in _ALGORITHMS},
     **{f"algorithms.{name}.State": "types.DevicesState" for name in ("def_kt", "ds_fl", "fedmd", "local")},

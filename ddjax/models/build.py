@@ -16,11 +16,13 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.models import convolution as products
 from ddjax.models.flax.examination import Behavior, make_example
 from ddjax.models.frozen import FrozenParameters
+from ddjax.models.inspection import examine_entry
 from ddjax.models.kernels import operations as kernels
-from ddjax.models.modules import NetworkEntry, examine_entry, is_users_jax_model, make_module, module_entry
+from ddjax.models.modules import NetworkEntry, is_users_jax_model, module_entry
 from ddjax.models.packing import Interface
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.registry import ACTIVATIONS, MODELS
+from ddjax.models.source import make_module
 from ddjax.models.views import OnView, view_range, view_shape
 from ddjax.phrases import format_count
 

@@ -12,7 +12,7 @@ import ddjax
 from ddjax.cli import predict
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError
-from ddjax.models import modules
+from ddjax.models import conversion
 
 RNG = np.random.default_rng(0)
 ROWS, TESTS = 120, 40
@@ -277,7 +277,7 @@ class Half(torch.nn.Sequential):
     expected = network(run.tensor("data.npz")).softmax(1).detach()
     np.testing.assert_allclose(run.models[1]("data.npz"), expected, atol=1e-5)
     torch.save({name: 2 * tensor for name, tensor in first.items()}, "first.pt")
-    modules._convert_torch_module.cache_clear()  # as in a new process
+    conversion.convert_torch_module.cache_clear()  # as in a new process
     with pytest.raises(InputError, match="frozen parameters that model 'Half' loads have changed"):
         ddjax.load_run("run", ["half.py"]).predict("data.npz")
     capsys.readouterr()

@@ -13,9 +13,9 @@ from ddjax.data.preprocessing.scaling import white_level
 from ddjax.data.rows import iterate_blocks
 from ddjax.errors import InputError
 from ddjax.models import MODELS
+from ddjax.models.features import module_features
 from ddjax.models.hub import Pretrained, is_pretrained
 from ddjax.models.hub_files import Origin, pin_origins
-from ddjax.models.modules import module_features
 
 _BATCH = 32
 

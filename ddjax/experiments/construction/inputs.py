@@ -36,8 +36,9 @@ from ddjax.experiments.options.settings import ObjectiveSettings, Settings
 from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import MODELS, parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
+from ddjax.models.inspection import check_embeddings, inspect_model
 from ddjax.models.linear import LINEAR_MODELS
-from ddjax.models.modules import check_embeddings, inspect_model, is_users_jax_model, rename_weights
+from ddjax.models.modules import is_users_jax_model, rename_weights
 from ddjax.models.parameters import load_weights
 from ddjax.networks import TOPOLOGIES, Topology, as_network
 from ddjax.registry import BoundSpec, bound_objects

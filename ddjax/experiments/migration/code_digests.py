@@ -25,7 +25,7 @@ from ddjax.experiments.options.identity import is_option, read_fields, read_user
 from ddjax.experiments.options.libraries import is_library, is_library_file
 from ddjax.experiments.options.objects import read_arrays
 from ddjax.models.flax.conventions import FLAGS
-from ddjax.models.modules import find_library, is_pair, is_torch
+from ddjax.models.recognition import find_library, is_pair, is_torch
 from ddjax.registry import Entry, Registry
 
 _PLAIN = (str, bytes, int, float, complex, type(None), np.generic)

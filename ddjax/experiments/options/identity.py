@@ -28,7 +28,7 @@ import numpy as np
 
 from ddjax.experiments.options import libraries
 from ddjax.experiments.options.libraries import is_library, is_library_file
-from ddjax.models.modules import is_torch
+from ddjax.models.recognition import is_torch
 from ddjax.registry import Entry, Registry
 
 OWN = "own "  # the beginning of the names of the parts that belong to a user's code

@@ -15,7 +15,7 @@ from ddjax.experiments.options.flag_files import expand_flag_files, included_fil
 from ddjax.experiments.options.grids import Grid, blaming, collect_grids, list_assignments, name_grid, take_label
 from ddjax.experiments.options.objects import ObjectNames
 from ddjax.learning.optimizers import has_own_learning_rate
-from ddjax.models.modules import is_pair
+from ddjax.models.recognition import is_pair
 from ddjax.registry import as_spec
 from ddjax.schedules import is_complete_schedule
 

@@ -31,8 +31,9 @@ from ddjax.mixing.registry import ON_GRAPH
 from ddjax.models import MODELS, by_name
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.frozen import as_predicate
-from ddjax.models.modules import find_library, is_pair, is_torch, module_entry, name_model
+from ddjax.models.modules import module_entry
 from ddjax.models.pytorch.state import torch_state
+from ddjax.models.recognition import find_library, is_pair, is_torch, name_model
 from ddjax.networks import TOPOLOGIES, Topology, TopologyEntry
 from ddjax.phrases import format_count
 from ddjax.registry import BoundSpec, Entry, NamedObject, Registry, bound_objects

@@ -37,8 +37,8 @@ from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.own_outputs import tabulate_outputs
 from ddjax.experiments.trained.storage import Contents, collect_models, select_models
 from ddjax.models import MODELS
-from ddjax.models.modules import is_pair
 from ddjax.models.packing import Packing
+from ddjax.models.recognition import is_pair
 from ddjax.phrases import format_count
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
 from ddjax.simulation.runner import evaluate_snapshot
