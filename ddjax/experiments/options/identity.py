@@ -310,7 +310,7 @@ class _Walk:
 
     def _visit_pickled_state(self, value: Any, part: str) -> None:
         reduce = copyreg.dispatch_table.get(type(value))
-        recipe = reduce(value) if reduce else value.__reduce_ex__(4)
+        recipe: Any = reduce(value) if reduce else value.__reduce_ex__(4)
         if isinstance(recipe, str):
             self._add(recipe, part)
             return

@@ -79,8 +79,9 @@ def name_import(value: Any) -> str:
     """Return `MODULE:NAME` for a callable that can be imported from a library; otherwise an empty text."""
     with contextlib.suppress(Exception):  # of any type, for an attribute that the object lacks
         module = value.__module__
-        if _list_members(module).get(value.__name__) is value and is_library(sys.modules[module]):
-            return f"{module}:{value.__name__}"
+        name = value.__name__
+        if _list_members(module).get(name) is value and is_library(sys.modules[module]):
+            return f"{module}:{name}"
     return ""
 
 

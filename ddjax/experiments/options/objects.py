@@ -380,7 +380,7 @@ class ObjectNames:
         name = self._free_name(f"{prefix}optax")
         if isinstance(optimizer, optax.MultiSteps):
             complete = CompleteOptimizer(name, lambda learning_rate: optimizer.gradient_transformation())
-            return self._add(OPTIMIZERS, complete, vars(optimizer))
+            return self._add(OPTIMIZERS, complete, Instance(type(optimizer), vars(optimizer)), vars(optimizer))
         if isinstance(optimizer, optax.GradientTransformation):
             return self._add(OPTIMIZERS, CompleteOptimizer(name, lambda learning_rate: optimizer), optimizer)
         if not callable(optimizer) or getattr(optimizer, "__module__", "").startswith("torch"):
