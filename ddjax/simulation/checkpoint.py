@@ -428,7 +428,7 @@ def _use_orbax() -> Iterator[None]:
 def _transfer_quietly() -> Iterator[None]:
     """Use Orbax in this thread, and ignore the errors "Event loop is closed".
 
-    When one of several concurrent reads or writes fails, the others raise this error, also later. The filter then stays.
+    When one of several concurrent transfers fails, the others raise this error, also later. The filter then stays.
     """
 
     def filtered(report: Any) -> None:

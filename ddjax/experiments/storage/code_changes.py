@@ -90,10 +90,10 @@ def _list_changed_parts(stored: Mapping[str, str], parts: Mapping[str, str]) -> 
     changed = [name for name in parts if stored.get(name, parts[name]) != parts[name]]
     added = {name: digest for name, digest in parts.items() if name not in stored}
     removed = {name: digest for name, digest in stored.items() if name not in parts}
-    own = [name for name in (*added, *removed) if name.startswith(OWN)]
+    in_own_code = [name for name in (*added, *removed) if name.startswith(OWN)]
     new = [name for name, digest in added.items() if digest not in removed.values()]
     lost = [name for name, digest in removed.items() if digest not in added.values()]
-    return changed or own or (new if lost else [])
+    return changed or in_own_code or (new if lost else [])
 
 
 def _list_replaced(stored: Collection[str], definitions: Collection[str]) -> list[str]:

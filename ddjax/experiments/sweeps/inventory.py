@@ -74,10 +74,10 @@ class Inventory:
         """Return the names of the finished runs, including those that have diverged."""
         return {name.removeprefix("cells/") for name in self._list_names("cells/*")} - self.damaged.keys()
 
-    def verify_runs(self, wanted: Collection[str] = ()) -> None:
+    def verify_runs(self, to_fetch: Collection[str] = ()) -> None:
         """Update `damaged`. Of the files of models, which can be large, only the sizes are checked.
 
-        At a URL, the `wanted` runs are downloaded; of the others, only what has been downloaded before is checked.
+        At a URL, the runs `to_fetch` are downloaded; of the others, only what has been downloaded before is checked.
         """
         units = self._list_names("cells/*")
         sizes: Mapping[str, Mapping[str, int | None]]
@@ -85,7 +85,7 @@ class Inventory:
             sizes = self._mirror.list_sizes(self._path)
         else:
             sizes = {unit: list_sizes(self._path / unit) for unit in units}
-        selected = {unit: self._select_files(unit, sizes[unit], Path(unit).name in wanted) for unit in units}
+        selected = {unit: self._select_files(unit, sizes[unit], Path(unit).name in to_fetch) for unit in units}
         self._mirror.fetch(self._path, [f"{unit}/{name}" for unit, names in selected.items() for name in names])
         self.damaged = {}
         for unit, names in selected.items():
@@ -99,10 +99,10 @@ class Inventory:
             else:
                 self._verified[unit] = versions
 
-    def _select_files(self, unit: str, names: Collection[str], is_wanted: bool) -> list[str]:
+    def _select_files(self, unit: str, names: Collection[str], is_fetched: bool) -> list[str]:
         """Return the files of a run whose contents `verify_runs` reads."""
         tables = sorted(name for name in names if "/" not in name)
-        if is_wanted or not self._mirror.url:
+        if is_fetched or not self._mirror.url:
             return tables
         copied = [name for name in tables if (self._path / unit / name).exists()]
         return [name for name in tables if name in (*copied, CHECKSUMS)] if copied else []

@@ -133,10 +133,10 @@ class Store:
         self._finished = finished
         return True
 
-    def verify_runs(self, wanted: Sequence[SweepRun] = ()) -> None:
+    def verify_runs(self, to_fetch: Sequence[SweepRun] = ()) -> None:
         """Look for damaged runs, and warn of each; see `Inventory.verify_runs`."""
         reported = {*self.inventory.damaged}
-        self.inventory.verify_runs({run.name for run in wanted})
+        self.inventory.verify_runs({run.name for run in to_fetch})
         self._finished = self.inventory.list_finished()
         for name, damage in self.inventory.damaged.items():
             if name not in reported:
