@@ -13,6 +13,7 @@ import pytest
 from released_files import copied, unpacked
 
 import ddjax
+from ddjax.experiments.migration.code_digests import fingerprint_contents
 from ddjax.experiments.reports import curves, read
 from ddjax.mixing.compression import top_k
 
@@ -73,6 +74,10 @@ def test_a_sweep_keeps_its_names_and_its_checkpoint_and_is_reported_as_one_curve
     assert curves.find_curves(read.read_sweeps([folder])).cells.groupby("curve").size().tolist() == [3]
     with pytest.raises(ddjax.InputError, match=r"has changed .*step_size"):
         ddjax.sweep(**make_objects(rate=0.5), **settings)
+
+
+def test_a_robust_mixer_keeps_the_fingerprint_that_the_release_stored():
+    assert fingerprint_contents(ddjax.mixing.MIXERS["median"].build()) == "f7d24ac13f8b"
 
 
 def test_a_sweep_recognizes_a_loss_and_a_metric(tmp_path):
