@@ -315,8 +315,8 @@ def _sum_minibatches(function: Callable[[jax.Array], Any], size: int) -> Any:
     total = function(jnp.arange(start, size))
     if not start:
         return total
-    others = jax.lax.map(function, jnp.arange(start).reshape(-1, TEST_MINIBATCH))
-    return jax.tree.map(lambda last, rest: last + rest.sum(0), total, others)
+    sums = jax.lax.map(function, jnp.arange(start).reshape(-1, TEST_MINIBATCH))
+    return jax.tree.map(lambda last, rest: last + rest.sum(0), total, sums)
 
 
 def _average_minibatches(score_examples: Callable, x: Any, y: Any) -> Any:

@@ -28,13 +28,13 @@ def apply_default_weight(settings: Settings, present: Collection[str]) -> Settin
         return settings
     # A sweep records this preset even if it has its own weight, because its absence marks an earlier release.
     limit = resolve_preset(LIMIT_PRESET, 1.0) if "polyak_limit" in entry.names else 0.0
-    given = {*present, *entry.fixed, *entry.defaults}
+    explicit_names = {*present, *entry.fixed, *entry.defaults}
     is_recommended = settings.distillation_weight != Settings.distillation_weight
-    if "distillation_weight" in given or is_recommended:
+    if "distillation_weight" in explicit_names or is_recommended:
         return settings
     changes: dict[str, Any] = {}
     is_sgd = find_sgd_momentum(entry.fixed.get("optimizer", settings.optimizer)) is not None
-    if limit and is_sgd and "polyak_limit" not in given:
+    if limit and is_sgd and "polyak_limit" not in explicit_names:
         changes["polyak_limit"] = limit
     if settings.augment and entry.build is ALGORITHMS.own["distillation"].build:
         changes["distillation_weight"] = resolve_preset(PRESET, _WEIGHT_WITH_AUGMENTATION)
