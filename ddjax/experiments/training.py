@@ -216,6 +216,9 @@ def _train(
     experiment = build(settings, mesh, entering=clock.enter, tuning_options=tuning)
     notes = [folder.check_data(experiment.facts) if folder else "", mesh_note]
     memory = capacity.check_and_describe_memory(experiment.simulation)
+    if folder and any(score.is_numpy for _, score in experiment.customization.scores):
+        # Only real outputs show a mistake in a NumPy metric, which must not leave a half-written folder.
+        experiment.simulation.measure(experiment.simulation.init(jax.random.key(settings.seed)))
     resume = folder.restore(experiment) if folder else None
     earlier_rows = []
     if folder and resume:

@@ -90,16 +90,19 @@ def _score_devices(simulation: Any, state: Any, ending: str, functions: Mapping[
 def _apply_function(name: str, score: Score, outputs: PyTree, y: np.ndarray, may_fail: bool) -> float:
     """Score the outputs of one model; with `may_fail`, a function that rejects the examples gives NaN."""
     try:
-        if score.is_numpy:
-            return float(score.compute_values(jax.tree.map(np.array, outputs), y))
-        return float(_compute_mean(score, outputs, y))
+        if not score.is_numpy:
+            return float(_compute_mean(score, outputs, y))
+        value = np.asarray(score.compute_values(jax.tree.map(np.array, outputs), y))
     except Exception as error:  # of any type, from the user's code
         if may_fail and isinstance(error, ValueError):  # as scikit-learn's for a local test set that lacks a class
             return math.nan
-        reason = " ".join(str(error).split())[:300]
+        reason = " ".join(f"{type(error).__name__}: {error}".split())[:300]
+        raise InputError(f"the metric {name} fails for (outputs, y), in this order: {reason}") from error
+    if value.ndim or value.dtype.kind not in "biuf":
         raise InputError(
-            f"the metric {name} must map (outputs, y), in this order, to one number: {type(error).__name__}: {reason}"
-        ) from error
+            f"with numpy=True, the metric {name} must return one number, got {value.dtype}{[*value.shape]}"
+        )
+    return float(value)
 
 
 @functools.partial(jax.jit, static_argnums=0)

@@ -76,3 +76,10 @@ def test_a_run_function_keeps_a_given_weight_constant_and_differentiates_the_lim
 def test_the_limit_is_refused_for_an_optimizer_with_unknown_steps():
     with pytest.raises(ddjax.InputError, match="must know the length of a step"):
         build(optimizer="adam", polyak_limit=1.0)
+
+
+def test_a_report_names_the_optimizer_and_not_the_limit_that_follows_from_it():
+    results = ddjax.sweep(**base_settings("distillation", rounds=1, optimizer=["sgd", "adam"]))
+    first, second = ddjax.report(results).table().index.str.lower()
+    assert "adam" in second
+    assert "limit" not in first

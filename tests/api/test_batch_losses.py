@@ -80,13 +80,15 @@ def test_a_joint_loss_on_unequal_devices_equals_a_loop(model, loss, y):
         ({"batch_size": 4, "epsilon": 5}, "clips the gradient of each example"),
         ({"batch_size": 4, "algorithm": "ifca"}, "needs the loss of each example"),
         ({"batch_size": 4, "metrics": {"auc": roc_auc_score}}, r"numpy=True"),
+        ({"batch_size": 4, "metrics": {"all": ddjax.Metric(np.subtract, numpy=True)}}, "must return one number"),
         ({"weights": TrainState(0, None, {}, None, ())}, r"state\.params"),
     ],
 )
-def test_what_cannot_serve_a_joint_function_is_refused(change, message):
+def test_what_cannot_serve_a_joint_function_is_refused(change, message, tmp_path):
     settings = FEDAVG | {"dataset": split(X, X[:, :3]), "models": linen.Dense(3), "loss": retrieval_loss}
     with pytest.raises(ddjax.InputError, match=message):
-        ddjax.train(**settings | change)
+        ddjax.train(**settings | change, output_dir=tmp_path)
+    assert not (tmp_path / "config.json").exists()
 
 
 def test_joint_scores_follow_their_definitions_on_all_test_sets():

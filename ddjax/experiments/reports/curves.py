@@ -111,7 +111,8 @@ def find_curves(sweep: Sweep, x: str = "") -> Curves:
         if parts[1].eq(":").all() and parts[0].nunique() == 1 and _to_finite_numbers(parts[0]).isna().all():
             runs = runs.assign(**{x: parts[2].reindex(runs.index, fill_value="")})
     varying = [n for n in sweep.names if n not in ("seed", "target_accuracy") and runs[n].nunique() > 1]
-    varying.sort(key=lambda name: name in sweep.picked)  # other flags usually determine a flag that --select chose
+    # Other flags usually determine a flag that --select chose, and the optimizer determines the default limit.
+    varying.sort(key=lambda name: (name == "polyak_limit", name in sweep.picked))
     numeric = [
         name
         for name in varying
