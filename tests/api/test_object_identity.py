@@ -17,7 +17,8 @@ from flax import nnx
 import ddjax
 from ddjax.experiments import Settings
 from ddjax.experiments.options.identity import identify
-from ddjax.experiments.options.objects import bind_components, list_code
+from ddjax.experiments.options.objects import Code, bind_components, list_code
+from ddjax.experiments.storage.code_changes import compare_code
 from ddjax.learning import OPTIMIZERS
 from ddjax.mixing import compression
 from ddjax.models import MODELS
@@ -108,6 +109,12 @@ def test_a_changed_field_changes_the_hashes(make, read):
     assert hashes(make(3), read) == hashes(make(3), read) != hashes(make(4), read)
 
 
+def test_a_global_variable_with_the_name_of_an_attribute_may_change(monkeypatch):
+    before = identify(Computed)
+    monkeypatch.setitem(globals(), "_hidden", 1)
+    assert identify(Computed) == before
+
+
 def test_a_field_that_no_code_reads_may_change():
     assert hashes(ModelConfig(3, 1), read := lambda config: config.width) == hashes(ModelConfig(3, 2), read)
 
@@ -159,6 +166,9 @@ HIDDEN = {
 def test_an_identity_looks_into_the_objects_of_libraries(make):
     first, again, second = (identify(reading(make(n))) for n in (1, 1, 2))
     assert first == again != second
+    record = first.to_json() | {"versions": dict.fromkeys(first.versions, "0")}  # as before an upgrade of everything
+    assert not compare_code(Code("loss", "mine", again), record, "").refusal
+    assert compare_code(Code("loss", "mine", second), record, "").refusal
 
 
 @pytest.mark.parametrize(
