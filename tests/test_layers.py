@@ -192,3 +192,11 @@ def test_the_quick_tests_exist_and_come_from_every_folder_of_tests():
     quick = {tests / line for line in (tests / "quick.txt").read_text().splitlines()[1:]}
     assert all(path.exists() for path in quick)
     assert {path.parent for path in quick} == {path.parent for path in tests.rglob("test_*.py")}
+
+
+def test_one_module_owns_the_unstable_interfaces_of_jax():
+    modules = "(_src|core|experimental|extend|interpreters)"
+    use = re.compile(rf"\bjax\.{modules}\b|from jax import .*\b{modules}\b|\.jaxpr\b|\.consts\b")
+    for path in files():
+        text = path.read_text().replace("unstable.jaxpr_as_fun(traced.jaxpr)", "")
+        assert path.name == "unstable.py" or not use.search(text), path

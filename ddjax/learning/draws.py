@@ -9,6 +9,7 @@ import jax.numpy as jnp
 
 from ddjax.backend import sharding, strategies
 from ddjax.backend.eager import infer_shapes, is_eager
+from ddjax.backend.unstable import is_tracer
 from ddjax.types import Learner, PyTree, StepInfo
 
 
@@ -151,7 +152,7 @@ def take_steps(
     Returns:
       The last carry, and the outputs summed over the steps.
     """
-    if is_eager() and not isinstance(count, jax.core.Tracer):
+    if is_eager() and not is_tracer(count):
         if not count:
             return start, jax.tree.map(jnp.zeros_like, infer_shapes(step, start, jnp.int32(0))[1])
         count = int(count)

@@ -14,6 +14,7 @@ from ddjax.backend.derivatives import call_with_safe_roots
 from ddjax.backend.eager import is_eager
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.strategies import is_tracing_for
+from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.learning.dataflow import returns_probabilities
 from ddjax.learning.dp_sgd import Clipped
@@ -252,7 +253,7 @@ class PureModel:
         if self._inspected and training not in self._probabilities:
             with weighted_examples(None), allow_kernels(False):
                 traced = jax.make_jaxpr(lambda params, x: self._call(params, x, training)[0])(params, x)
-            self._probabilities[training] = returns_probabilities(traced.jaxpr)
+            self._probabilities[training] = returns_probabilities(open_program(traced))
         if self._keeps_outputs:
             return outputs
         are_probabilities = self._probabilities.get(training, False)

@@ -14,6 +14,7 @@ from ddjax.errors import InputError
 from ddjax.experiments import build
 from ddjax.experiments.construction import execution
 from ddjax.mixing import Compressor
+from ddjax.mixing.base import one_message_per_link, uncompressed_mixer
 from ddjax.mixing.inboxes import mixer_from_rule
 
 
@@ -37,8 +38,13 @@ def project(x):
     return x @ basis @ basis.T
 
 
+def mix(key, x, state, network):
+    return jax.tree.map(project, x), state, one_message_per_link(network)
+
+
 RULE = mixer_from_rule(lambda values, weights: project(weights @ values), name="projected")
 COMPONENTS = {
+    "a mixer": ("dsgd", {"mixing": uncompressed_mixer(mix, name="projecting")}),
     "a rule on a graph": ("dsgd", {"mixing": RULE}),
     "a rule at a server": ("fedavg", {"mixing": RULE}),
     "a compressor": ("fedavg", {"compressor": Compressor(lambda key, x: project(x), lambda shape: 4 * 77)}),

@@ -16,6 +16,7 @@ from ddjax.algorithms.methods.operations import Kind, Ledger, Operations, Plan, 
 from ddjax.algorithms.methods.oracle import ModelOracle, Sampling, describe_sampling, insert_parameters
 from ddjax.backend.eager import is_eager, mute_debugging
 from ddjax.backend.mistakes import explain_mistakes, locate_function
+from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.learning.draws import count_from_fraction
@@ -312,7 +313,7 @@ def run_dry(
         if has_right_dtypes and has_right_omega:
             break
 
-    inferred, is_certain = net.flow.find_broadcasts(program.jaxpr) if program else ([], True)
+    inferred, is_certain = net.flow.find_broadcasts(open_program(program)) if program else ([], True)
     plan = net._plan._replace(compressors=named_compressors)
     for broadcast in inferred:
         kind = "down", broadcast.content + _IMPLICIT

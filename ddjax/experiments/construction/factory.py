@@ -61,6 +61,7 @@ from ddjax.learning.step_size import is_estimable
 from ddjax.learning.tasks import Task
 from ddjax.learning.weights import find_unmatched_weights, with_some_weights
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
+from ddjax.mixing.base import mix_in_full_precision
 from ddjax.mixing.checks import largest_step_size
 from ddjax.mixing.compression import require_contraction
 from ddjax.mixing.delayed import delayed
@@ -155,7 +156,7 @@ def _build_mixer(mixes: str, mixing: str, compressor: str, settings: Settings, v
         parameter: checked if name == "compressor" else _look_up(name, settings, values)
         for parameter, name in list_arguments(select_entry(mixing, MIXERS)).items()
     }
-    inner = choice.build(**arguments)
+    inner = mix_in_full_precision(choice.build(**arguments))
     if codec and "compressor" not in choice.entry.settings.values():
         inner = encoded(inner, codec)
     return delayed(inner, settings.message_delay) if settings.message_delay else inner

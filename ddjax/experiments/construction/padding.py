@@ -5,9 +5,9 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import Jaxpr, jaxprs_in_params
 
 from ddjax.backend.memo import compute_once
+from ddjax.backend.unstable import Jaxpr, list_inner_programs, open_program
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.networks import Faulty
@@ -48,7 +48,7 @@ def _ignores_padding(problem: Problem, blueprint: Blueprint, values: Hyperparame
         indices: Any = jax.ShapeDtypeStruct((len(problem.private_indices), width), np.int32)
         trace = jax.make_jaxpr(lambda key, problem: algorithm.round(key, algorithm.init(key, problem), problem))
         shapes = tree_shapes(problem)._replace(private_indices=indices)
-        return [*_list_computed_arrays(trace(jax.random.key(0), shapes).jaxpr)]
+        return [*_list_computed_arrays(open_program(trace(jax.random.key(0), shapes)))]
 
     try:
         return outline(2) == outline(4099)
@@ -63,5 +63,5 @@ def _list_computed_arrays(program: Jaxpr) -> Iterator[tuple]:
         name = equation.primitive.name
         length = equation.params.get("length")
         yield from ((name, length, result.shape) for result in results if result.dtype != np.int32)
-        for inner in jaxprs_in_params(equation.params):
+        for inner in list_inner_programs(equation.params):
             yield from _list_computed_arrays(inner)

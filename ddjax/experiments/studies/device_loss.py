@@ -11,6 +11,8 @@ from flax import nnx
 from jax.flatten_util import ravel_pytree
 
 from ddjax.backend.mistakes import explain_mistakes
+from ddjax.backend.precision import prefer_float64_hardware
+from ddjax.backend.unstable import list_constants
 from ddjax.data import Dataset
 from ddjax.errors import InputError
 from ddjax.experiments.options.identity import identify
@@ -102,7 +104,7 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
         _check_mean(lambda flat: evaluate(flat, lambda: loss.data[0]), compute, flat, np.flatnonzero(devices == 0))
     name = CONVEX_LOSS if loss.convex else LOSS
     entry = ModelEntry(name, lambda *arguments: _LossModule(rows, compute), activates=False, scales=False)
-    traced = loss.function, str(program), rows.ravel(), [*map(np.asarray, program.consts)]
+    traced = loss.function, str(program), rows.ravel(), [*map(np.asarray, list_constants(program))]
     identity = identify(loss, sources=(traced, loss if loss.finite_sum else loss[:5]))
     x = np.arange(len(devices), dtype=float)[:, None]
     return {
@@ -145,7 +147,7 @@ def _stack_rows(loss: DeviceLoss) -> tuple[Any, np.ndarray]:
 def _check_mean(of_device: Callable, of_example: Callable, start: np.ndarray, rows: np.ndarray) -> None:
     """Raise `InputError` unless a device's loss is the mean over its examples `rows`, at a point near the start."""
     point = start + 0.01 * np.random.default_rng(0).random(len(start))
-    with explain_mistakes():
+    with prefer_float64_hardware(), explain_mistakes():
         total, parts = jax.jit(lambda x: (of_device(x), jax.vmap(of_example, (None, 0))(x, rows)))(point)
     if abs(float(total) - (mean := np.mean(np.asarray(parts)))) > 1e-4 * np.abs(parts).mean():
         raise InputError(
