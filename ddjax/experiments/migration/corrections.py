@@ -63,6 +63,10 @@ def _has_unscaled_builtin_models(run: Mapping[str, Any]) -> bool:
     return bool(run["loss_function"] and not run["standardize"] and not _uses_own_code([run], "models", MODELS))
 
 
+def _casts_messages_on_gpu(run: Mapping[str, Any]) -> bool:
+    return run["backend"] == "gpu" and "float16" in (run["compressor"], run["parameter_compressor"])
+
+
 def _with_revisions(runs: Runs, *revisions: int) -> Runs:
     return [run for run in runs if run["revision"] in revisions]
 
@@ -231,6 +235,15 @@ _CORRECTIONS[5] = [
         "if its loss or a metric depends on the other examples of a batch, it also got padding from another device, or "
         "test batches that shrank with the number of devices",
     ),
+    (
+        lambda runs: any(map(_casts_messages_on_gpu, runs)),
+        "on a GPU, the compressor float16 did not round its messages",
+    ),
+    (
+        lambda runs: any(run["precision"] in ("tf32", "bfloat16") and run["has_code"] for run in runs),
+        "if it has your own mixer, compressor or aggregation rule, that code multiplied matrices in the precision of "
+        "training, not in float32",
+    ),
 ]
 
 
@@ -265,7 +278,8 @@ def _list_faults(configs: Iterable[Mapping[str, Any]]) -> list[str]:
             config.get("revision", 0),
             defaults
             | upgrade_flags(config.get("flags", {}))
-            | {"has_code": bool(config.get("include") or config.get("objects")), "revision": config.get("revision")},
+            | {"has_code": bool(config.get("include") or config.get("objects")), "revision": config.get("revision")}
+            | {"backend": config.get("backend")},
         )
         for config in configs
     ]
