@@ -105,20 +105,19 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
     firsts = [group[0] for group in by_program.values() if any(run.name in names for run in group)]
     programs: list[Program] = []
     headings: set[tuple] = set()
-    warned: set[str] = set()
+    warnings: list[str] = []
     for run, (estimate, speed) in pool.measure(firsts, reporter.say):
         store.check_data(estimate.files)
         group = by_program[run.program]
-        for warning in estimate.warnings:
-            if warning not in warned:
-                warned.add(warning)
-                reporter.warn(warning)
+        warnings += estimate.warnings
         if estimate.tuning:
             reporter.say(f"{run.label}: autotune picked {estimate.tuning.note}")
             tuned = {**estimate.tuning.strategies, "autotune": False}
             group = [member._replace(settings=dataclasses.replace(member.settings, **tuned)) for member in group]
         programs.append(_make_program(pool.job.divide(group, estimate, len(store.cells)), estimate, speed))
         _describe_data(run, estimate, headings, reporter)
+    for warning in dict.fromkeys(warnings):  # only now, so that a mistake in a later run stays the only message
+        reporter.warn(warning)
     return programs
 
 
