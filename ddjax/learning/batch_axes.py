@@ -33,6 +33,10 @@ class OutputShapes(NamedTuple):
         """Whether each array has a row per example or a fixed shape, unlike the similarities `[B, B]` of all pairs."""
         return jax.tree.all(jax.tree.map(lambda a, b: _has_rows(a, b) or a.shape == b.shape, self.small, self.large))
 
+    def resize(self, size: int) -> PyTree:
+        """Return the shapes and dtypes of separable outputs for `size` examples."""
+        return self.map_rows(lambda leaf: leaf.update(shape=(size, *leaf.shape[1:])), self.small)
+
     def map_rows(self, function: Callable[[Any], Any], outputs: PyTree) -> PyTree:
         """Apply `function` to the arrays of `outputs` that have a row per example."""
         return jax.tree.map(lambda has_rows, leaf: function(leaf) if has_rows else leaf, self.has_rows, outputs)

@@ -91,6 +91,13 @@ def test_what_cannot_serve_a_joint_function_is_refused(change, message, tmp_path
     assert not (tmp_path / "config.json").exists()
 
 
+def test_a_mean_does_not_hide_broadcasting_and_a_metric_may_need_many_examples():
+    metrics = {"top": lambda f, y: y[jax.lax.top_k(f[:, 0], 20)[1]].mean()}
+    settings = {"dataset": (MANY, MANY[:, 0]), "models": linen.Dense(1), "algorithm": "local", "devices": 2}
+    notes = build(**settings, loss=lambda f, y: ((f - y) ** 2).mean(), metrics=metrics).facts["notes"]
+    assert [note.split(" may broadcast")[0] for note in notes if "broadcast" in note] == ["the loss"]
+
+
 def test_joint_scores_follow_their_definitions_on_all_test_sets():
     def recall(outputs, y):
         return (outputs @ y.T).argmax(1) == jnp.arange(len(y))

@@ -16,6 +16,7 @@ from ddjax.models.flax.examination import TRACED_BATCH, format_arrays
 from ddjax.types import PyTree
 
 _SAMPLE = 16  # examples with which a function is tried
+_MANY = 256
 _NEEDS_NUMPY = (jax.errors.TracerArrayConversionError, jax.errors.ConcretizationTypeError)
 
 
@@ -40,7 +41,12 @@ def examine_function(name: str, score: Score, outputs: OutputShapes, y: np.ndarr
     score = score._replace(has_separable_outputs=score.has_separable_outputs and outputs.is_separable)
     if score.is_numpy:
         return score._replace(is_joint=True)
-    is_scalar = not _trace_result(name, score, outputs, y)
+    try:
+        is_scalar = not _trace_result(name, score, outputs, y)
+    except InputError:
+        if not _takes_many_examples(score, outputs, y):
+            raise
+        return score._replace(is_joint=True)
     is_joint = score.is_joint or is_scalar or not outputs.is_separable or _couples_examples(score, outputs, y)
     return score._replace(is_joint=is_joint)
 
@@ -83,6 +89,34 @@ def _trace_result(name: str, score: Score, outputs: OutputShapes, y: np.ndarray)
     return values.shape
 
 
+def _trace_with_size(score: Score, shapes: OutputShapes, y: np.ndarray, size: int) -> Any:
+    targets = jax.ShapeDtypeStruct((size, *y.shape[1:]), y.dtype)
+    return jax.eval_shape(score.compute_values, shapes.resize(size), targets)
+
+
+def _takes_many_examples(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool:
+    """Return whether a function works for a large batch, which a recall among the best ten needs."""
+    try:
+        values = _trace_with_size(score, shapes, y, _MANY)
+        return values.shape in ((), (_MANY,)) and values.dtype.kind != "c"
+    except Exception:  # of any type, from the user's code
+        return False
+
+
+def may_broadcast_pairs(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool:
+    """Return whether a function of outputs `[B, 1]` and targets `[B]` combines arrays of different ranks."""
+    targets = score.targets.unpack(y[:1]) if score.targets else y[:1]
+    has_one_column = getattr(shapes.small, "shape", ()) == (TRACED_BATCH, 1)
+    if score.is_numpy or not has_one_column or getattr(targets, "ndim", 0) != 1:
+        return False
+    try:
+        with jax.numpy_rank_promotion("raise"):
+            _trace_with_size(score, shapes, y, _MANY)
+    except ValueError:
+        return True
+    return False
+
+
 def _couples_examples(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool:
     """Return whether the values of a batch change if its examples are scored two at a time."""
 
@@ -93,9 +127,8 @@ def _couples_examples(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool
 
         return score(outputs, y), jax.lax.map(score_pair, jnp.arange(_SAMPLE).reshape(-1, 2)).ravel()
 
-    resized = shapes.map_rows(lambda leaf: leaf.update(shape=(_SAMPLE, *leaf.shape[1:])), shapes.small)
     try:
-        return not _agree(score_both_ways, resized, _draw_targets(y, _SAMPLE))
+        return not _agree(score_both_ways, shapes.resize(_SAMPLE), _draw_targets(y, _SAMPLE))
     except (TypeError, ValueError, IndexError):  # it needs more examples, as a recall among the best five does
         return True
 

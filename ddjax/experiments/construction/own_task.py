@@ -14,7 +14,7 @@ from ddjax.backend.memo import Identity, compute_once
 from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
-from ddjax.experiments.construction.own_functions import examine_function, examine_loss
+from ddjax.experiments.construction.own_functions import examine_function, examine_loss, may_broadcast_pairs
 from ddjax.experiments.options.functions import find_loss, find_metrics
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.resolution import learns_from_reference, resolve_settings
@@ -68,6 +68,10 @@ def attach_own_task(
         scores[name] = Score(Identity(metric.function), targets, is_numpy=metric.numpy)
         for outputs, *_ in returned:
             scores[name] = _examine_once(partial(examine_function, f"the metric {name}"), scores[name], outputs, y)
+    for name, score in scores.items():
+        if score.is_joint and may_broadcast_pairs(score, returned[0][0], y):  # a mean hides the shape `[B, B]`
+            function = "the loss" if name == OWN_TASK.metric else f"the metric {name}"
+            _add_note(facts, f"{function} may broadcast the outputs [B, 1] against the targets [B]; use outputs[:, 0]")
     main = scores.get(infer_task(problem.y).metric)
     if settings.personal_steps and main and main.is_joint:
         raise InputError("--personal_steps needs a main score that treats each example alone; leave it out")
