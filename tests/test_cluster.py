@@ -126,7 +126,7 @@ def test_a_file_arrives_in_the_bucket_whatever_its_last_byte_is(size, tmp_path):
         content = bytes(size) + end
         (tmp_path / "sent").write_bytes(content)
         remote.upload("file", tmp_path / "sent")
-        remote.download("file", tmp_path / "received", len(content))
+        remote.download("file", tmp_path / "received", {"size": len(content)})
         assert (tmp_path / "received").read_bytes() == content, end
 
 

@@ -46,7 +46,7 @@ def finished(tmp_path_factory, drawing):
 
 @pytest.fixture(scope="module")
 def experiment():
-    return build(settings(*MIXED))
+    return build(settings(*MIXED), polyak_limit=1.0)  # as the command does
 
 
 def test_layouts():
