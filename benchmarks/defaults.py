@@ -19,7 +19,7 @@ PROBLEMS: dict[str, dict[str, Any]] = {
     "`digits`, 32 MLPs": {"devices": 32, "validation_examples": 200},
     "a9a, 16 MLPs": {"dataset": "a9a", "examples_per_device": 200, "validation_examples": 3000},
 }
-# The rule was chosen with the seeds 0 to 3.
+# The rule was chosen with the seeds 0 to 3, and its factor for momentum with the seeds up to 6.
 VALIDATION = {"devices": 16, "evaluate_on": "validation", "eval_every": 10**6, "host_devices": 1, "seed": 4, "seeds": 3}
 WEIGHTS = [1, 3, 10]
 OWN_DATA: dict[str, dict[str, Any]] = {
@@ -42,7 +42,7 @@ def list_optimizers(problem: dict[str, Any]) -> list[dict[str, Any]]:
     rate = problem.get("learning_rate", 0.05)
     optimizers = [{"learning_rate": rate}, {"learning_rate": rate / 5}]
     if problem in (SPEECH, FASHION):
-        optimizers.append({"learning_rate": rate / 5, "optimizer": "momentum"})
+        optimizers.append({"learning_rate": rate / 5, "optimizer": "momentum", "seed": 7})
     return optimizers
 
 

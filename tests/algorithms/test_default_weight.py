@@ -55,7 +55,7 @@ def test_the_limit_follows_momentum_a_schedule_and_local_steps_as_in_a_loop():
             s = softmax(reference @ w, -1)
             slope = reference.T @ (s - z) / 8
             kl = xlogy(z, z / s).sum((1, 2)) / 8
-            weights.append(np.minimum(10, kl / (2 * rate / (1 - 0.9) * (slope**2).sum((1, 2)) + 1e-30)))
+            weights.append(np.minimum(10, kl / (2 * rate / (1 - 0.9**2) * (slope**2).sum((1, 2)) + 1e-30)))
             velocity = 0.9 * velocity + x.mT @ (softmax(x @ w, -1) - y) / 10 + weights[-1][:, None, None] * slope
             w = w - rate * velocity
     assert 0 < np.min(weights[1:]) < np.max(weights) == 10
