@@ -125,7 +125,7 @@ def test_a_full_output(tmp_path, monkeypatch, capsys):
     out = tmp_path / "run"
     with open("/dev/full", "w") as full:
         monkeypatch.setattr(sys, "stdout", full)
-        assert call(*SMALL, "--rounds=5", f"--output_dir={out}") == 0
+        assert call(*SMALL, "--rounds=5", "--reference_batch_size=0", f"--output_dir={out}") == 0
     said = "train.py: stdout cannot be written to (No space left on device); continuing without it\n"
     assert capsys.readouterr().err == said
     assert (out / "summary.json").exists()

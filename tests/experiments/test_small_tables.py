@@ -65,7 +65,7 @@ def test_a_small_table_trains_with_the_default_flags(tmp_path):
 def test_results_do_not_depend_on_what_draws(tmp_path, monkeypatch, capsys):
     """Results exist even if drawing fails; figures need neither a display nor a user's style that needs TeX."""
     monkeypatch.setattr(run_figures, "_draw_learning_curves", lambda *arguments: 1 / 0)
-    trained(tmp_path, "drawn")
+    trained(tmp_path, "drawn", "--reference_batch_size=0")
     out, error = tmp_path / "run-drawn", capsys.readouterr().err
     assert error.count("\n") == 1
     assert "learning_curves.png could not be drawn (ZeroDivisionError" in error

@@ -24,7 +24,7 @@ from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.migration.presets import restore_presets
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.conditions import BINDING
-from ddjax.experiments.options.distillation_weight import describe_default_weight
+from ddjax.experiments.options.distillation_weight import LIMIT_PRESET, describe_default_weight
 from ddjax.experiments.options.grids import blaming, describe_grids
 from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.request import GivenSettings
@@ -154,9 +154,11 @@ def plan_from_command_line(
     """
     common = {name: command_line.values[name] for name in WHOLE if name not in LISTED}
     lists = {name: command_line.values[name] for name in LISTED if name in command_line.present}
+    presets = command_line.presets
     if as_then:
+        presets = {**(presets or {}), LIMIT_PRESET: 0.0}
         lists, settings = legacy.translate_legacy_lists(lists, settings)
-    with pin_presets(command_line.presets):
+    with pin_presets(presets):
         return plan.plan_runs(lists, common, settings, command_line.inherited, grids=command_line.grids, **options)
 
 
