@@ -288,8 +288,8 @@ def test_a_command_line_is_run_or_refused(flags):
             return
         for opening in ("task ", "inputs ", "examples ", "training "):
             assert f"\n  {opening}" in printed
-        if code == 3:
-            assert error.count("\n") == 1, error
+        if code == 3:  # the warnings come before the first round
+            assert error.count("\n") == 1 + error.count("weak setting: "), error
             assert not (run / "summary.json").exists()
             return
         assert code == 0, error
