@@ -90,8 +90,8 @@ class Minibatch(NamedTuple):
 
 
 def pad_with_own_example(indices: jax.Array, size: jax.Array) -> jax.Array:
-    """Replace the padding of one device's `indices` `[n_max]`, which may name any example, by its first example."""
-    return jnp.where(jnp.arange(len(indices)) < size, indices, indices[0])
+    """Replace the padding of `indices` `[…, n_max]`, which may name any example, by each device's first example."""
+    return jnp.where(jnp.arange(indices.shape[-1]) < jnp.expand_dims(size, -1), indices, indices[..., :1])
 
 
 def make_minibatch_sampler(
