@@ -48,7 +48,7 @@ def warn_of_rare_draws(run: Any) -> str:
 
 
 def warn_of_short_local_training(run: Any) -> str:
-    """Warn if a round has fewer steps on private examples than on reference examples, and less than an epoch."""
+    """Warn if a round trains on fewer private than reference examples, and for less than an epoch."""
     settings = run.resolved.settings
     size = len(run.problem.reference)
     drawn = min(settings.reference_batch_size or size, size)

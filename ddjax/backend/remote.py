@@ -220,7 +220,7 @@ def _is_copy(path: Path, info: Mapping[str, Any]) -> bool:
 
 @contextlib.contextmanager
 def _explain_full_disk(folder: Path) -> Iterator[None]:
-    """Keep a download that finds no room from counting as an outage."""
+    """Keep a full local disk from counting as an outage of the service."""
     try:
         yield
     except (OSError, RemoteError) as error:

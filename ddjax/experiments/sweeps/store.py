@@ -144,7 +144,7 @@ class Store:
                 self._warn(f"{place!r} is damaged ({damage}), so this run counts as unfinished until it is repeated")
 
     def set_damaged_aside(self, runs: Sequence[SweepRun]) -> None:
-        """Make room for those of these runs that are damaged."""
+        """Move the damaged ones among these runs to `damaged/`, so that they can be repeated."""
         for run in runs:
             if self.inventory.damaged.pop(run.name, ""):
                 self._mirror.set_aside(self.path, f"cells/{run.name}")
