@@ -488,7 +488,9 @@ def test_what_is_missing_or_damaged_is_told_in_one_line(sweep, capsys, name):
     for damaged in (b"", b"\xff\x00", b"[1]", whole[: len(whole) // 2], whole.replace(b"cell", b"sell")):
         (sweep / name).write_bytes(damaged)
         assert call(sweep) == 2, damaged
-        assert f"{str(sweep / name)!r} cannot be read: " in one_line(capsys)
+        message = one_line(capsys)
+        assert f"{str(sweep / name)!r} cannot be read: " in message
+        assert "repeat the command of the sweep" in message
     (sweep / name).unlink()
     assert call(sweep) == 2
     assert f"{str(sweep / name)!r} is missing" in one_line(capsys)

@@ -82,7 +82,7 @@ def find_title(runs: pd.DataFrame, algorithm: str) -> str:
 
 
 @contextlib.contextmanager
-def _explain_read_errors(path: Path) -> Iterator[Path]:
+def _explain_read_errors(path: Path, remedy: str = "") -> Iterator[Path]:
     try:
         yield path
     except InputError:
@@ -90,16 +90,14 @@ def _explain_read_errors(path: Path) -> Iterator[Path]:
     except FileNotFoundError:
         raise InputError(f"{str(path)!r} is missing; name a folder that ddjax sweep wrote") from None
     except (OSError, ValueError, KeyError, TypeError, csv.Error) as error:
-        raise InputError(f"{str(path)!r} cannot be read: {error}") from None
+        raise InputError(f"{str(path)!r} cannot be read: {error}{remedy}") from None
 
 
 def _read_table(path: Path, texts: Mapping[str, str], *needed: str) -> pd.DataFrame:
     with io.StringIO(texts[path.name]) if texts else path.open(newline="", encoding="utf-8-sig") as file:
         head, *rows = csv.reader(file, skipinitialspace=True, strict=True)
     if len(head) == 1 and ";" in head[0]:
-        raise ValueError(
-            "a spreadsheet program saved it with semicolons; to restore it, repeat the command of the sweep"
-        )
+        raise ValueError("a spreadsheet program saved it with semicolons")
     if missing := set(needed) - set(head):
         raise ValueError(f"it has no column {min(missing)!r}")
     if any(len(row) != len(head) for row in rows):  # pandas would pad the row
@@ -109,7 +107,8 @@ def _read_table(path: Path, texts: Mapping[str, str], *needed: str) -> pd.DataFr
 
 def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
     """Read a sweep from its folder, or from `texts` (file name → content) if that is not empty."""
-    with _explain_read_errors(folder / "sweep.json") as path:
+    remedy = "" if texts else "; to restore it, repeat the command of the sweep"
+    with _explain_read_errors(folder / "sweep.json", remedy) as path:
         sweep = json.loads(texts[path.name] if texts else path.read_text(encoding="utf-8"))
         types = {"command": str, "cells": list, "versions": dict, "backend": str, "accelerators": list}
         about = {name: convert(sweep[name]) for name, convert in types.items()} | {"name": folder.resolve().name}
@@ -118,7 +117,7 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
         }
     if any("study_settings" in run for run in current.values()):
         raise InputError(f"{str(folder)!r} holds a convergence study; its summary.md has its tables and figures")
-    with _explain_read_errors(folder / "results.csv") as path:
+    with _explain_read_errors(folder / "results.csv", remedy) as path:
         table = _read_table(path, texts, "cell", "status")
         if table.empty:
             raise InputError(f"{str(path)!r} has no row: no run has finished yet")
@@ -136,10 +135,10 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
         evaluations = evaluations.assign(cell=table["cell"]).sort_values("round")
         runs = table.drop_duplicates("cell").set_index("cell")[["status", *names]].assign(reason="")
         targets = pd.to_numeric(runs["target_accuracy"].str.split(",").explode()).dropna()
-    with _explain_read_errors(folder / "timings.csv") as path:
+    with _explain_read_errors(folder / "timings.csv", remedy) as path:
         times = _read_table(path, texts, "cell", "us_per_device_step").set_index("cell")["us_per_device_step"]
         time = pd.to_numeric(times).reindex(runs.index)
-    with _explain_read_errors(folder / "failures.csv") as path:
+    with _explain_read_errors(folder / "failures.csv", remedy) as path:
         failures = _read_table(path, texts, "cell", "status", "reason").set_index("cell")
         failures = failures.reindex(columns=["status", "reason", *names])  # without failures, it has no `include`
     if metric == "accuracy" and not evaluations[metric].between(0, 1).all():
@@ -173,7 +172,7 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
     picked: frozenset[str] = frozenset()
     trials = []
     if "selection.csv" in texts if texts else (folder / "selection.csv").exists():
-        with _explain_read_errors(folder / "selection.csv") as path:
+        with _explain_read_errors(folder / "selection.csv", remedy) as path:
             choices = _read_table(path, texts, "bytes_budget", "validation", "trials")
             runs, picked = _keep_selected_runs(runs, choices)
             rows = choices[choices["algorithm"].isin(runs["algorithm"])].to_dict("records")

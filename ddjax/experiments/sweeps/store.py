@@ -440,9 +440,9 @@ class Store:
 
     def _read_overheads(self) -> dict[str, float]:
         try:
-            table = pd.read_csv(self.path / "timings.csv", index_col="cell", skipinitialspace=True)
+            table = pd.read_csv(self.path / "timings.csv", skipinitialspace=True).set_index("cell")
             return table["seconds_overhead"].astype(float).to_dict()
-        except (OSError, ValueError, KeyError):  # there is no such table, or an earlier version wrote it
+        except (OSError, ValueError, KeyError):  # the table is missing or damaged, or an earlier version wrote it
             return {}
 
     def _list_ended(self) -> tuple[set[str], set[str]]:
