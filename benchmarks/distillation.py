@@ -56,12 +56,18 @@ RIVALS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
 NOISE = 0.002  # gain in validation accuracy that does not count as one
 
 
+def write_small_cifar10() -> None:
+    """Write CIFAR-10 at 16×16 pixels to `cifar10_16.npz`, unless that file exists."""
+    if Path("cifar10_16.npz").exists():
+        return
+    x, y, x_test, y_test = ddjax.load_dataset("cifar10")[:4]
+    small = [part.reshape(-1, 16, 2, 16, 2, 3).mean((2, 4)).round().astype(np.uint8) for part in (x, x_test)]
+    np.savez("cifar10_16.npz", x_train=small[0], y_train=y, x_test=small[1], y_test=y_test)
+
+
 def train_cnns(**settings: Any) -> pd.DataFrame:
     """Train eight small CNNs on CIFAR-10 at 16×16 pixels for 50 epochs, with three seeds."""
-    if not Path("cifar10_16.npz").exists():
-        x, y, x_test, y_test = ddjax.load_dataset("cifar10")[:4]
-        small = [part.reshape(-1, 16, 2, 16, 2, 3).mean((2, 4)).round().astype(np.uint8) for part in (x, x_test)]
-        np.savez("cifar10_16.npz", x_train=small[0], y_train=y, x_test=small[1], y_test=y_test)
+    write_small_cifar10()
     rounds = 50 * 1000 // 32 // settings.get("local_steps", 1)
     return run_once(**CNNS | settings, rounds=rounds, learning_rate_schedule=f"cosine:{rounds // 10}", seeds=3)
 

@@ -28,7 +28,14 @@ from common import (
 from defaults import default_weight, without_tuning
 from distillation import defaults_on_cnns, different_architectures, without_reference
 from scaling import scaling_mixed
-from students import own_architectures, participation_mixed, students_on_cnns, students_on_speech, students_varied
+from students import (
+    own_architectures,
+    participation_mixed,
+    students_on_cnns,
+    students_on_resnets,
+    students_on_speech,
+    students_varied,
+)
 from studies import convergence_studies
 
 from ddjax.experiments.figures.figure_style import COLORS, STYLES, Axes, Figure, choose_looks, default_style
@@ -197,7 +204,7 @@ RESULTS = {
     function.__name__: function
     for function in (
         *(different_architectures, logits_against_dsgd, one_bit_logits, convergence),
-        *(scaling_mixed, own_architectures, students_on_cnns, students_on_speech, students_varied),
+        *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
         *(participation_mixed, defaults_on_cnns, without_reference, default_weight, without_tuning),
         *(asynchronous_server, convergence_studies),
         *(byzantine_devices, differential_privacy, simulated_time, tutorial, flax_tutorial),

@@ -15,7 +15,7 @@ from common import (
     run_sweep,
     write_table,
 )
-from distillation import AUGMENTED, IID, SKEWED, train_cnns
+from distillation import AUGMENTED, CNNS, IID, SKEWED, train_cnns, write_small_cifar10
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -81,6 +81,24 @@ def students_on_cnns() -> None:
         for title, data in {"IID": IID, "α = 0.1": SKEWED}.items()
     }
     write_comparison("student cnns", problems)
+
+
+def students_on_resnets() -> None:
+    """Compare student distillation with its rivals in 400 steps of eight ResNet-14, on validation data."""
+    write_small_cifar10()
+    recipe = CNNS | IID | {"models": "resnet14_batch_norm", "activation": "relu", "evaluate_on": "validation"}
+    recipe |= {"examples_per_device": 5500, "reference_size": 3500, "batch_size": 64, "learning_rate": 0.2}
+    recipe |= {"local_steps": 4, "rounds": 100, "learning_rate_schedule": "cosine:10", "seeds": 3}
+    rivals = {
+        STUDENT: {"algorithm": "student_distillation", "reference_batch_size": 128, "compressor": "uint8"},
+        "All-reduce of parameters": {"algorithm": "tree_dsgd"},
+        "Local training": {"algorithm": "local"},
+    }
+    results = pd.concat(run_once(**recipe, **settings).assign(row=row) for row, settings in rivals.items())
+    write_comparison("student resnets", {"validation accuracy": results})
+    # This run has only one seed, because the computation grows with the number of views.
+    more_views = run_once(**recipe | rivals[STUDENT] | {"reference_batch_size": 512, "seeds": 1})
+    print(final_by_seed(pd.concat([results, more_views.assign(row="with 512 views")]), by="row").to_string())
 
 
 def build_unequal_students(population: ddjax.Population, mixer: ddjax.Mixer, **settings: object) -> ddjax.Algorithm:
