@@ -1,9 +1,17 @@
 """The tables about the defaults of the paper's distillation."""
 
+import warnings
 from typing import Any
 
+import numpy as np
 import pandas as pd
 from common import final_by_seed, format_against, format_difference, format_megabytes, run_once, write_table
+from sklearn.feature_extraction.text import TfidfVectorizer
+from sklearn.neural_network import MLPClassifier, MLPRegressor
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+
+import ddjax
 
 SPEECH = {"dataset": "free_spoken_digits.npz", "models": "mlp_32", "validation_examples": 500}
 FASHION = {"dataset": "fashion_mnist", "models": "linear", "examples_per_device": 200, "validation_examples": 2000}
@@ -25,7 +33,8 @@ WEIGHTS = [1, 3, 10]
 OWN_DATA: dict[str, dict[str, Any]] = {
     "images: Fashion-MNIST": {"dataset": "fashion_mnist", "devices": 8},
     "speech: spoken digits": {"dataset": "free_spoken_digits.npz", "devices": 8},
-    "text: CLINC150": {"dataset": "clinc150.npz", "devices": 8, "models": "embedding_bag"},
+    "text: CLINC150": {"dataset": "clinc150.npz", "devices": 8},
+    "text: film reviews": {"dataset": "txt_sentoken", "devices": 8},
     "a table: a9a": {"dataset": "a9a"},
     "regression: California housing": {"dataset": "california_housing.csv", "target_column": "median_house_value"},
 }
@@ -71,11 +80,33 @@ def format_against_local(results: pd.DataFrame, name: str) -> str:
     return f"{format_against(scores, name, 'local training')}<br>{format_megabytes(traffic)} MB"
 
 
+def score_scikit_learn(settings: dict[str, Any], seed: int) -> float:
+    """Train scikit-learn's default MLP on all training examples, and return its accuracy or R² on the test set."""
+    data = ddjax.load_dataset(settings["dataset"], seed=seed, target_column=settings.get("target_column", ""))
+    y_train, y_test = data.y_train.ravel(), data.y_test.ravel()
+    if data.tokens:
+        x_train, x_test = data.raw.train, data.raw.test
+    else:
+        x_train, x_test = (x.reshape(len(x), -1) for x in (data.x_train, data.x_test))
+    if not data.has_labels:
+        y_train, y_test = [(y - y_train.mean()) / y_train.std() for y in (y_train, y_test)]
+    features = TfidfVectorizer() if data.tokens else StandardScaler()
+    mlp = MLPClassifier if data.has_labels else MLPRegressor
+    with warnings.catch_warnings(action="ignore"):  # it may stop at its default number of epochs
+        return make_pipeline(features, mlp(random_state=seed)).fit(x_train, y_train).score(x_test, y_test)
+
+
+def compare_contenders(settings: dict[str, Any]) -> list[str]:
+    """Format a cell for each of the `CONTENDERS`."""
+    common = settings | {"seed": 1, "seeds": 3, "eval_every": 10**6, "host_devices": 1}
+    results = pd.concat(run_once(**common, **change).assign(row=name) for name, change in CONTENDERS.items())
+    return [format_against_local(results, name) for name in CONTENDERS]
+
+
 def without_tuning() -> None:
-    """Run the main job on five kinds of data, and compare it with local training and with D-SGD."""
+    """Run the main job on six datasets, and compare it with local training, D-SGD and scikit-learn."""
     rows = []
     for title, settings in OWN_DATA.items():
-        common = settings | {"seed": 1, "seeds": 3, "eval_every": 10**6, "host_devices": 1}
-        results = pd.concat(run_once(**common, **change).assign(row=name) for name, change in CONTENDERS.items())
-        rows.append([title, *(format_against_local(results, name) for name in CONTENDERS)])
-    write_table("without tuning", ["data", *CONTENDERS], rows)
+        pooled = np.mean([score_scikit_learn(settings, seed) for seed in (1, 2, 3)])
+        rows.append([title, *compare_contenders(settings), f"{pooled:.3f}"])
+    write_table("without tuning", ["data", *CONTENDERS, "scikit-learn, pooled"], rows)

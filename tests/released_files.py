@@ -23,6 +23,9 @@ def copied(commit, name, folder):
     """Copy a run or a sweep, such as `train/dsgd`, and the data that it names into a folder; return its path there."""
     for file in unpacked(commit).glob("*.*"):
         shutil.copy(file, folder)
+    for data in unpacked(commit).glob("*/"):
+        if data.name in ("photos", "tfds"):
+            shutil.copytree(data, folder / data.name, dirs_exist_ok=True)
     return Path(shutil.copytree(unpacked(commit) / name, folder / name))
 
 

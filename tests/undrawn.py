@@ -15,7 +15,7 @@ from ddjax.experiments import training
 from ddjax.experiments.storage.run_folder import RunFolder
 
 gc.freeze()  # as the command does after its imports
-draw, build, add = training._draw, training.build, RunFolder.add
+draw, build, add = training._draw, training.build_experiment, RunFolder.add
 MOMENTS = os.environ.get("STOP_AT", "").split()
 
 
@@ -38,7 +38,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 if hasattr(signal, "SIGHUP"):
     signal.signal(signal.SIGHUP, signal.SIG_IGN if "UNDER_NOHUP" in os.environ else signal.SIG_DFL)
 training._draw = lambda folder, warn: None if (folder.path / "summary.json").exists() else draw(folder, warn)
-training.build, RunFolder.add = stopping_build, stopping_add
+training.build_experiment, RunFolder.add = stopping_build, stopping_add
 progress._SAY_EVERY = float("inf")
 sys.argv[0] = "train.py"
 sys.exit(train.main())

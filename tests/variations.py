@@ -36,6 +36,7 @@ def _write_files():
     # The order of the labels depends on the encoding, and every fifth line begins with a minus sign.
     marked = [f"{'-++++'[n % 5]}{n / 7:.3f},{n % 5 / 3:.3f},{'zéā'[label]}" for n, label in enumerate(y)]
     (FILES / "marked.csv").write_text("\n".join(["a,b,y", *marked]), encoding="utf-8")
+    np.savez(FILES / "texts.npz", x=[f"text {n} of class {label}" for n, label in enumerate(y)], y=y)
     np.savez(FILES / "clips.npz", x=rng.normal(size=(240, 800)).astype(np.float32) / 8, y=y)
     for folder in ("first", "second"):
         (FILES / folder).mkdir()
@@ -60,6 +61,7 @@ VARIATIONS = {
     "encoding": ("koi8_r", _TABLE | {"dataset": str(FILES / "marked.csv")}),
     "comment": ("-", _TABLE | {"dataset": str(FILES / "marked.csv")}),
     "sample_rate": (16000, {"dataset": str(FILES / "clips.npz"), "sample_rate": 8000}),
+    "max_length": (3, {"dataset": str(FILES / "texts.npz")}),
     "data_dir": (str(FILES / "second"), {"dataset": "mnist", "data_dir": str(FILES / "first")}),
     "target_key": ("odd", {"dataset": "tfds:two_labels", "data_dir": str(FILES), "input_key": "x", "target_key": "y"}),
     "task": ("regression", _TABLE),

@@ -9,7 +9,7 @@ import optax
 
 from ddjax.algorithms import events
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_rare_draws
+from ddjax.algorithms.weaknesses import warn_of_many_classes, warn_of_rare_draws
 from ddjax.learning import Population, draw_without_replacement, round_keys
 from ddjax.learning.reference_phase import check_reference_batch
 from ddjax.mixing import Compressor
@@ -187,7 +187,7 @@ ALGORITHMS.add(
         family="asynchronous",
         contents={"value": "estimates of {batch} {decisions}"},
         title="Asynchronous distillation",
-        warnings=(warn_of_rare_draws,),
+        warnings=(warn_of_rare_draws, warn_of_many_classes),
         # A higher temperature flattens the loss, so that several local steps do not overshoot with a constant weight.
         recommended={
             "divergence": "kl",

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 _MIN_DRAWS = 20
+MANY_CLASSES = 50
 
 
 def count_local_steps(run: Any) -> tuple[int, int]:
@@ -44,6 +45,18 @@ def warn_of_rare_draws(run: Any) -> str:
     return (
         f"{settings.algorithm} draws each reference example fewer than {_MIN_DRAWS} times, so its distillation targets "
         f"lag far behind; {remedy}"
+    )
+
+
+def warn_of_many_classes(run: Any) -> str:
+    """Warn if soft decisions are so small that their squared distance has almost no gradient."""
+    settings = run.resolved.settings
+    classes = len(run.facts["classes"] or ())
+    if classes < MANY_CLASSES or settings.divergence != "squared_euclidean" or not settings.distillation_weight:
+        return ""
+    return (
+        f"with {classes:,} classes, {settings.algorithm} gains little over local training from the squared distance of "
+        "soft decisions; add --recommended, which uses --divergence=kl"
     )
 
 

@@ -28,6 +28,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     encoding: Texts
     comment: Texts
     sample_rate: Integers
+    max_length: Integers
     task: Texts
     standardize: Texts
     partition: Texts

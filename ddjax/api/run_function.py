@@ -15,7 +15,7 @@ from ddjax.backend.derivatives import find_jumps
 from ddjax.backend.strategies import tracing_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.construction.factory import OPTIONAL
 from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.options.distillation_weight import apply_default_weight
@@ -72,12 +72,15 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         chosen = apply_recommended(request.take(Settings), request.present)
         chosen = apply_default_weight(chosen, request.present)
         chosen = drop_unused_settings(chosen, request.inherited)
-        experiment = build(chosen, sharding.make_device_mesh(jax.local_devices()[:1]))
+        experiment = build_experiment(chosen, sharding.make_device_mesh(jax.local_devices()[:1]))
         chosen = experiment.settings  # with the presets of the algorithm
         _check_purity(experiment, request)
         zeros = jax.tree.map(np.asarray, experiment.simulation.zeros())
         # Arrays that are not bound to a mesh follow the caller's other arguments to any accelerator.
         data = jax.device_put(jax.device_get(experiment.problem))
+    default_rate = experiment.default_rate
+    constant_weight_rate = default_rate and default_rate.constant_weight_rate
+    has_halved_limit = default_rate and default_rate.limit_factor < 1
     simulation = experiment.simulation
     fields = setting_fields(chosen)
     used = experiment.resolved.used.intersection(
@@ -124,6 +127,10 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         typed = jax.random.wrap_key_data(key) if key.shape else key
         if "distillation_weight" in hyperparameters and "polyak_limit" in keys.keys() - request.present:
             hyperparameters.setdefault("polyak_limit", 0.0)  # as in `train`, a given weight is constant
+            if has_halved_limit:
+                hyperparameters.setdefault("learning_rate", constant_weight_rate)
+        if has_halved_limit and "learning_rate" in hyperparameters:
+            hyperparameters.setdefault("polyak_limit", chosen.polyak_limit)
         hyperparameters = {keys[name]: value for name, value in hyperparameters.items()}
         with execution.precision_scope(chosen):
             algorithm = make_algorithm(watch_derivative(hyperparameters))

@@ -167,7 +167,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         owner=None if owner is None else owner[train], owners=owners, rows=positions,
     )  # fmt: skip
     if roles.input:
-        return make(**text_attributes([texts[row] for row in train], [texts[row] for row in test], notes))
+        return make(**text_attributes([texts[row] for row in train], [texts[row] for row in test], options, notes))
     if not roles.remaining:
         raise InputError(
             f"{path}: there is no column {f'besides {target!r} ' if target else ''}that can be an input"
@@ -207,7 +207,7 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
         return unlabeled_dataset(train.x, notes=notes)
     if options.unlabeled:
         check_inputs(path, "train", train)
-        return convert_inputs(path, unlabeled_dataset(train.x, notes=notes), train.kind, source)
+        return convert_inputs(path, unlabeled_dataset(train.x, notes=notes), train.kind, source, options)
     positions = None
     if test is None:
         owner = train.owner if train.owner is not None and train.owner.shape == (rows,) else None
@@ -236,7 +236,7 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     dataset = dataset._replace(classes=targets.classes, notes=notes + targets.notes, rows=positions)
     if keeps_inputs and "vocabulary_size" not in source:
         return dataset._replace(source=source)
-    return convert_inputs(path, dataset, train.kind, source)
+    return convert_inputs(path, dataset, train.kind, source, options)
 
 
 def _check_examples(path: str, train: Examples, test: Any, options: ReadOptions, keeps_inputs: bool) -> None:

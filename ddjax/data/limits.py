@@ -11,11 +11,11 @@ from ddjax.errors import InputError
 _REMEDY = "save fewer examples, or leave out columns of a table with --ignore_columns"
 
 
-def check_memory(path: str, size: int) -> None:
+def check_memory(path: str, size: int, remedy: str = _REMEDY) -> None:
     """Raise `InputError` if the dataset in `path`, which needs `size` bytes, does not fit into memory."""
     if (free := min([host.available_host_memory(), *_free_address_space()])) < size:
         raise InputError(
-            f"{path} needs at least {size / 1e9:.3g} GB of memory, but only {free / 1e9:.3g} GB are free; {_REMEDY}"
+            f"{path} needs at least {size / 1e9:.3g} GB of memory, but only {free / 1e9:.3g} GB are free; {remedy}"
         )
 
 

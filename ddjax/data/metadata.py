@@ -30,6 +30,8 @@ class Inputs(TypedDict):
       next_token: present if the target of an example is the token that follows it.
       outputs_by_id: present if output `k` of a JAX model with an output for each token id stands for the id `k`.
         Without it, as in the runs of earlier versions, output `k` of every model stands for the id `k + 1`.
+      marks_words: present if linear models and MLPs get the features `mark_words` of token ids. Without it, as in the
+        runs of earlier versions, they get `hashed_ngrams`.
       vocabulary_size: number of possible token ids, if the data came as token ids.
       padding: id with which these token ids are padded, and whether it precedes the text; absent for 0 after the text.
       sample_rate: sample rate of audio, in Hz.
@@ -49,6 +51,7 @@ class Inputs(TypedDict):
     tokenizer: NotRequired[str]
     next_token: NotRequired[bool]
     outputs_by_id: NotRequired[bool]
+    marks_words: NotRequired[bool]
     vocabulary_size: NotRequired[int]
     padding: NotRequired[list[Any]]
     sample_rate: NotRequired[int]

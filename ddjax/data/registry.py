@@ -42,6 +42,8 @@ class ReadOptions(NamedTuple):
       sparse_above: size of the dense inputs, in bytes, from which sparse inputs become row numbers (see `sparse.py`); 0
         makes them dense at any size.
       as_given: whether the data are for a user's loss, so that arrays keep their shapes, their dtypes and their values.
+      max_length: number of tokens after which texts are cut; 0 for the default.
+      whole_texts: whether that default keeps at least 99 % of the training texts whole; if not, it is 64.
     """
 
     seed: int = 0
@@ -65,6 +67,8 @@ class ReadOptions(NamedTuple):
     needs_test_set: bool = True
     sparse_above: int = 0
     as_given: bool = False
+    max_length: int = 0
+    whole_texts: bool = False
 
 
 def _recognize_nothing(path: Path) -> bool:

@@ -10,7 +10,7 @@ from ddjax.data.digests import digest_path
 from ddjax.data.load import find_dataset, read_dataset
 from ddjax.data.registry import DATASETS, ReadOptions
 
-_PER_RUN = frozenset({"seed", "devices", "train", "partition"})  # options that a reader seldom needs
+_PER_RUN = frozenset({"seed", "devices", "train", "partition", "whole_texts"})  # options that a reader seldom needs
 
 
 def load_shared_dataset(spec: str, options: ReadOptions) -> Dataset:

@@ -234,6 +234,7 @@ NAMES: dict[str, dict[str, str]] = {
     "experiments.construction.factory": {
         "algorithm": "build_algorithm",
         "hyperparameters": "collect_hyperparameters",
+        "learning_rate": "experiments.construction.learning_rates.choose_learning_rate",
         "mixer": "build_mixer",
         "population": "build_population",
         "topology": "build_run_topology",

@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import MIXING, SENDING
 from ddjax.backend.sharding import to_host
 from ddjax.commands import command_invocation
@@ -72,7 +73,10 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     for line in (*_describe_outputs(experiment), *data_lines(experiment)):
         yield (f"  {line}")
     yield (f"  training   {_describe_training(experiment)}{_describe_reference_batch(experiment)}")
-    if "polyak_limit" in experiment.resolved.entry.names:
+    for line in describe_default_rate(experiment):
+        yield f"  {line}"
+    entry, _, used = experiment.resolved
+    if "polyak_limit" in entry.names or ("distillation_weight" in used and not ALGORITHMS.is_builtin(entry.name)):
         yield f"  weight     {_describe_distillation_weight(experiment)}"
     if text := _describe_algorithm(experiment):
         yield (f"  algorithm  {text}")
@@ -108,18 +112,27 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield (f"  not used:  {', '.join(f'--{ESTABLISHED_NAMES.get(name, name)}' for name in unused)}")
 
 
+def describe_default_rate(experiment: Experiment) -> list[str]:
+    """Return a line that explains the default learning rate, if it is smaller than usual."""
+    default = experiment.default_rate
+    return [f"note       {default.note}"] if default and default.note else []
+
+
 def _describe_distillation_weight(experiment: Experiment) -> str:
     """Say whether the distillation weight is constant or has Polyak's limit, and why the limit cannot apply."""
-    _, settings, used = experiment.resolved
+    entry, settings, used = experiment.resolved
     weight = f"distillation weight {settings.distillation_weight:g}"
-    if "polyak_limit" not in used:
-        return f"constant {weight}; only --optimizer=sgd, momentum and nesterov have Polyak's limit"
+    if "polyak_limit" in {*entry.names} - used:
+        return f"constant {weight}; Polyak's limit needs SGD without clipping or masks"
     if not settings.polyak_limit:
         return f"constant {weight}"
     is_limited = [group.learner.step_sizes is not None for group in experiment.population.groups]
     if not any(is_limited):
         return f"constant {weight}; Polyak's limit does not apply to models with BatchNorm"
-    text = f"{weight}, lowered in steps that would overshoot (--polyak_limit={settings.polyak_limit:g})"
+    limit = f"--polyak_limit={settings.polyak_limit:g}"
+    if experiment.default_rate and experiment.default_rate.limit_factor < 1:
+        limit += ", halved at the default learning rate"
+    text = f"{weight}, lowered in steps that would overshoot ({limit})"
     return text if all(is_limited) else f"{text}, but constant for models with BatchNorm"
 
 

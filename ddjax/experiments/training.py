@@ -18,7 +18,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
-from ddjax.experiments.construction.experiment import build
+from ddjax.experiments.construction.experiment import build_experiment
 from ddjax.experiments.construction.recommended import apply_recommended, list_recommended
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
 from ddjax.experiments.formatting.units import format_duration
@@ -213,7 +213,7 @@ def _train(
     tuning = TuningOptions(caller.say, recorded=recorded_strategies(settings))
     if jax.process_count() > 1:  # a single process is ended by the signal itself
         tuning = tuning._replace(interrupted=caller.interrupted)
-    experiment = build(settings, mesh, entering=clock.enter, tuning_options=tuning)
+    experiment = build_experiment(settings, mesh, entering=clock.enter, tuning_options=tuning)
     notes = [folder.check_data(experiment.facts) if folder else "", mesh_note]
     memory = capacity.check_and_describe_memory(experiment.simulation)
     if folder and any(score.is_numpy for _, score in experiment.customization.scores):

@@ -1,6 +1,7 @@
 """Construction of optimizers by name, and control of the step count that learning rate schedules read."""
 
 import inspect
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -128,25 +129,27 @@ def infer_learning_rate(optimizer: optax.GradientTransformation) -> optax.Schedu
     from their learning rate, that factor is removed.
     """
 
-    def respond(optimizer: optax.GradientTransformation, count: Any) -> jax.Array:
-        params = jnp.zeros(1)
-        steps = []
-        state = optimizer.init(params)
-        for gradient in _PROBE:
-            update, state = optimizer.update(jnp.full(1, gradient), set_schedule_count(state, count), params)
-            steps.append(-update[0])
-        return jnp.stack(steps)
-
     @jax.jit
     def rate(count: Any) -> jax.Array:
-        steps = respond(optimizer, count)
+        steps = probe_steps(optimizer, _PROBE, count)
         factor = jnp.ones(())
         for build in (OPTIMIZERS.own["nesterov"].build, optax.rmsprop, optax.adagrad):
-            unit = respond(build(1.0), count)
+            unit = probe_steps(build(1.0), _PROBE, count)
             factor = jnp.where(jnp.allclose(steps * unit[0], unit * steps[0], rtol=1e-4, atol=0), unit[0], factor)
         return steps[0] / factor
 
     return rate
+
+
+def probe_steps(optimizer: optax.GradientTransformation, gradients: Sequence[Any], count: Any) -> jax.Array:
+    """Return how far a new optimizer moves one parameter for each gradient, with its schedule held at `count`."""
+    params = jnp.zeros(1)
+    state = optimizer.init(params)
+    steps = []
+    for gradient in gradients:
+        update, state = optimizer.update(jnp.full(1, gradient), set_schedule_count(state, count), params)
+        steps.append(-update[0])
+    return jnp.stack(steps)
 
 
 def default_weight_decay(name: str) -> float:

@@ -26,11 +26,11 @@ def limit_weight(weight: Any, excess: jax.Array, gradient: PyTree, step_size: An
     return jnp.where(overshoots, limit, weight)
 
 
-def scale_step_sizes(learning_rates: optax.Schedule, momentum: float, factor: Any) -> optax.Schedule:
-    """Return the schedule of `η` for `limit_weight` that multiplies the limit by `factor`, or removes it at 0.
+def scale_step_size(learning_rate: Any, momentum: Any, factor: Any) -> jax.Array:
+    """Return the `η` for `limit_weight` that multiplies the limit by `factor`, or removes it at 0.
 
     With the momentum `β`, a gradient moves the parameters `1 / (1 − β)` times as far, summed over all later steps,
     but the largest stable step size also grows by the factor `1 + β`. This rule of thumb combines both.
     """
     divisor = jnp.where(factor > 0, factor * (1 - momentum**2), jnp.inf)
-    return lambda count: learning_rates(count) / divisor
+    return learning_rate / divisor

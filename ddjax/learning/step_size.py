@@ -1,16 +1,41 @@
 """Estimate of a stable SGD step size from the curvature of squared losses."""
 
+import math
+from typing import NamedTuple
+
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.learning.population import Population
-from ddjax.types import Learner, Problem
+from ddjax.types import Learner, Problem, PyTree
 
 # Upper limits on the number of entries of the Jacobian, and on the number of examples.
 _ENTRIES = 2**25
 _EXAMPLES = 256
 _FEWEST = 4  # examples
+_TYPICAL = 0.95  # share of the examples that are no outliers
+
+
+class Curvatures(NamedTuple):
+    """Curvatures of a squared loss, in the notation of `stable_step_size`.
+
+    Attributes:
+      private: `λ + R²/B`.
+      reference: `λ + R²/b`.
+      typical: `λ + R²/B` without outliers, which depends far less on the sample.
+      outlier: the largest `‖J_i‖²` of the private inputs with the largest norms.
+    """
+
+    private: float
+    reference: float
+    typical: float
+    outlier: float
+
+    def find_step_size(self, distillation_weight: float) -> float:
+        """Return half of the largest stable step size."""
+        return 0.5 / (self.private + 4 * distillation_weight * self.reference)
 
 
 def is_estimable(population: Population, problem: Problem) -> bool:
@@ -57,6 +82,11 @@ def stable_step_size(
       >>> pulled < isolated
       True
     """
+    return estimate_curvatures(learner, problem, batch_size, reference_batch_size).find_step_size(distillation_weight)
+
+
+def estimate_curvatures(learner: Learner, problem: Problem, batch_size: int, reference_batch_size: int) -> Curvatures:
+    """Estimate the curvatures at initialization, with the arguments and the error of `stable_step_size`."""
     params = learner.init(jax.random.key(0)).params
     if len(jax.tree.leaves(learner.trained(params))) < len(jax.tree.leaves(params)):
         raise InputError("no step size can be estimated for a model with BatchNorm; set learning_rate")
@@ -67,20 +97,35 @@ def stable_step_size(
     count = max(_FEWEST, min(_EXAMPLES, _ENTRIES // (size * outputs)))
     inputs = jnp.concatenate([rows[:: max(1, 2 * len(rows) // count)] for rows in (problem.x, problem.reference)])
 
+    def jacobian(params: PyTree, x: jax.Array) -> jax.Array:
+        derivatives = jax.jacrev(lambda params: learner.predict(learner.restart(params), x[None])[0])(params)
+        return jnp.concatenate([leaf.reshape(outputs, -1) for leaf in jax.tree.leaves(derivatives)], axis=1)
+
     @jax.jit
-    def curvature(params, inputs):
-        def jacobian(x):
-            derivatives = jax.jacrev(lambda params: learner.predict(learner.restart(params), x[None])[0])(params)
-            return jnp.concatenate([leaf.reshape(outputs, -1) for leaf in jax.tree.leaves(derivatives)], axis=1)
+    def multiply_jacobians(params: PyTree, inputs: jax.Array) -> jax.Array:
+        rows = jax.vmap(jacobian, (None, 0))(params, inputs).reshape(-1, size)
+        return rows @ rows.T
 
-        rows = jax.vmap(jacobian)(inputs)
-        norms = jnp.sum(rows**2, axis=(1, 2))
-        flat = rows.reshape(-1, rows.shape[-1])
-        return jnp.linalg.eigvalsh(flat @ flat.T)[-1] / len(inputs), jnp.sum(norms**2) / jnp.sum(norms)
-
-    largest, r_squared = (float(value) for value in curvature(params, inputs))
+    gram = np.asarray(multiply_jacobians(params, jnp.concatenate([inputs, _select_largest(problem.x)])), float)
     if learner.task.width:  # the divergence is a mean over positions
-        largest, r_squared = (value * learner.task.width / outputs for value in (largest, r_squared))
-    noise = (r_squared / batch if batch else 0.0 for batch in (batch_size, reference_batch_size))
-    private, public = (largest + part for part in noise)
-    return 0.5 / (private + 4 * distillation_weight * public)
+        gram = gram * learner.task.width / outputs
+    norms = gram.diagonal().reshape(-1, outputs).sum(1)
+
+    def estimate(mask: np.ndarray, *batch_sizes: int) -> list[float]:
+        rows = np.repeat(mask, outputs)
+        largest = np.linalg.eigvalsh(gram[np.ix_(rows, rows)])[-1] / mask.sum()
+        r_squared = np.sum(norms[mask] ** 2) / np.sum(norms[mask])
+        return [float(largest + r_squared / batch if batch else largest) for batch in batch_sizes]
+
+    is_sampled = np.arange(len(norms)) < len(inputs)
+    is_typical = is_sampled & (norms <= np.quantile(norms[is_sampled], _TYPICAL, method="higher"))
+    private, reference = estimate(is_sampled, batch_size, reference_batch_size)
+    (typical,) = estimate(is_typical, batch_size)
+    return Curvatures(private, reference, typical, float(norms.max()))
+
+
+def _select_largest(x: jax.Array) -> np.ndarray:
+    """Return the inputs with the largest norms; of a huge dataset, only an evenly spaced subset is searched."""
+    candidates = np.asarray(x[:: math.prod(x.shape) // _ENTRIES + 1])
+    norms = np.linalg.norm(candidates.reshape(len(candidates), -1), axis=1)
+    return candidates[np.argsort(norms)[-_FEWEST:]]

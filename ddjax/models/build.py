@@ -19,6 +19,7 @@ from ddjax.models.frozen import FrozenParameters
 from ddjax.models.inspection import examine_entry
 from ddjax.models.kernels import operations as kernels
 from ddjax.models.modules import NetworkEntry, is_users_jax_model, module_entry
+from ddjax.models.ngrams import OnNgrams
 from ddjax.models.packing import Interface
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.registry import ACTIVATIONS, MODELS
@@ -137,8 +138,12 @@ def build_constructor(
     adapters: str = "",
     next_token: bool = False,
     interface: Interface | None = None,
+    counts_ngrams: bool = False,
 ) -> Constructor:
-    """Do what `build_model` does, for a model that may have an `interface`; `outputs` is 0 if it is unknown."""
+    """Do what `build_model` does, for a model that may have an `interface`; `outputs` is 0 if it is unknown.
+
+    With `counts_ngrams`, linear models and MLPs get the features `hashed_ngrams` of texts.
+    """
     entry = MODELS[name] if isinstance(name, str) else module_entry(name)
     if interface and not is_users_jax_model(entry):
         _check_interface(name, outputs, interface)
@@ -183,6 +188,8 @@ def build_constructor(
         for _, layer in nnx.iter_modules(module):
             if isinstance(layer, nnx.Conv | TorchModule):
                 layer.conv_general_dilated = convolve
+            elif isinstance(layer, OnNgrams):
+                layer.counts_ngrams = counts_ngrams
         return module
 
     return Constructor(build, behavior, convolve, convolution in ("", "kernels"), interface, tokens)

@@ -43,6 +43,6 @@ def _build_logistic(input_shape: tuple[int, ...], outputs: int, activation: Acti
     return ZeroLinear(input_shape, 1 if outputs == 2 else outputs, activation, rngs)  # two classes need one logit
 
 
-MODELS.add(ModelEntry("linear", Linear, on_tokens=on_ngrams(Linear), activates=False))
+MODELS.add(ModelEntry("linear", Linear, on_tokens=on_ngrams(Linear), activates=False, bag_of_words=True))
 MODELS.add(ModelEntry("least_squares", ZeroLinear, activates=False, scales=False))
 MODELS.add(ModelEntry("logistic", _build_logistic, activates=False, scales=False))

@@ -3,6 +3,7 @@
 import functools
 import math
 import re
+from collections.abc import Callable
 
 import jax
 from flax import nnx
@@ -72,8 +73,12 @@ def mlp_entry(name: str) -> ModelEntry | None:
     if not re.fullmatch(r"mlp(_[1-9]\d{0,4}){1,5}", name):
         return None
     widths = tuple(map(int, name.split("_")[1:]))
-    return ModelEntry(name, functools.partial(DeepMLP, widths=widths))
+    return _make_entry(name, functools.partial(DeepMLP, widths=widths))
 
 
-MODELS.add(ModelEntry("mlp", MLP, on_tokens=on_ngrams(MLP)))
-MODELS.add(ModelEntry("mlp_512_512", DeepMLP))
+def _make_entry(name: str, build: Callable) -> ModelEntry:
+    return ModelEntry(name, build, on_tokens=on_ngrams(build), bag_of_words=True)
+
+
+MODELS.add(_make_entry("mlp", MLP))
+MODELS.add(_make_entry("mlp_512_512", DeepMLP))

@@ -32,6 +32,7 @@ class ModelEntry(Entry):
         cannot predict next tokens.
       scales: whether the data are standardized for this model by default.
       activates: whether the model applies the `activation` that its constructor gets.
+      bag_of_words: whether the model counts or averages tokens, so that long texts cost little and are not cut.
     """
 
     check: Callable[[tuple[int, ...]], object] = tuple
@@ -41,6 +42,7 @@ class ModelEntry(Entry):
     causal: Callable | None = None
     activates: bool = True
     scales: bool = dataclasses.field(default=True, kw_only=True)
+    bag_of_words: bool = dataclasses.field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.arguments:

@@ -2,12 +2,13 @@
 
 import jax
 import numpy as np
+import optax
 import pytest
 from scipy.special import softmax, xlogy
 from tiny_runs import base_settings
 
 import ddjax
-from ddjax.experiments import build
+from ddjax.experiments import Settings, build
 
 
 def correlated_classes(count):
@@ -73,9 +74,29 @@ def test_a_run_function_keeps_a_given_weight_constant_and_differentiates_the_lim
     assert np.isfinite(slope)
 
 
-def test_the_limit_is_refused_for_an_optimizer_with_unknown_steps():
+@pytest.mark.parametrize(
+    ("optimizer", "step_size"),
+    [
+        (optax.sgd(0.3), 0.3),
+        (optax.sgd(optax.linear_schedule(0, 0.5, 10), 0.6), 0.2 / 0.64),
+        (optax.chain(optax.add_decayed_weights(0.1), optax.sgd(0.3, 0.8, nesterov=True)), 0.3 / 0.36),
+        (lambda rate: optax.inject_hyperparams(optax.sgd)(rate, 0.6), 0.05 / 0.64),
+    ],
+)
+def test_sgd_of_optax_gets_the_limit_of_its_rate_and_momentum(optimizer, step_size):
+    learner = build(optimizer=optimizer, models="linear", devices=2).population.groups[0].learner
+    assert jax.jit(learner.step_sizes)(4) == pytest.approx(step_size, rel=1e-5)
+
+
+@pytest.mark.parametrize("optimizer", ["adam", optax.sign_sgd(0.1), optax.MultiSteps(optax.sgd(0.1), 2)])
+def test_the_limit_is_refused_for_an_optimizer_with_unknown_steps(optimizer):
     with pytest.raises(ddjax.InputError, match="must know the length of a step"):
-        build(optimizer="adam", polyak_limit=1.0)
+        build(optimizer=optimizer, polyak_limit=1.0)
+
+
+def test_a_settings_object_says_that_its_weight_is_constant():
+    with pytest.warns(UserWarning, match="stays constant"):
+        build(Settings(models="linear", devices=2))
 
 
 def test_a_report_names_the_optimizer_and_not_the_limit_that_follows_from_it():

@@ -4,6 +4,7 @@ import json
 import shutil
 
 import numpy as np
+import optax
 import pandas as pd
 import pytest
 from commands import sweep as call
@@ -53,6 +54,26 @@ def test_the_second_shard_finishes_a_sweep_that_recorded_no_division(tmp_path, m
     flags = [*SYSTEMS, "--private_test=0.3", "--seeds=3", "--runs_at_once=1", f"--sweep_dir={out}"]
     assert call(*flags, "--shard=1/2") == 0
     assert {*pd.read_csv(out / "results.csv")["seed"]} == {0, 1}
+
+
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        ("texts", {"dataset": "texts.csv", "input_key": "text", "devices": 2}),
+        ("regression", {"dataset": "houses.csv", "target_column": "price"}),
+        ("sgd", {"dataset": "iris.csv", "target_column": "species", "optimizer": optax.sgd(0.5)}),
+    ],
+)
+def test_a_half_finished_sweep_keeps_its_defaults(tmp_path, monkeypatch, name, changes):
+    out = copied("ba6f7c06", f"sweeps/{name}", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    settings = {"devices": 4, "models": "linear", "rounds": 20, "eval_every": 10, "host_devices": 1, "seeds": 3}
+    settings |= {"reference_size": 24, "reference_batch_size": 8, "runs_at_once": 1}
+    now = ddjax.sweep(**settings | changes, output_dir=out)
+    then = pd.read_csv(unpacked("ba6f7c06") / f"undisturbed/sweeps/{name}.csv")
+    assert now["cell"].tolist() == then["cell"].tolist()
+    np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)
+    assert json.loads((out / "sweep.json").read_text())["earlier_defaults"]
 
 
 def test_an_unfinished_sweep_continues_from_its_checkpoint(tmp_path, monkeypatch):

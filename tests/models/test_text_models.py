@@ -11,7 +11,7 @@ from flax import nnx
 
 from ddjax.errors import InputError
 from ddjax.models import build_model
-from ddjax.models.ngrams import BUCKETS, hashed_ngrams
+from ddjax.models.ngrams import BUCKETS, hashed_ngrams, mark_words
 from ddjax.models.views import view_range, view_shape
 
 TOKENS = np.array([[3, 5, 3, 0, 0], [5, 3, 3, 7, 9], [0, 0, 0, 0, 0]])
@@ -40,13 +40,11 @@ def test_ngrams_are_counted_one_by_one():
     np.testing.assert_allclose(hashed_ngrams(TOKENS), expected, rtol=1e-6)
 
 
-def test_pairs_are_spread_evenly_over_buckets():
-    """Of 20,000 pairs each bucket gets 4.9 on average; Poisson, the largest of 4,096 is above 22 once in 10⁵ times."""
-    a, b = np.random.default_rng(0).integers(1, 4096, (2, 20_000))
-    counts = jax.jit(lambda ids: hashed_ngrams(ids).sum(0))(np.stack([a, b], 1)) * 3**0.5
-    pairs = np.asarray(counts) - np.bincount(np.concatenate([a, b]), minlength=BUCKETS)
-    assert pairs.sum() == pytest.approx(20_000, abs=1)
-    assert pairs.max() < 22
+def test_words_are_marked_once_with_the_norm_8():
+    expected = np.zeros((3, BUCKETS))
+    expected[0, [3, 5]] = 8 / 2**0.5
+    expected[1, [3, 5, 7, 9]] = 4
+    np.testing.assert_allclose(jax.jit(mark_words)(TOKENS), expected, rtol=1e-6)
 
 
 @pytest.mark.slow
@@ -64,14 +62,14 @@ def test_a_transformer_attends_to_no_padding():
 
 def test_only_some_models_see_the_order():
     tokens = np.stack([TOKENS[0], TOKENS[1], TOKENS[1, ::-1]])
-    for name, sees in (("embedding_bag", False), ("linear", True), ("mlp", True), ("transformer", True)):
+    for name, sees in (("embedding_bag", False), ("linear", False), ("mlp_8_4", False), ("transformer", True)):
         _, straight, turned = np.asarray(outputs(name, tokens))
         assert np.allclose(turned, straight, atol=1e-5) != sees, name
 
 
 def test_what_takes_no_token_ids_says_what_does():
     with pytest.raises(
-        InputError, match=re.escape("'cnn' takes no token ids; models that take token ids: linear, mlp, embedding")
+        InputError, match=re.escape("'cnn' takes no token ids; models that take token ids: linear, mlp, mlp_512_512")
     ):
         build_model("cnn", (5,), 4, tokens=True)
 

@@ -13,12 +13,14 @@ from ddjax.data.labels import NEXT_TOKEN, check_task
 from ddjax.data.preprocessing.audio import audio_attributes
 from ddjax.data.preprocessing.sentinels import refuse_masks
 from ddjax.data.preprocessing.tokens import text_attributes
+from ddjax.data.registry import ReadOptions
 from ddjax.data.rows import iterate_blocks, map_blocks
 from ddjax.data.texts import clean_text, decode_utf8
 from ddjax.errors import InputError
 from ddjax.types import working_dtype
 
 _LARGEST = 2**34  # bytes of a sparse array after it has become dense
+_PADDED_LETTERS = 2**26
 
 
 def as_array(array: Any) -> np.ndarray:
@@ -31,13 +33,13 @@ def as_array(array: Any) -> np.ndarray:
             )
         return array.toarray()
     try:
-        array = np.asarray(array)
+        array = _stack_values(array) if isinstance(array, list | tuple) else np.asarray(array)
         if array.dtype == object:  # such as the texts of a pandas column
             import pandas as pd  # slow to import
 
             if pd.isna(array).any():
                 raise InputError("the arrays hold missing values; fill them in, or remove these examples")
-            array = np.array(array.tolist())
+            array = _stack_values(array.tolist())
     except InputError:
         raise
     except ValueError as error:
@@ -45,7 +47,15 @@ def as_array(array: Any) -> np.ndarray:
     return array
 
 
-def convert_inputs(path: str, dataset: Dataset, kind: str, source: Mapping[str, Any]) -> Dataset:
+def _stack_values(values: Any) -> np.ndarray:
+    """Make an array; NumPy's default would give each text the memory of the longest."""
+    are_texts = isinstance(values, list | tuple) and all(isinstance(value, str) for value in values)
+    if are_texts and len(values) * max(map(len, values), default=0) > _PADDED_LETTERS:
+        return np.array(values, np.dtypes.StringDType())
+    return np.array(values)
+
+
+def convert_inputs(path: str, dataset: Dataset, kind: str, source: Mapping[str, Any], options: ReadOptions) -> Dataset:
     """Convert a dataset's texts, audio or numbers to the inputs that models take.
 
     `kind` is the type of the inputs, and `source` holds metadata such as the sample rate. Both are attributes of the
@@ -58,7 +68,7 @@ def convert_inputs(path: str, dataset: Dataset, kind: str, source: Mapping[str, 
         texts, tests = (
             decode_utf8(x, f"{path}: {name}").tolist() for x, name in ((train, "x_train"), (test, "x_test"))
         )
-        return dataset._replace(**text_attributes(texts, tests, notes))
+        return dataset._replace(**text_attributes(texts, tests, options, notes))
     if size := source.get("vocabulary_size"):
         train, test = (
             as_token_ids(np.asarray(x), size, f"{path}: {name}") for x, name in ((train, "x_train"), (test, "x_test"))

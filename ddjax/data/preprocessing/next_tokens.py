@@ -12,7 +12,7 @@ from ddjax.data.partitioning.clients import draw_test_rows
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.padding import Padding, infer_padding
-from ddjax.data.preprocessing.tokens import build_vocabulary, text_attributes, with_next_tokens
+from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, build_vocabulary, text_attributes, with_next_tokens
 from ddjax.data.registry import ReadOptions
 from ddjax.errors import InputError
 from ddjax.types import Problem
@@ -33,7 +33,7 @@ def from_documents(
     """Make a dataset for next-token prediction from documents; see `tokens.with_next_tokens`.
 
     Args:
-      train: texts for training; a text of more than 48 words becomes several examples.
+      train: texts for training; a text of more than 48 words, or ¾ of `options.max_length`, becomes several examples.
       test: texts for testing; if there are none, a fifth of the examples is drawn for testing.
       options: seed and partition, for drawing the test examples.
       source: source of the texts, for use in error messages.
@@ -44,10 +44,11 @@ def from_documents(
     Raises:
       InputError: there are fewer than five examples.
     """
-    texts, rows = _chunk_texts(train)
-    tests, _ = _chunk_texts(test)
+    length = max(2, LONGEST * (options.max_length or DEFAULT_LENGTH) // DEFAULT_LENGTH)
+    texts, rows = _chunk_texts(train, length)
+    tests, _ = _chunk_texts(test, length)
     if len(texts) > len(train):
-        notes += (f"texts of more than {LONGEST} words are cut, and each part is an example",)
+        notes += (f"texts of more than {length} words are cut, and each part is an example",)
     positions = None
     if not tests:
         if index_file(options.partition) and len(texts) != len(train):  # its indices cannot count parts of texts
@@ -61,7 +62,7 @@ def from_documents(
         notes = notes + about
     none: Any = np.zeros(0, np.int32)
     dataset = Dataset(none, none, none, none, 1, None if owner is None else owner[rows], owners=owners, rows=positions)
-    return with_next_tokens(dataset._replace(**text_attributes(texts, tests, notes)), build_vocabulary(texts))
+    return with_next_tokens(dataset._replace(**text_attributes(texts, tests, options, notes)), build_vocabulary(texts))
 
 
 def from_token_ids(dataset: Dataset, vocabulary_size: int, source: str) -> Dataset:
@@ -83,13 +84,13 @@ def from_token_ids(dataset: Dataset, vocabulary_size: int, source: str) -> Datas
     return with_next_tokens(dataset, tuple(map(str, range(1, vocabulary_size))))
 
 
-def _chunk_texts(texts: Sequence[str]) -> tuple[list[str], np.ndarray]:
-    """Cut texts into chunks of at most 48 words; also return, for each chunk, the index of the text it came from."""
+def _chunk_texts(texts: Sequence[str], length: int) -> tuple[list[str], np.ndarray]:
+    """Cut texts into chunks of at most `length` words; also return the index of each chunk's text."""
     pieces, rows = [], []
     for row, text in enumerate(texts):
         words = [*_WORD.finditer(text)]
-        for start in range(0, len(words), LONGEST):
-            part = words[start : start + LONGEST]
+        for start in range(0, len(words), length):
+            part = words[start : start + length]
             pieces.append(text[part[0].start() : part[-1].end()])
             rows.append(row)
     return pieces, np.array(rows, int)

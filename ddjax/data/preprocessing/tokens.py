@@ -1,5 +1,6 @@
 """Token ids of texts: words are hashed, so that devices need not agree on a vocabulary first."""
 
+import functools
 import re
 import zlib
 from collections import Counter
@@ -9,59 +10,77 @@ from typing import Any
 import numpy as np
 
 from ddjax.data.dataset import Dataset, Raw
+from ddjax.data.limits import check_memory
+from ddjax.data.registry import ReadOptions
 from ddjax.errors import InputError
 from ddjax.models.hub import load_pretrained
 from ddjax.phrases import format_count
 
 VOCABULARY = 4096  # number of ids; 0 stands for no word
-_LONGEST = 64  # largest number of words that are kept per text
+DEFAULT_LENGTH = 64  # tokens, for models whose cost or whose parameters grow with the length
 _WORD = re.compile(r"\w+(?:['’]\w+)?|[^\w\s]")
 
 
-def tokenize(train: Sequence[str], test: Sequence[str]) -> tuple[np.ndarray, np.ndarray, tuple[str, ...]]:
+def tokenize(
+    train: Sequence[str], test: Sequence[str], max_length: int | None = DEFAULT_LENGTH
+) -> tuple[np.ndarray, np.ndarray, tuple[str, ...]]:
     """Convert texts to token ids.
 
     A text is converted to lower case and split into words and punctuation marks, which count as words. The id of a word
     is the CRC-32 of the word, modulo 4,095, plus 1 (hashing as in Weinberger et al., ICML 2009). Different words may
     collide on one id. Words that occur in no training text get their ids in the same way. `L` is the length of the
-    longest training text, but at most 64 words; shorter texts are padded with the id 0, and longer texts are cut.
+    longest training text, but at most `max_length`; shorter texts are padded with the id 0, and longer texts are cut.
 
     Args:
       train: `M` training texts.
       test: `T` test texts.
+      max_length: number of words; `None` for the smallest power of two, from 64, that 99 % of the training texts fit.
 
     Returns:
       Token ids `[M, L]` of the training texts and `[T, L]` of the test texts, both int32, and notes for the user.
     """
-    cut = _split_words(train)
-    longest = max(map(len, cut), default=0)
-    length = max(1, min(longest, _LONGEST))
-    different = len({word for text in cut for word in text})
+    ids, different = _hash_texts(train)
+    lengths = np.array([*map(len, ids)] or [0])
+    if max_length is None:
+        usual = int(np.quantile(lengths, 0.99, method="lower"))
+        max_length = max(DEFAULT_LENGTH, 2 ** (usual - 1).bit_length())
+    length = max(1, min(int(lengths.max()), max_length))
     notes = [f"the training texts have {different:,} different words; each is hashed to one of {VOCABULARY - 1:,} ids"]
-    if empty := sum(not text for text in cut):
-        notes.append(f"{empty:,} of {len(cut):,} training texts are empty")
-    if long_texts := sum(len(text) > length for text in cut):
-        notes.append(f"{long_texts:,} of {len(cut):,} training texts have more than {length} words and are cut")
-    return _hash_texts(cut, length), token_ids(test, length), tuple(notes)
+    if empty := sum(not len(text) for text in ids):
+        notes.append(f"{empty:,} of {len(ids):,} training texts are empty")
+    if cut := (lengths > length).sum():
+        notes.append(f"{cut:,} of {len(ids):,} training texts have more than {length} words and are cut (--max_length)")
+    return _stack_ids(ids, length), token_ids(test, length), tuple(notes)
 
 
-def text_attributes(train: Sequence[str], test: Sequence[str], notes: Sequence[str] = ()) -> dict[str, Any]:
+def text_attributes(
+    train: Sequence[str], test: Sequence[str], options: ReadOptions, notes: Sequence[str] = ()
+) -> dict[str, Any]:
     """Tokenize the texts, and return keyword arguments for `Dataset`; the tokenizer's notes come after `notes`."""
-    x_train, x_test, about = tokenize(train, test)
+    default = None if options.whole_texts else DEFAULT_LENGTH
+    x_train, x_test, about = tokenize(train, test, options.max_length or default)
     raw = Raw(train, test, notes=about)
     return {"x_train": x_train, "x_test": x_test, "tokens": True, "notes": (*notes, *about), "raw": raw}
 
 
-def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
+def apply_tokenizers(dataset: Dataset, models: Sequence[str], max_length: int = 0) -> Dataset:
     """Tokenize the texts of a dataset again, with the tokenizers of pretrained models (see `Pretrained.token_ids`).
 
     Args:
       dataset: dataset whose inputs were texts.
       models: names of the models. Each model's token ids form one block; the blocks are padded to equal width and
         concatenated along axis 1. For an empty name, words are hashed to ids as in `tokenize`.
+      max_length: number of tokens after which texts are cut; 0 for 64.
+
+    Raises:
+      InputError: a model cannot read `max_length` tokens.
     """
+    for model in filter(None, models):
+        if max_length > (limit := load_pretrained(model).longest):
+            raise InputError(f"--max_length={max_length} is too large for {model}, which reads at most {limit} tokens")
+    length = max_length or DEFAULT_LENGTH
     raw: Any = dataset.raw
-    parts = [load_pretrained(m).token_ids(raw.train, _LONGEST) if m else dataset.x_train for m in models]
+    parts = [load_pretrained(m).token_ids(raw.train, length) if m else dataset.x_train for m in models]
     width = max(part.shape[1] for part in parts)
     tokenizer = "+".join(models)
     x_train = np.concatenate([np.pad(part, ((0, 0), (0, width - part.shape[1]))) for part in parts], 1)
@@ -71,9 +90,9 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
         if not model:
             continue
         note = f"devices with {model} get its tokens"
-        full = int((part > 0).all(1).sum()) if part.shape[1] == _LONGEST else 0
+        full = int((part > 0).all(1).sum()) if part.shape[1] == length else 0
         if full:
-            note += f"; {full:,} of {len(part):,} training texts fill {_LONGEST} tokens, and what follows is cut"
+            note += f"; {full:,} of {len(part):,} training texts fill {length} tokens, and are cut (--max_length)"
         notes += (note,)
     source = dict(dataset.source) | {"tokenizer": tokenizer}
     dataset = dataset._replace(x_train=x_train, x_test=x_test, notes=notes, source=source)
@@ -83,7 +102,7 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str]) -> Dataset:
 def build_vocabulary(texts: Sequence[str]) -> tuple[str, ...]:
     """Name each token id from 1 to 4,095 after the most frequent word in `texts` that hashes to this id."""
     names = [f"(id {number})" for number in range(1, VOCABULARY)]
-    for word, _ in reversed(Counter(word for text in _split_words(texts) for word in text).most_common()):
+    for word, _ in reversed(Counter(word for text in texts for word in _split_words(text)).most_common()):
         names[_hash_word(word) - 1] = word
     return tuple(names)
 
@@ -138,7 +157,8 @@ def token_ids(texts: Sequence[str], length: int, tokenizer: str = "", ends: bool
         if model:
             ids = load_pretrained(model).token_ids(texts, width, ends)
         else:
-            ids = _hash_texts([words[-width:] if ends else words for words in _split_words(texts)], width)
+            hashed, _ = _hash_texts(texts)
+            ids = _stack_ids([text[-width:] if ends else text for text in hashed], width)
         parts.append(np.pad(ids, ((0, 0), (0, width - ids.shape[1]))))
     return np.concatenate(parts, 1)
 
@@ -154,18 +174,23 @@ def truncation_notes(texts: Sequence[str], length: int, tokenizer: str = "") -> 
     ]
 
 
-def _split_words(texts: Sequence[str]) -> list[list[str]]:
-    return [_WORD.findall(text.lower()) for text in texts]
+def _split_words(text: str) -> list[str]:
+    return _WORD.findall(text.lower())
 
 
-def _hash_texts(texts: Sequence[list[str]], length: int) -> np.ndarray:
-    """Convert the first `length` words of each text to token ids by hashing; each distinct word is hashed only once."""
-    words = {word for text in texts for word in text[:length]}
-    ids = {word: _hash_word(word) for word in words}
+def _hash_texts(texts: Sequence[str]) -> tuple[list[np.ndarray], int]:
+    """Return the token ids of each text, and the number of distinct words."""
+    hash_once = functools.cache(_hash_word)
+    ids = [np.array([*map(hash_once, _split_words(text))], np.int16) for text in texts]
+    return ids, hash_once.cache_info().currsize
+
+
+def _stack_ids(texts: Sequence[np.ndarray], length: int) -> np.ndarray:
+    """Cut or pad the token ids of `M` texts to `[M, length]`."""
+    check_memory(f"an array of {len(texts):,} texts", 4 * len(texts) * length, f"set --max_length below {length}")
     array = np.zeros((len(texts), length), np.int32)
-    for row, text in enumerate(texts):
-        head = text[:length]
-        array[row, : len(head)] = [ids[word] for word in head]
+    for row, text in zip(array, texts, strict=True):
+        row[: len(text)] = text[:length]
     return array
 
 

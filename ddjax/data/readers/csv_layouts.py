@@ -65,6 +65,7 @@ def read_rows(text: str, separator: str, empty: dict[int, int] | None = None) ->
     of fields.
     """
     begin = 1
+    csv.field_size_limit(max(len(text), csv.field_size_limit()))  # a cell may hold a book; readers have no own limit
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=separator, strict=True, skipinitialspace=separator != "\t"
     )

@@ -38,6 +38,7 @@ from ddjax.data.readers.items import (
     to_numpy_as_given,
 )
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
+from ddjax.data.rows import Streamed
 from ddjax.data.sparse import SparseRows, resolve_sparse
 from ddjax.data.tabular.array_columns import read_array
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
@@ -48,6 +49,7 @@ TABLE_USES = ("target_column", "task", "ignore_columns", "input_key", "sample_ra
 _TARGET_KEYS = {"label", "labels", "target", "y"}
 _INPUT_KEYS = {"pixel_values", "input_ids", "image", "img", "x", "input", "inputs", "features"}
 _DTYPES = b"ddjax dtypes"  # key in the metadata of an Arrow table, for `Splits.dtypes`
+_LARGEST_PADDED = 2**34  # bytes
 _TARGET = "target"  # name of the column for `y`, if `x` is a table
 PADDED_NOTE = "the integers of the clients or splits differ in length, so they are padded as token ids"
 
@@ -88,7 +90,7 @@ def wrap_dataset(data: Any, choose_name: Callable[[str], str], *, reference: boo
     if isinstance(parts[0], Examples):
         arrays = (array for part in parts for array in (part.x, part.y) if array is not None)
         arrays = (part for x in arrays for part in (x.list_contents() if isinstance(x, SparseRows) else [x]))
-        digest = digest_arrays(array.astype(str) if array.dtype.kind in "OT" else array for array in arrays)
+        digest = digest_arrays(map(_make_hashable, arrays))
         uses = DATASETS["npz"].uses
     elif kind_of(data) == "dataframe":
         digest = _digest_frame(data) or _digest_tables(parts)
@@ -110,6 +112,16 @@ def wrap_dataset(data: Any, choose_name: Callable[[str], str], *, reference: boo
         inputs = [field.name for field in parts[0].schema if field.name in _INPUT_KEYS and hasattr(field.type, "shape")]
         implied |= {"input_key": inputs[0]} if len(inputs) == 1 else {}
     return WrappedDataset(entry, digest[:12], implied, size if isinstance(size, str) else "")
+
+
+def _make_hashable(array: np.ndarray) -> Any:
+    """Give texts the fixed width with which stored runs hashed them, without holding them all in that form."""
+    if array.dtype.kind != "T":
+        return array.astype(str) if array.dtype == object else array
+    dtype = np.dtype(f"U{np.strings.str_len(array).max(initial=1)}")
+    if array.size * dtype.itemsize > _LARGEST_PADDED:
+        return np.frombuffer(json.dumps(array.tolist()).encode(), np.uint8)
+    return Streamed(array.shape, dtype, lambda: (np.array([text], dtype) for text in array))
 
 
 def _keep_dataset(dataset: Dataset, options: ReadOptions) -> Dataset:

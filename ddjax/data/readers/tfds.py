@@ -277,7 +277,7 @@ def _make_input_dataset(request: ReadOptions, name: str, features: Any, train: d
     ((key, values),) = train.items()
     tests = test[key]
     if isinstance(values[0], bytes):
-        return make(**text_attributes([*map(_decode_bytes, values)], [*map(_decode_bytes, tests)]))
+        return make(**text_attributes([*map(_decode_bytes, values)], [*map(_decode_bytes, tests)], request))
     rate = request.sample_rate or getattr(features[key], "sample_rate", None) or 0
     if type(features[key]).__name__ == "Audio" and not rate:
         raise InputError(f"tfds:{name} does not state the sample rate of {key!r}; set --sample_rate in hertz")

@@ -50,6 +50,7 @@ class Customization(NamedTuple):
       tokens: whether a reader has made token ids of the inputs. It matters only with an `interface`.
       has_labels: whether the targets are class labels, whose number the constructor of a user's model gets.
       outputs_by_id: whether output `k` of a language model that has an output for each token id stands for the id `k`.
+      counts_ngrams: whether linear models and MLPs get the features `hashed_ngrams` of texts.
       shape: shape of the output for one example if the task is the user's own; `None` for several outputs.
       has_logits: whether these outputs are logits of classes.
       has_other_outputs: whether these outputs are the entry `logits` of a dictionary.
@@ -67,6 +68,7 @@ class Customization(NamedTuple):
     tokens: bool = False
     has_labels: bool = True
     outputs_by_id: bool = False
+    counts_ngrams: bool = False
     shape: tuple[int, ...] | None = None
     has_logits: bool = False
     has_other_outputs: bool = False
@@ -82,8 +84,9 @@ class Customization(NamedTuple):
     def from_metadata(cls, metadata: Mapping[str, Any]) -> "Customization":
         """Return the part of the customization that a run records in its metadata, which suffices to predict."""
         inputs = metadata["inputs"]
+        counts_ngrams = inputs["tokens"] and "marks_words" not in inputs
         if AS_GIVEN not in inputs and INPUT_FIELDS not in inputs:
-            return cls(outputs_by_id=inputs.get("outputs_by_id", False))
+            return cls(outputs_by_id=inputs.get("outputs_by_id", False), counts_ngrams=counts_ngrams)
         is_scaled = metadata["standardized"]["inputs"]["how"] != "none"
         dtype = working_dtype().name if is_scaled else inputs["dtype"]
         packing = Packing.from_json(inputs[INPUT_FIELDS]) if INPUT_FIELDS in inputs else None
@@ -93,6 +96,7 @@ class Customization(NamedTuple):
             interface,
             inputs["tokens"],
             has_labels=metadata["classes"] is not None or AS_GIVEN not in inputs,
+            counts_ngrams=counts_ngrams,
             shape=None if record.get("shape") is None else tuple(record["shape"]),
             has_logits=record.get("outputs") == "logits",
             has_other_outputs=record.get("has_other_outputs", False),
@@ -117,7 +121,13 @@ class Customization(NamedTuple):
             input_shape = () if self.interface.packing else input_shape
             outputs = outputs if self.has_labels or not is_users_jax_model(MODELS[name]) else 0
         arguments = name, input_shape, outputs
-        options = {**options, "tokens": tokens, "view": view, "interface": self.interface}
+        options = {
+            **options,
+            "tokens": tokens,
+            "view": view,
+            "interface": self.interface,
+            "counts_ngrams": self.counts_ngrams,
+        }
         key = build_constructor, arguments, *options.items()
         plain = self.models.recall(key, lambda: build_constructor(*arguments, **options))
         changes: dict[str, Any] = {

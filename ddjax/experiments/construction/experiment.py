@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import functools
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
 
@@ -30,6 +31,7 @@ from ddjax.experiments.construction.customization import Customization, ModelCac
 from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.experiments.construction.frozen import freeze_parameters
 from ddjax.experiments.construction.inputs import DeviceGroup, device_groups
+from ddjax.experiments.construction.learning_rates import SGD_RATE, DefaultRate, choose_learning_rate
 from ddjax.experiments.construction.own_task import attach_own_task
 from ddjax.experiments.construction.padding import pad_indices
 from ddjax.experiments.construction.profiles import load_profiles
@@ -37,7 +39,7 @@ from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.options import resolution
-from ddjax.experiments.options.distillation_weight import apply_default_weight
+from ddjax.experiments.options.distillation_weight import apply_default_weight, misses_default_limit
 from ddjax.experiments.options.fields import builtin_fields
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import bind_components
@@ -75,6 +77,7 @@ class Experiment(NamedTuple):
       resolved: the settings that the run uses, and the registry entry of its algorithm.
       tuning: execution strategies that `autotune` picked, which are also in `resolved`; `None` without `autotune`.
       customization: the user's own loss, metrics and frozen parameters, as the learners have them.
+      default_rate: how the learning rate was chosen; `None` if the user gave it.
     """
 
     settings: Settings
@@ -89,6 +92,7 @@ class Experiment(NamedTuple):
     resolved: ResolvedSettings = None  # type: ignore[assignment]  # `build` always passes it
     tuning: Tuning | None = None
     customization: Customization = Customization()
+    default_rate: DefaultRate | None = None
 
     def run(self) -> list[Evaluation]:
         """Run all rounds and return the evaluations, the first of which precedes round 1.
@@ -180,6 +184,25 @@ def build(
         settings = replace_settings(settings, keywords) if keywords else settings
         settings.check()
         settings = apply_recommended(settings)
+        if misses_default_limit(settings):
+            warnings.warn(
+                "with a Settings object, the default distillation weight stays constant, and can overshoot; give "
+                "polyak_limit=1 for the default of ddjax.train, or give a distillation_weight",
+                stacklevel=2,
+            )
+    return build_experiment(settings, mesh, like, entering, tuning_options=tuning_options)
+
+
+def build_experiment(
+    settings: Settings,
+    mesh: jax.sharding.Mesh | None = None,
+    like: Simulation | None = None,
+    entering: Callable[[str], None] = lambda phase: None,
+    *,
+    tuning_options: TuningOptions | None = None,
+) -> Experiment:
+    """Do what `build` does, for settings that already have their recommended values and their default weight."""
+    settings.check()
     settings = resolution.drop_unused_settings(bind_components(settings), settings._inherited)
     resolution.check_entries()
     settings = resolution.apply_entry_presets(settings)
@@ -187,14 +210,14 @@ def build(
     arguments = mesh, like, entering, tuning_options or TuningOptions()
     with execution.precision_scope(settings):
         with contextlib.suppress(factory.NotAVariantError):
-            return _build_experiment(settings, resolution.check_settings(settings), *arguments)
+            return _build_resolved(settings, resolution.check_settings(settings), *arguments)
         # The user's algorithm is limited to the settings that its entry lists (see `AlgorithmEntry.supplied`).
         traits = ALGORITHMS.parse(settings.algorithm).entry.traits - {"variant"}
         settings = dataclasses.replace(settings, algorithm=ALGORITHMS.vary(settings.algorithm, traits=traits))
-        return _build_experiment(settings, resolution.check_settings(settings), *arguments)
+        return _build_resolved(settings, resolution.check_settings(settings), *arguments)
 
 
-def _build_experiment(
+def _build_resolved(
     settings: Settings,
     resolved: ResolvedSettings,
     mesh: jax.sharding.Mesh | None,
@@ -239,8 +262,15 @@ def _build_experiment(
     step_size = factory.consensus_step_size(resolved, mixer, topology)
     hyperparameters["consensus_step_size"] = step_size or 0.0
     groups = _fit_optimizers(resolved, shapes, facts, groups, hyperparameters)
-    rate = settings.learning_rate or factory.learning_rate(resolved, problem, outputs, groups, hyperparameters)
-    hyperparameters["learning_rate"] = rate
+    hyperparameters["learning_rate"] = settings.learning_rate or SGD_RATE
+    default_rate = None
+    if not settings.learning_rate:
+        arguments = resolved, problem, outputs, groups, {**hyperparameters}
+        build_population = functools.partial(factory.build_population, *arguments)
+        default_rate = choose_learning_rate(resolved, problem, facts, groups[0].customization, build_population)
+        hyperparameters["learning_rate"] = default_rate.rate
+        if "polyak_limit" in hyperparameters:
+            hyperparameters["polyak_limit"] *= default_rate.limit_factor
 
     assembler = _Assembler(requested, settings, shapes, facts, groups, hyperparameters, step_size, profiles, mesh, like)
     if settings.epsilon:
@@ -248,10 +278,10 @@ def _build_experiment(
     experiment = assembler.assemble(resolved, topology, problem, None)
     assembler.examine(experiment)
     if not settings.autotune:
-        return experiment
+        return experiment._replace(default_rate=default_rate)
     rebuild = functools.partial(assembler.change_strategies, experiment, problem, mixer)
     fastest, tuning = autotune(experiment, rebuild, tuning_options)
-    return fastest._replace(tuning=tuning)
+    return fastest._replace(tuning=tuning, default_rate=default_rate)
 
 
 class _Assembler(NamedTuple):

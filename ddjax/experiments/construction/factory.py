@@ -34,7 +34,6 @@ from ddjax.learning import (
     Population,
     choose_chunk_size,
     infer_task,
-    stable_step_size,
     supervised_learner,
     with_augmentation,
     with_proxy,
@@ -43,6 +42,7 @@ from ddjax.learning import (
 from ddjax.learning.draws import count_from_fraction, with_full_batches
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.noise import with_gradient_noise
+from ddjax.learning.optimizer_kinds import measure_sgd
 from ddjax.learning.optimizers import (
     OPTIMIZERS,
     CountsRounds,
@@ -56,8 +56,7 @@ from ddjax.learning.optimizers import (
 from ddjax.learning.own_loss import with_scores
 from ddjax.learning.parameter_trees import ParameterTree, with_parameter_tree
 from ddjax.learning.penalties import with_penalty
-from ddjax.learning.polyak import scale_step_sizes
-from ddjax.learning.step_size import is_estimable
+from ddjax.learning.polyak import scale_step_size
 from ddjax.learning.tasks import Task
 from ddjax.learning.weights import find_unmatched_weights, with_some_weights
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
@@ -77,7 +76,6 @@ from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
 
 Hyperparameters = Mapping[str, Any]
-_STEP = 0.05  # the default learning rate
 # Hyperparameters whose operations are left out at 0.
 OPTIONAL = ("weight_decay", "sam_radius", "gradient_noise", "nonconvex_penalty", "polyak_limit")
 L2_PENALTY = "L2 penalty"  # key of the weight decay among the hyperparameters if it is a part of the loss
@@ -225,35 +223,6 @@ def consensus_step_size(resolved: ResolvedSettings, mixer: Mixer | None, topolog
     return min(0.5, 0.75 * limit)
 
 
-def learning_rate(
-    resolved: ResolvedSettings, problem: Problem, outputs: int, groups: list[DeviceGroup], values: Hyperparameters
-) -> float:
-    """Pick the learning rate `η`: 0.05, or less for regression if the curvature of the loss requires it.
-
-    The value does not depend on the algorithm, so that runs of different algorithms differ only in the algorithm. The
-    exception is a user's loss, whose curvature is unknown: it gets less only if the algorithm distills plain values.
-    """
-    settings, custom = resolved.settings, groups[0].customization
-    distills_values = {"learning_rate", "distillation_weight"} <= resolved.used and not custom.has_logits
-    if infer_task(problem.y) is CLASSIFICATION or (custom.loss and not distills_values):
-        return _STEP
-    if settings.epsilon or settings.client_epsilon:
-        raise InputError(
-            "the privacy guarantee epsilon does not cover the default learning rate of regression, which depends on "
-            "the private inputs; give --learning_rate"
-        )
-    devices = build_population(resolved, problem, outputs, groups, {**values, "learning_rate": _STEP})
-    if custom.loss and not is_estimable(devices, problem):
-        return _STEP
-    largest = min(
-        stable_step_size(
-            group.learner, problem, settings.distillation_weight, settings.batch_size, settings.reference_batch_size
-        )
-        for group in devices.groups
-    )
-    return min(_STEP, float(f"{largest:.2g}"))
-
-
 def black_pixel(facts: Mapping[str, Any]) -> float:
     """Return the value of a black pixel after input scaling; `facts` is the metadata of the problem."""
     scaling = facts["standardized"]["inputs"]
@@ -322,6 +291,11 @@ def build_population(
     # All runs that share a program build with the same object as their settings (see `Blueprint`).
     architectures = Identity(settings), tuple(groups)
 
+    def find_limit_step_size(count: Any) -> jax.Array:
+        if (momentum := find_sgd_momentum(settings.optimizer)) is None:
+            return scale_step_size(*measure_sgd(optimizer, count), values["polyak_limit"])
+        return scale_step_size(learning_rates(count), momentum, values["polyak_limit"])
+
     @functools.cache
     def learner(name: str, view: tuple[int, int]) -> Learner:
         """Build the learner for a model and a feature view.
@@ -340,8 +314,7 @@ def build_population(
             protected="epsilon" in resolved.used,
         )
         if "polyak_limit" in values and not built.shares_pass:  # one pass gives no separate gradient of the divergence
-            momentum = find_sgd_momentum(settings.optimizer) or 0.0
-            built = built._replace(step_sizes=scale_step_sizes(learning_rates, momentum, values["polyak_limit"]))
+            built = built._replace(step_sizes=find_limit_step_size)
         if custom.has_full_batches:
             built = with_full_batches(built)
         if custom.scores:

@@ -21,7 +21,7 @@ from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.padding import Padding, fit_length
 from ddjax.data.preprocessing.pretrained import raw_examples
 from ddjax.data.preprocessing.scaling import choose_input_scaling
-from ddjax.data.preprocessing.tokens import apply_tokenizers
+from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
 from ddjax.data.sharing import digest_shared_path
@@ -150,7 +150,7 @@ def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str)
             if value := getattr(settings, flag):
                 models = " and ".join(name or "other models" for name in readers)
                 raise InputError(f"--{flag}={value} needs models that read the same tokens, but {models} do not")
-    return apply_tokenizers(dataset, readers)
+    return apply_tokenizers(dataset, readers, settings.max_length)
 
 
 def _adapt_to_embeddings(settings: Settings, dataset: data.Dataset) -> data.Dataset:
@@ -233,6 +233,7 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
     attributes |= {"devices": count_all_devices(settings), "train": training_examples(settings)}
     attributes |= {"owner_key": data.owner_key(settings.partition), "streamed": True}
     attributes["needs_test_set"] = settings.evaluate_on != "training"
+    attributes["whole_texts"] = _reads_whole_texts(settings)
     if not (settings.partition and dict(settings.split_options).get("keep_clients", True)):
         attributes["partition"] = "iid"  # which asks nothing of a drawn test set
     if isinstance(settings, ObjectiveSettings) and "task" in data.find_dataset(settings.dataset).names:
@@ -243,6 +244,13 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
     dataset = load_sparse_or_dense(settings, resolved or resolve_settings(settings), options)
     key = _adapt_dataset, Identity(dataset), _identify_models(settings)
     return compute_once(key, lambda: _adapt_dataset(settings, dataset))
+
+
+def _reads_whole_texts(settings: Settings) -> bool:
+    names = _model_names(settings)
+    if settings._has_earlier_defaults or any(map(is_pretrained, names)):
+        return False
+    return all(MODELS[name].bag_of_words for name in names)
 
 
 def _read_for_own_loss(settings: Settings) -> dict[str, Any]:
@@ -286,7 +294,24 @@ def _adapt_dataset(settings: Settings, dataset: data.Dataset) -> data.Dataset:
             "the examples of the clients or splits differ in length, but all examples must have the same shape; only "
             "token ids are padded, for models with an embedding"
         )
+    if settings.max_length:
+        dataset = _cut_token_ids(settings, dataset)
     return _adapt_to_pretrained(settings, dataset, settings.dataset)._replace(raw=None)  # large, and of no further use
+
+
+def _cut_token_ids(settings: Settings, dataset: data.Dataset) -> data.Dataset:
+    """Apply `max_length` to data that came as token ids; the readers have cut texts already."""
+    if not dataset.tokens:
+        raise InputError(f"--max_length is for texts and token ids, but {settings.dataset} has other inputs")
+    if dataset.x_train.shape[1] <= settings.max_length:
+        return dataset
+    if dataset.next_token or dataset.as_given:
+        raise InputError(
+            "--max_length cannot cut token ids whose targets may depend on the position; cut them yourself"
+        )
+    padding = Padding(*describe_inputs(dataset).get("padding", ()))
+    x_train, x_test = (fit_length(x, settings.max_length, padding) for x in (dataset.x_train, dataset.x_test))
+    return dataset._replace(x_train=x_train, x_test=x_test)
 
 
 def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> data.Dataset | None:
@@ -302,6 +327,9 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     attributes |= {"devices": settings.devices, "seed": settings.seed, "train": settings.reference_size or 2000}
     attributes |= {"owner_key": data.owner_key(settings.partition)}
     dataset = dataset or load_device_dataset(settings)
+    if dataset.tokens:
+        width = dataset.x_train.shape[1] if _reads_whole_texts(settings) else 0
+        attributes["max_length"] = settings.max_length or max(width, DEFAULT_LENGTH)
     key = _read_reference, Identity(dataset), _identify_models(settings), *attributes.items()
     return compute_once(key, lambda: _read_reference(settings, dataset, attributes))
 
@@ -363,6 +391,9 @@ def prepare_inputs(
     if dataset.next_token and dict(settings.split_options).get("outputs_by_id", True):
         metadata["inputs"] = metadata["inputs"].copy()
         metadata["inputs"]["outputs_by_id"] = True
+    if dataset.tokens and not (dataset.next_token or settings._has_earlier_defaults):
+        metadata["inputs"] = metadata["inputs"].copy()
+        metadata["inputs"]["marks_words"] = True
     notes += _compare_with_named_task(settings, metadata["task"])
     metadata["notes"] = metadata["notes"] + notes
     metadata["digest"] = digest_inputs(dataset, reference, topology)

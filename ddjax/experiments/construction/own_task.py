@@ -206,7 +206,11 @@ def _interpret_outputs(
             mismatch = f"the targets reach {labels.max()}, but the outputs are taken for logits of {shape[-1]} classes"
             _add_note(facts, f"{mismatch}; if they are plain values, set --task=regression")
         if has_accuracy and labels.ndim > 1 and CLASSIFICATION.metric not in metrics:
-            _add_note(facts, "accuracy counts all positions, including padding; a metric named accuracy replaces it")
+            _add_note(
+                facts,
+                "accuracy compares the output and the target at each position, so it counts padding, and is wrong if "
+                "your loss shifts the labels; a metric named accuracy replaces it",
+            )
     # With other outputs, the main score is the test loss, as it is for the algorithms that do not distill.
     if facts["task"] == "classification" and has_accuracy and not has_other_outputs:
         return problem

@@ -18,7 +18,10 @@ def describe_schema(facts: Mapping[str, Any]) -> dict[str, Any]:
         inputs += [f"{column['name']}={category}" for category in column["categories"]]
         if column["kind"] == "number":
             inputs.append(column["name"])
-    return {"inputs": inputs, "scaling": facts["standardized"]["inputs"], "classes": facts["classes"]}
+    schema = {"inputs": inputs, "scaling": facts["standardized"]["inputs"], "classes": facts["classes"]}
+    if "marks_words" in facts["inputs"]:
+        schema["marks_words"] = True
+    return schema
 
 
 def read_schema(path: str) -> dict[str, Any] | None:
@@ -54,6 +57,8 @@ def compare_inputs(path: str, stored: Mapping[str, Any], schema: Mapping[str, An
             f"{after.index(name) + 1} in these data; give the table the columns and categories of that run, in order"
         )
     notes = [f"the weights in {path} learned from {old!r} where these data have {new!r}" for old, new in pairs[:1]]
+    if stored.get("marks_words") != schema.get("marks_words"):
+        notes.append(f"if {path} holds a linear model or an MLP, it learned from other features of texts")
     (old_offset, old_scale), (offset, scale) = (
         (np.asarray(scaling.get("offset", 0.0)), np.asarray(scaling.get("scale", 1.0)))
         for scaling in (stored["scaling"], schema["scaling"])

@@ -11,21 +11,9 @@ _IGNORED = ("delta", "clipping_norm", "compressor")  # conditions that do not ma
 
 
 def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
-    """Yield each warning about the algorithm or the models that applies to the run."""
-    texts = (warn(experiment) for warn in (*experiment.resolved.entry.warnings, _warn_of_sgd_on_word_counts))
+    """Yield each warning about the algorithm that applies to the run."""
+    texts = (warn(experiment) for warn in experiment.resolved.entry.warnings)
     return (f"weak setting: {text}" for text in texts if text)
-
-
-def _warn_of_sgd_on_word_counts(experiment: Experiment) -> str:
-    """Warn of the default optimizer for counts of n-grams, whose norm of about 1 makes its steps tiny."""
-    _, settings, used = experiment.resolved
-    is_default = settings.optimizer == "sgd" and "learning_rate" in used and not settings.learning_rate
-    if not (is_default and experiment.facts["inputs"]["tokens"]):
-        return ""
-    names = [name for name, _ in parse_models(settings.models, settings.devices)]
-    if not any(name in MODELS.own and MODELS.is_builtin(name) and MODELS[name].on_tokens for name in names):
-        return ""
-    return "the default SGD learns very slowly from counts of words; try --optimizer=adam --learning_rate=0.003"
 
 
 def suggest_variant(experiment: Experiment) -> str:

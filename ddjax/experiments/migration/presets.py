@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.distillation_weight import LIMIT_PRESET
+from ddjax.experiments.migration.defaults import has_earlier_defaults
+from ddjax.experiments.options.distillation_weight import LIMIT_PRESET, OPTAX_PRESET
 from ddjax.experiments.options.distillation_weight import PRESET as WEIGHT_PRESET
 from ddjax.experiments.options.fields import stored_name
 from ddjax.experiments.options.grids import split_list
@@ -46,7 +47,7 @@ def restore_presets(
     if current is None or not request.reread:
         return request
     plans = [*filter(None, map(_read_plan, folders))]
-    candidates = [plan["presets"] for plan in plans if "presets" in plan]
+    candidates = [_read_presets(plan) for plan in plans if "presets" in plan]
     if plans and not try_continuing(request):  # which also adds the recommended values to `current`
         candidates += [presets for plan in plans if "presets" not in plan for presets in _list_earlier_presets(plan)]
         candidates += [{LIMIT_PRESET: 0.0} | presets for presets in candidates]  # until 0.4.0, there was no limit
@@ -82,6 +83,11 @@ def _restore_zipped_lists(request: GivenSettings, say: Callable[[str], None]) ->
     paired = "; ".join(", ".join(group) for group in groups if {*group} & {*replaced})
     say(f"note: as in earlier versions of this flag file, these lists are paired by position: {paired}")
     return then
+
+
+def _read_presets(plan: dict[str, Any]) -> dict[str, Any]:
+    unrecorded = {OPTAX_PRESET: 0.0} if has_earlier_defaults(plan) else {}
+    return unrecorded | plan["presets"]
 
 
 def _read_changes() -> dict[str, dict[str, Any]]:

@@ -14,6 +14,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.pretrained import list_models
+from ddjax.experiments.migration.defaults import has_earlier_defaults, keep_earlier_defaults
 from ddjax.experiments.options.fields import builtin_fields
 from ddjax.experiments.options.parameters import ADDED_SETTINGS, list_selected_entries, select_parameters
 from ddjax.experiments.options.settings import Settings
@@ -167,7 +168,8 @@ def translate_settings(settings: Settings, config: Mapping[str, Any]) -> Setting
         )
     if not revision and settings.liars and ATTACKS.parse(settings.liars).entry.fewest > 1:
         changes["liars"] = ATTACKS.vary(settings.liars, fewest=1)
-    return dataclasses.replace(settings, **changes)
+    settings = dataclasses.replace(settings, **changes)
+    return keep_earlier_defaults(settings) if has_earlier_defaults(config) else settings
 
 
 def began_with_whole_owners(config: Mapping[str, Any]) -> bool:

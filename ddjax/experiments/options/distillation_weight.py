@@ -7,10 +7,12 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.presets import resolve_preset
 from ddjax.experiments.options.settings import Settings
+from ddjax.learning.optimizer_kinds import is_sgd
 from ddjax.learning.optimizers import find_sgd_momentum
 
 PRESET = "the default --distillation_weight with --augment"
 LIMIT_PRESET = "the default --polyak_limit"
+OPTAX_PRESET = "the default --polyak_limit for optax.sgd"
 # Selected on validation data; see "Small CNNs" in docs/results.md.
 _WEIGHT_WITH_AUGMENTATION = 6.0
 
@@ -33,12 +35,21 @@ def apply_default_weight(settings: Settings, present: Collection[str]) -> Settin
     if "distillation_weight" in explicit_names or is_recommended:
         return settings
     changes: dict[str, Any] = {}
-    is_sgd = find_sgd_momentum(entry.fixed.get("optimizer", settings.optimizer)) is not None
-    if limit and is_sgd and "polyak_limit" not in explicit_names:
+    optimizer = entry.fixed.get("optimizer", settings.optimizer)
+    if limit and find_sgd_momentum(optimizer) is None:
+        limit = resolve_preset(OPTAX_PRESET, limit) if is_sgd(optimizer) else 0.0
+    if limit and "polyak_limit" not in explicit_names:
         changes["polyak_limit"] = limit
     if settings.augment and entry.build is ALGORITHMS.own["distillation"].build:
         changes["distillation_weight"] = resolve_preset(PRESET, _WEIGHT_WITH_AUGMENTATION)
     return replace_settings(settings, changes) if changes else settings
+
+
+def misses_default_limit(settings: Settings) -> bool:
+    """Return whether `apply_default_weight` would give a limit to settings that were made without a weight."""
+    names = "distillation_weight", "polyak_limit"
+    present = [name for name in names if getattr(settings, name) is not getattr(Settings, name)]
+    return apply_default_weight(settings, present).polyak_limit != settings.polyak_limit
 
 
 def describe_default_weight(settings: Settings, present: Collection[str]) -> str:

@@ -28,7 +28,8 @@ from ddjax.experiments.options.parameters import (
 )
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning.draws import count_from_fraction
-from ddjax.learning.optimizers import default_weight_decay, find_sgd_momentum, has_own_learning_rate, takes_epsilon
+from ddjax.learning.optimizer_kinds import is_sgd
+from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate, takes_epsilon
 from ddjax.mixing import ATTACKS, MIXERS
 from ddjax.models import MODELS
 from ddjax.models.hub import is_pretrained
@@ -182,7 +183,7 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         idle.append("server_epsilon")
     if not any(map(_applies_activation, filter(None, (*settings.models.split("+"), effective.proxy)))):
         idle.append("activation")
-    if "polyak_limit" in names and find_sgd_momentum(effective.optimizer) is None:
+    if "polyak_limit" in names and not is_sgd(effective.optimizer):
         idle.append("polyak_limit")
     if has_own_learning_rate(settings.optimizer):
         idle += ["learning_rate", "learning_rate_schedule", "learning_rate_warmup"]
@@ -334,7 +335,7 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
     if settings.server_learning_rate and "server_learning_rate" in idle:
         yield "--server_learning_rate needs --server_optimizer, such as sgd or adam"
     if settings.polyak_limit and "polyak_limit" in idle:
-        yield "--polyak_limit must know the length of a step, so it needs --optimizer=sgd, momentum or nesterov"
+        yield "--polyak_limit must know the length of a step, so it needs SGD, with or without momentum"
     for name, reason in resolved.entry.refuses.items():
         if getattr(settings, name):
             yield f"--{name} does not work with {settings.algorithm}, because {reason}"

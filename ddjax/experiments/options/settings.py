@@ -23,6 +23,8 @@ from ddjax.registry import bound_objects
 from ddjax.schedules import SCHEDULES
 from ddjax.simulation import SELECTIONS
 
+EARLIER_DEFAULTS = "earlier_defaults"  # key of `Settings.split_options`, of `config.json` and of `sweep.json`
+
 _run = partial(setting, section="Run", role=Role.PROGRAM)
 _data = partial(setting, section="Data", role=Role.PROGRAM)
 _network = partial(setting, section="Devices and network", role=Role.PROGRAM)
@@ -151,6 +153,15 @@ class Settings:
         "rate that is stored with the data, if there is one.",
         unit="hertz",
         minimum=0,
+    )
+    max_length: int = _data(
+        0,
+        "Number of tokens after which texts are cut. 0 keeps at least 99 % of the texts whole if all models ignore the "
+        "order of words, as linear models, MLPs and embedding_bag do, and otherwise means 64.",
+        unit="tokens",
+        minimum=0,
+        kw_only=True,
+        yields=True,
     )
     task: str = _data(
         "",
@@ -613,8 +624,8 @@ class Settings:
     polyak_limit: float = _strength(
         0.0,
         "c: limit on the distillation weight in each step, as a multiple of Polyak's step size; 0 means the paper's "
-        "constant weight. Without --distillation_weight, the default is 1. The limit needs the optimizer sgd, "
-        "momentum or nesterov, and a model without BatchNorm.",
+        "constant weight. Without --distillation_weight, the default is 1. The limit needs SGD, with or without "
+        "momentum, and a model without BatchNorm. With the default learning rate of a regression, it is halved.",
         kw_only=True,
     )
     position_mask: str = _distillation(
@@ -740,7 +751,8 @@ class Settings:
     optimizer: str = _training("sgd", "Optimizer, by its Optax name.", registry=OPTIMIZERS, shared=True)
     learning_rate: float = _training(
         0.0,
-        "η: learning rate of local training; 0 means 0.05, or less if that could diverge in regression.",
+        "η: learning rate of local training; 0 means 0.05 for SGD and 0.001 for Adam. SGD gets less in regression and "
+        "for large inputs, and other adaptive optimizers get their customary rates.",
         role=Role.HYPERPARAMETER,
         minimum=0,
         shared=True,
@@ -984,8 +996,8 @@ class Settings:
     # Keys and values of parameters. One field holds them all, so that a process can unpickle them before it has
     # included the file that declares them.
     added: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True)
-    # Further fields of `data.SplitOptions`, with which a resumed run divides its data as it did at its start, and
-    # `outputs_by_id` (see `data.metadata.Inputs`).
+    # Further fields of `data.SplitOptions`, with which a resumed run divides its data as it did at its start,
+    # `outputs_by_id` (see `data.metadata.Inputs`), and `EARLIER_DEFAULTS`.
     split_options: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True, repr=False)
 
     _inherited = frozenset[str]()  # names from a flag file that may have no effect (see `GivenSettings.inherited`)
@@ -998,6 +1010,11 @@ class Settings:
             if field := select_parameters(self).get(name) or ADDED_SETTINGS.get(name):
                 return field.default
             raise AttributeError(f"'Settings' object has no attribute {name!r}", name=name, obj=self)
+
+    @property
+    def _has_earlier_defaults(self) -> bool:
+        """Whether the run continues stored work that has the defaults of ddjax 0.5 (see `migration.defaults`)."""
+        return EARLIER_DEFAULTS in dict(self.split_options)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore the identity of defaults, by which `dataclasses.replace` tells them from given values."""

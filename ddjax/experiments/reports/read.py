@@ -19,7 +19,7 @@ from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.options.conditions import PRIVACY, is_in_force
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.reports.measures import report_measures
-from ddjax.experiments.reports.sources import as_sweep_files, summarize_configs
+from ddjax.experiments.reports.sources import DEFAULTS, as_sweep_files, summarize_configs
 from ddjax.experiments.sweeps.plan import split_copy
 from ddjax.experiments.sweeps.statistics import total_traffic_bytes
 from ddjax.experiments.sweeps.tables import read_configs
@@ -282,7 +282,8 @@ def read_sweeps(folders: Sequence[Any]) -> Sweep:
     runs = runs.assign(place=runs.index.map(position), lost=runs["status"] != "done")
     runs = runs.sort_values(["place", "lost"]).assign(order=range(len(runs)))  # in the order of the plan
     metric = _common_metric(sweep.metric for sweep in sweeps)
-    if metric == "accuracy" and "0.05" in set(runs.get("learning_rate", ())):
+    has_other_default = any(inputs.get(DEFAULTS) == "current" for inputs in runs["inputs"])
+    if metric == "accuracy" and not has_other_default and "0.05" in set(runs.get("learning_rate", ())):
         runs["learning_rate"] = runs["learning_rate"].replace("0.0", "0.05")  # the default, in two notations
     runs = runs.sort_values(["lost", "revision", "order"], ascending=[True, False, True])
     identity = runs[[name for name in names if name not in ("target_accuracy", LABEL)]]

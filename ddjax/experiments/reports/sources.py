@@ -14,6 +14,7 @@ import pandas as pd
 
 from ddjax.errors import InputError
 from ddjax.experiments.migration.corrections import describe_corrections
+from ddjax.experiments.migration.defaults import depends_on_changed_defaults, has_earlier_defaults
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
@@ -25,6 +26,7 @@ from ddjax.experiments.sweeps.stored_code import read_present_digests
 from ddjax.experiments.sweeps.tables import csv_text, read_configs, read_plan, read_tables
 from ddjax.experiments.trained.run import TrainedRun
 
+DEFAULTS = "ddjax defaults"  # counts as an input, so that runs with different defaults share no curve
 _ENVIRONMENT = {"versions": {}, "backend": "unknown", "accelerators": []}
 _NO_ROWS = {"timings.csv": "cell,us_per_device_step\n", "failures.csv": "cell,status,reason\n"}
 
@@ -42,6 +44,8 @@ def summarize_configs(folder: str, configs: Mapping[str, Mapping[str, Any]]) -> 
     for name, config in configs.items():
         named = re.findall(r"([^,]+):([^,:]+)", f"{config.get('include', '')},{config.get('objects', '')}")
         inputs[name] = dict(named) | config.get("data", {}).get("files", {})
+        if depends_on_changed_defaults(config):
+            inputs[name][DEFAULTS] = "earlier" if has_earlier_defaults(config) else "current"
         for label, digest in list_recorded_digests(config).items():
             inputs[name][label.rpartition(" ")[2]] = present.get(digest, digest)
     revisions = {name: config.get("revision", 0) for name, config in configs.items()}

@@ -12,7 +12,7 @@ import numpy as np
 from ddjax.backend import sharding
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.formatting.units import format_number, format_simulated_time
@@ -27,7 +27,7 @@ _COUNTED = ("bytes_sent_total", "bytes_sent_max", "bytes_received_max", "device_
 
 def build_on_one(settings: Settings) -> Experiment:
     """Build an experiment on a single accelerator, as `dry_run_costs` requires."""
-    return build(settings, sharding.make_device_mesh(jax.local_devices()[:1]))
+    return build_experiment(settings, sharding.make_device_mesh(jax.local_devices()[:1]))
 
 
 def dry_run_costs(experiment: Experiment) -> Iterator[dict[str, Any]]:

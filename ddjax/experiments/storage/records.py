@@ -26,7 +26,7 @@ from ddjax.experiments.options.functions import find_metrics
 from ddjax.experiments.options.measurements import MEASUREMENTS, enabled_measurements
 from ddjax.experiments.options.objects import object_digests, record_identities
 from ddjax.experiments.options.resolution import has_own_learning_rate
-from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.options.settings import EARLIER_DEFAULTS, Settings
 from ddjax.experiments.storage.files import csv_text
 from ddjax.mixing import MIXERS
 from ddjax.models import MODELS
@@ -57,6 +57,7 @@ def build_config(experiment: Experiment) -> dict:
         **({"identities": identities} if (identities := record_identities(settings.values())) else {}),
         "data": metadata,
         "revision": REVISION,
+        EARLIER_DEFAULTS: settings._has_earlier_defaults,
         **describe_environment(),
     }
 

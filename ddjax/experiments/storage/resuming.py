@@ -101,6 +101,8 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
     }
     if "mixing_product" in values.keys() & config.get("picked", ()):  # it determines the shapes in the checkpoints
         values["mixing_product"] = config["picked"]["mixing_product"]
+    if settings.learning_rate == config.get("picked", {}).get("learning_rate"):
+        values["learning_rate"] = 0.0  # a given rate could come with another limit on the distillation weight
     settings = bind_components(replace_settings(settings, values))  # the run may name further components
     stored, present = ({*text.split(",")} for text in (config.get("objects", ""), object_digests(settings.values())))
     changed = {text.partition(":")[0] for text in stored - present if text}

@@ -10,7 +10,7 @@ import numpy as np
 
 from ddjax.backend.sharding import make_device_mesh
 from ddjax.errors import InputError
-from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.construction.sparse import is_sparse
 from ddjax.experiments.studies.curves import effective_distillation_weight, has_closed_form, is_time_invariant
 from ddjax.experiments.sweeps.plan import SweepRun
@@ -41,7 +41,7 @@ def prepare_curve(
     lines = []
     for cell in cells if names or describe_data else ():
         settings, step = cell.settings, cell.settings.learning_rate
-        experiment = build(
+        experiment = build_experiment(
             dataclasses.replace(settings, learning_rate=step or 1.0), make_device_mesh(jax.local_devices())
         )
         if describe_data:

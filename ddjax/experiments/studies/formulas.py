@@ -7,7 +7,7 @@ import jax
 from ddjax.algorithms.methods.algorithm import find_outline
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.options.fields import ADDED_SECTION, Role
 from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.studies.measure import with_objective
@@ -43,7 +43,7 @@ def apply_rules(
             defaults["learning_rate"] = 1.0
         settings = replace_settings(run.settings, values | defaults)
         with execution.precision_scope(settings):
-            experiment = build(with_objective(settings, study), mesh, like)
+            experiment = build_experiment(with_objective(settings, study), mesh, like)
             constants = _compute_constants(experiment, study)
         like = experiment.simulation
         for name, rule in formulas.items():

@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text
@@ -99,7 +99,7 @@ class StudyJob(NamedTuple):
         for run in batch.runs:
             try:
                 run, like = self._prepare(run, mesh, like)
-                experiments.append(build(run.settings, mesh, like))
+                experiments.append(build_experiment(run.settings, mesh, like))
             except InputError as error:  # such as a graph that only this seed leaves unconnected
                 outcomes[run.name] = failed_outcome(error)
             else:

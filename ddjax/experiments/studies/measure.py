@@ -17,7 +17,7 @@ from ddjax.backend.footprint import operation_count
 from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.construction.sparse import is_sparse
 from ddjax.experiments.options.parameters import replace_settings, select_parameters
 from ddjax.experiments.options.settings import ObjectiveSettings, Settings
@@ -96,7 +96,7 @@ def run_curve(
     measured, like = [], None
     for cell in cells:
         display.begin(cell)
-        experiment = build(
+        experiment = build_experiment(
             with_objective(cell.settings, study), sharding.make_device_mesh(jax.local_devices()[:1]), like
         )
         display.train(cell)

@@ -19,6 +19,7 @@ from ddjax.deprecated.calls import FEDMD
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.autotuning import LONG_RUN
+from ddjax.experiments.migration import defaults
 from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.migration.presets import restore_presets
@@ -456,6 +457,8 @@ def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Stor
         store.verify_runs(_select_shard(store.distinct, context.shard, division))
         store.check_finished_runs()
         corrections = describe_corrections(context.mirror.locate(path), store.read_configs().values())
+    if store.has_earlier_defaults:
+        context.reporter.say(defaults.NOTE)
     for warning in corrections:
         context.reporter.warn(warning)
     return store

@@ -14,9 +14,9 @@ from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity
 from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
-from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
-from ddjax.experiments.overview import data_lines
+from ddjax.experiments.overview import data_lines, describe_default_rate
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.simulation import Simulation, memory
 from ddjax.simulation.simulation import open_core
@@ -41,7 +41,7 @@ class Estimate(NamedTuple):
       lines: description of the data, for the console.
       tuning: execution strategies that `autotune` picked; `None` if `autotune` is off.
       warnings: warnings about settings that handicap the algorithm.
-      details: further lines for the console, from a `worker.Job`.
+      details: further lines for the console, which concern only this run.
       round_memory: bytes of the state and of the arrays that a round creates.
       parameters: number of parameters of the largest model.
       free_memory: bytes that are free for runs.
@@ -89,7 +89,7 @@ def build_first_run(
 ) -> Experiment:
     """Build and check the experiment for `estimate_run`."""
     try:
-        experiment = build(cell.settings, mesh, like, tuning_options=TuningOptions(say))
+        experiment = build_experiment(cell.settings, mesh, like, tuning_options=TuningOptions(say))
         capacity.check_and_describe_memory(experiment.simulation)
     except InputError as error:
         message = f"run {cell.label}: {error}"
@@ -120,6 +120,7 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         data_lines(experiment),
         experiment.tuning,
         tuple(describe_weaknesses(experiment)),
+        describe_default_rate(experiment),
         round_memory=peak - least + state,
         parameters=max(population.parameter_counts()),
         free_memory=memory.available_run_memory(),

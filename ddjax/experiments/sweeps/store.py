@@ -26,7 +26,9 @@ from ddjax.backend.retries import TransientError
 from ddjax.data import digest_path
 from ddjax.errors import InputError
 from ddjax.experiments.migration import sweeps as legacy
+from ddjax.experiments.migration.defaults import has_earlier_defaults, keep_earlier_defaults
 from ddjax.experiments.options.grids import LABEL
+from ddjax.experiments.options.settings import EARLIER_DEFAULTS
 from ddjax.experiments.storage import files, layout
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import Scalars
@@ -57,6 +59,7 @@ class Store:
       distinct: the `cells` that have to be executed. A run with a further label gets a copy of the results.
       inventory: what the folder holds.
       has_unrecorded_shards: whether a release that recorded no division into shards began the sweep.
+      has_earlier_defaults: whether the `cells` keep the defaults of the earlier release that began the sweep.
       postponed: name → reason, for the runs that a failure of storage or of a worker has left unfinished.
 
     Raises:
@@ -91,6 +94,12 @@ class Store:
         saved = self._read_plan(cells)
         plan = legacy.read_json(self.path / "sweep.json")
         self.has_unrecorded_shards = legacy.has_unrecorded_shards(plan)
+        records = read_configs(self.path).values() if self._has_damaged_plan else filter(None, [plan])
+        # The runs that a sweep has selected inherit the defaults of its trials.
+        is_inherited = any(run.settings._has_earlier_defaults for run in cells)
+        self.has_earlier_defaults = is_inherited or any(map(has_earlier_defaults, records))
+        if self.has_earlier_defaults:
+            cells = [run._replace(settings=keep_earlier_defaults(run.settings)) for run in cells]
         self._code = StoredCode(plan, cells)
         self._planned = {run.name for run in cells} if self._has_damaged_plan else {*saved}
         saved = self._code.translate(saved)
@@ -270,6 +279,7 @@ class Store:
         runs = {run.name: run.values | {"target_accuracy": run.settings.target_accuracy} for run in self.cells}
         runs |= self._earlier
         plan = {"command": command, "cells": runs, **self._code.to_json(), **began, **environment}
+        plan[EARLIER_DEFAULTS] = self.has_earlier_defaults
         if self.has_unrecorded_shards:
             plan[legacy.UNRECORDED_SHARDS] = True
         self.write_files({"sweep.json": json.dumps(add_checksum(plan), indent=1) + "\n", **tables})

@@ -15,7 +15,7 @@ import numpy as np
 from ddjax.backend.remote import as_url
 from ddjax.errors import DivergedError
 from ddjax.experiments.construction import capacity, execution
-from ddjax.experiments.construction.experiment import Experiment, build
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.formatting.scores import summarize_evaluation
 from ddjax.experiments.options.resolution import destabilizing_settings
 from ddjax.experiments.options.settings import Settings
@@ -167,7 +167,9 @@ class _Training:
         saved = self._checkpoints.find(cell.name) if self._checkpoints else {}
         # `autotune` may have picked other strategies this time.
         changes = {name: x for name, x in saved.get("strategies", {}).items() if x != getattr(cell.settings, name)}
-        experiment = build(dataclasses.replace(cell.settings, **changes) if changes else cell.settings, mesh, like)
+        experiment = build_experiment(
+            dataclasses.replace(cell.settings, **changes) if changes else cell.settings, mesh, like
+        )
         reuses_program = like and like.traced is experiment.simulation.traced
         if not reuses_program:
             capacity.check_and_describe_memory(experiment.simulation)

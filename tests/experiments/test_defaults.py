@@ -1,0 +1,70 @@
+"""The default learning rates, and the default length of texts."""
+
+import numpy as np
+import optax
+import pandas as pd
+import pytest
+from released_files import unpacked
+
+import ddjax
+from ddjax.experiments import build
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
+
+SMALL = {"devices": 2, "models": "linear", "algorithm": "local"}
+LABELS = np.arange(200) % 2
+# Only the last word tells the class, and one text is as long as a book.
+TEXTS = [f"{'and so on ' * (150_000 if n == 7 else 30)}{('dull', 'fine')[n % 2]}" for n in range(200)]
+
+
+def draw_images(*shape):
+    return np.random.default_rng(0).integers(256, size=(40, *shape), dtype=np.uint8), LABELS[:40]
+
+
+@pytest.mark.parametrize(
+    ("settings", "rate"),
+    [
+        ({"dataset": draw_images(32, 32, 3)}, 0.05),
+        ({"dataset": draw_images(64, 64, 3)}, 0.0031),
+        ({"dataset": draw_images(64, 64, 3), "models": "resnet8"}, 0.05),
+        ({"optimizer": "rmsprop", "dataset": "synthetic_regression"}, 0.001),
+        ({"optimizer": lambda rate: optax.chain(optax.clip(1.0), optax.adamw(rate))}, 0.001),
+        ({"optimizer": lambda rate: optax.chain(optax.clip(1.0), optax.sgd(rate))}, 0.05),
+    ],
+)
+def test_the_default_rate_suits_the_optimizer_and_the_shapes(settings, rate):
+    assert build(**SMALL | settings).learning_rate == rate
+
+
+def test_an_outlier_lowers_the_rate_until_no_step_overshoots():
+    x = np.random.default_rng(0).normal(size=(200, 3)).astype(np.float32)
+    x[77] = [0, 100, 0]
+    data = {"dataset": (x, x[:, 0], x[:9], x[:9, 0]), "reference_dataset": "none", "standardize": "none"}
+    experiment = build(**SMALL, **data, batch_size=16)
+    assert experiment.learning_rate == pytest.approx(16 / (100**2 + 1), rel=0.01)
+    assert "outliers" in experiment.default_rate.note
+
+
+def test_a_linear_model_learns_from_the_ends_of_texts():
+    run = ddjax.train(**SMALL, dataset=(TEXTS, LABELS), partition="iid", rounds=20, verbose=False)
+    assert run.summary["accuracy_mean"] == 1
+    assert run.inputs(TEXTS[:2]).shape == (2, 128)
+
+
+def test_max_length_cuts_texts_and_refuses_other_inputs(tmp_path):
+    pd.DataFrame({"text": TEXTS, "label": LABELS}).to_csv(tmp_path / "texts.csv", index=False)
+    settings = SMALL | {"dataset": tmp_path / "texts.csv", "input_key": "text", "models": "transformer"}
+    assert [build(**settings, max_length=length).problem.x.shape[1] for length in (0, 80)] == [64, 80]
+    with pytest.raises(ddjax.InputError, match="max_length is for texts"):
+        build(**SMALL, max_length=80)
+
+
+def test_many_classes_ask_for_the_recommended_settings():
+    settings = {"dataset": (np.eye(500), np.arange(500) % 50), "devices": 2, "models": "linear"}
+    assert "--recommended" in "".join(describe_weaknesses(build(**settings)))
+    assert not "".join(describe_weaknesses(build(**settings, recommended=True)))
+
+
+def test_a_stored_run_predicts_with_its_own_features():
+    folder = unpacked("ba6f7c06")
+    now = ddjax.load_run(folder / "train/texts").predict(folder / "texts.csv")
+    pd.testing.assert_frame_equal(now, pd.read_csv(folder / "predictions/texts.csv"), atol=1e-5, check_dtype=False)
