@@ -47,7 +47,7 @@ def test_an_outlier_lowers_the_rate_until_no_step_overshoots():
 def test_a_linear_model_learns_from_the_ends_of_texts():
     run = ddjax.train(**SMALL, dataset=(TEXTS, LABELS), partition="iid", rounds=20, verbose=False)
     assert run.summary["accuracy_mean"] == 1
-    assert run.inputs(TEXTS[:2]).shape == (2, 128)
+    assert run.examples(TEXTS[:2]).shape == (2, 128)
 
 
 def test_max_length_cuts_texts_and_refuses_other_inputs(tmp_path):
