@@ -54,7 +54,7 @@ def read_text(path: str, kind: str, encoding: str = "") -> str:
         raise InputError(
             f"{path} is not a readable {kind}: byte {content[error.start]:#04x} on line {line} is not "
             f"{(encoding or detected).upper().removesuffix('-SIG')}; "
-            + ("set --encoding, for example to cp1252, or " if kind == ".csv" else "")
+            + ("set --encoding, for example to cp1252, or " if kind in (".csv", ".txt") else "")
             + "save the file in UTF-8"
         ) from None
 

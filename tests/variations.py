@@ -61,6 +61,7 @@ VARIATIONS = {
     "encoding": ("koi8_r", _TABLE | {"dataset": str(FILES / "marked.csv")}),
     "comment": ("-", _TABLE | {"dataset": str(FILES / "marked.csv")}),
     "sample_rate": (16000, {"dataset": str(FILES / "clips.npz"), "sample_rate": 8000}),
+    "image_size": (6, {}),
     "max_length": (3, {"dataset": str(FILES / "texts.npz")}),
     "data_dir": (str(FILES / "second"), {"dataset": "mnist", "data_dir": str(FILES / "first")}),
     "target_key": ("odd", {"dataset": "tfds:two_labels", "data_dir": str(FILES), "input_key": "x", "target_key": "y"}),

@@ -28,6 +28,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     encoding: Texts
     comment: Texts
     sample_rate: Integers
+    image_size: Integers
     max_length: Integers
     task: Texts
     standardize: Texts

@@ -37,11 +37,13 @@ class Examples:
       example_shape: shape of one example.
       layout: number of simulated devices with each model architecture, in device order; these numbers determine how the
         rows are sharded. Empty if the rows are replicated. Every shard has the same number of rows.
+      levels: the scaled value of each of the 256 bytes, if the rows hold unscaled pixels to save memory; else empty.
     """
 
     rows: Any
     example_shape: tuple[int, ...] = dataclasses.field(metadata={"static": True})
     layout: tuple[int, ...] = dataclasses.field(default=(), metadata={"static": True})
+    levels: tuple[np.floating, ...] = dataclasses.field(default=(), metadata={"static": True}, repr=False)
 
     @property
     def spread(self) -> bool:
@@ -61,7 +63,14 @@ class Examples:
     @property
     def dtype(self) -> np.dtype:
         """Dtype of the array."""
-        return self.rows.dtype
+        return self.levels[0].dtype if self.levels else self.rows.dtype
+
+    def _scale(self, rows: Any) -> Any:
+        """Look up scaled pixels, which are thus the same bit by bit as if the host had scaled them."""
+        if not self.levels:
+            return rows
+        levels = np.array(self.levels)
+        return levels[rows] if isinstance(rows, np.ndarray) else jnp.asarray(levels).at[rows].get(mode="clip")
 
     def __len__(self) -> int:
         return self.shape[0]
@@ -71,7 +80,7 @@ class Examples:
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
         """Return all examples as a NumPy array in host memory."""
-        return np.asarray(sharding.to_host(self.rows), dtype).reshape(self.shape)
+        return np.asarray(self._scale(sharding.to_host(self.rows)), dtype).reshape(self.shape)
 
     def __jax_array__(self) -> jax.Array:
         """Return all examples, for functions of `jax.numpy`."""
@@ -94,7 +103,7 @@ class Examples:
             return self.__jax_array__()[index]
         if self.spread and AXIS in jax.sharding.get_abstract_mesh().manual_axes:
             index = index - jax.lax.axis_index(AXIS) * len(self)
-        rows = self.rows[index]
+        rows = self._scale(self.rows[index])
         return rows.reshape(*rows.shape[: rows.ndim - min(1, len(self.example_shape))], *self.example_shape)
 
 
@@ -113,7 +122,8 @@ for _name in ["lt", "le", "gt", "ge", "ne", "neg", "abs", "invert"]:
 def as_flat_examples(x: Any) -> Examples:
     """Flatten examples `[M, …]` to one row each, without sharding them; `x` may be a `jax.ShapeDtypeStruct`."""
     if isinstance(x, Examples):
-        return x
+        is_lazy = x.levels and not isinstance(x.rows, jax.Array | jax.ShapeDtypeStruct)
+        return dataclasses.replace(x, rows=np.asarray(x.rows)) if is_lazy else x
     rows = (len(x), math.prod(x.shape[1:])) if x.ndim > 1 else x.shape
     if isinstance(x, jax.ShapeDtypeStruct):
         return Examples(jax.ShapeDtypeStruct(rows, x.dtype), tuple(x.shape[1:]))
@@ -169,7 +179,7 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
     plan = padded, home, jnp.argsort(~away), away.sum()
     mapped = jax.shard_map(on_shard, in_specs=(P(), P(AXIS)), out_specs=P(AXIS), check_vma=False)
     arrivals = mapped(plan, [x.rows for x in data])
-    examples = (Examples(rows, x.example_shape, (devices,)) for rows, x in zip(arrivals, data, strict=True))
+    examples = (Examples(rows, x.example_shape, (devices,), x.levels) for rows, x in zip(arrivals, data, strict=True))
     return jnp.arange(indices.size).reshape(devices, max_examples), *examples
 
 
@@ -229,6 +239,8 @@ class Layout(NamedTuple):
 
     def lay(self, x: Any, mesh: Mesh) -> Examples:
         """Distribute examples `[M, …]` over the shards in this layout; `x` may be a `jax.ShapeDtypeStruct`."""
+        if isinstance(x, Examples) and x.levels:
+            return dataclasses.replace(x, rows=self.lay(x.rows, mesh).rows, layout=self.groups)
         example_shape = tuple(x.shape[1:])
         spread = sharding.leading_axis_sharding(mesh)
         shape = (self.total, math.prod(example_shape)) if example_shape else (self.total,)

@@ -58,9 +58,9 @@ class FeatureSettings:
     )
 
 
-_READING = {
-    name: field for name, field in setting_fields(Settings).items() if name in {*data.ReadOptions._fields} - {"devices"}
-}
+# A pretrained model reads as many tokens as it can.
+_READING_NAMES = {*data.ReadOptions._fields} - {"devices", "max_length"}
+_READING = {name: field for name, field in setting_fields(Settings).items() if name in _READING_NAMES}
 
 
 def _run_features(command_line: CommandLine) -> None:

@@ -40,7 +40,7 @@ def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
     Raises:
       InputError: a split cannot be read, or a column, a shape or a value is unsuitable.
     """
-    options = options._replace(target_column=options.target_column or splits.target)
+    options = options._replace(target_column=options.target_column or splits.target)._replace(**splits.options)
     if not splits.clients or options.owner_key or options.unlabeled:
         return _assemble(splits, options)
     dataset = _assemble(
@@ -83,10 +83,11 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
     table.check_columns(roles.used)
     if not train.rows:
         raise InputError(f"{train.path} has no rows below its header")
-    notes += _role_notes(roles, options)
+    notes += () if roles.input in train.file_names and splits.options else _role_notes(roles, options)
     if not roles.input or table.kind(roles.input) == "values":
         return _from_columns(table, train.rows, roles, options, notes)
     examples = to_examples(table, roles, options)
+    notes += examples.notes
     devices = np.array(table.by_row("device")) if train.parts[0].device else None
     owner = read_array(table, roles.owner, train.rows) if roles.owner else devices
     training = examples.select(slice(train.rows))
@@ -130,6 +131,8 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     The first `rows` rows of the table are the training split, and any further rows are the test split.
     """
     path, target = table.path, roles.target
+    if options.sample_rate and table.untyped:
+        raise InputError(f"{path}: --sample_rate applies only to audio, but the table has none; leave it out")
     texts = table.texts(roles.input) if roles.input else []
     check_memory(path, _BYTES_PER_LETTER * sum(map(len, texts)) + 16 * table.rows * len(roles.used))
     owner, owners = (None, ()) if options.unlabeled else read_owners(table, roles.owner)
@@ -141,13 +144,14 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     if not (len(test) or options.unlabeled):
         train, test, split_notes, positions = draw_test_rows(rows, path, options, owner)
         notes += split_notes
-    names = [*([] if options.unlabeled else [target]), *(() if roles.input else roles.remaining)]
-    parsed = parse_columns(table, names, target)
+    inputs = [] if roles.input else [name for name in roles.remaining if table.kind(name) == "values"]
+    parsed = parse_columns(table, inputs if options.unlabeled else [target, *inputs], target)
     y = np.zeros(table.rows, np.int32)
     outputs = 1
     classes = tuple[str, ...]()
     if not options.unlabeled:
-        values = read_target(table, target, parsed[target])
+        is_folder = roles.input in table.file_names and not table.untyped  # which may be called `null` or `10-19`
+        values = read_array(table, target, table.rows) if is_folder else read_target(table, target, parsed[target])
         task = options.task or ("classification" if target in table.classes else "")
         y, _, outputs, classes, target_notes = read_targets(values, values, (f"{path}: {target!r}",) * 2, task)
         classes = _name_classes(path, classes, table.classes.get(target, ()))
@@ -167,7 +171,8 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         owner=None if owner is None else owner[train], owners=owners, rows=positions,
     )  # fmt: skip
     if roles.input:
-        return make(**text_attributes([texts[row] for row in train], [texts[row] for row in test], options, notes))
+        attributes = text_attributes([texts[row] for row in train], [texts[row] for row in test], options, notes)
+        return make(**attributes, source={"documents": True} if roles.input in table.file_names else {})
     if not roles.remaining:
         raise InputError(
             f"{path}: there is no column {f'besides {target!r} ' if target else ''}that can be an input"
@@ -187,8 +192,10 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     source = dict(train.source) | ({"sample_rate": options.sample_rate} if options.sample_rate else {})
     rows = len(train.x) if np.ndim(train.x) else 0
     x_test = train.x if test is None else test.x
-    if train.kind == "image files" and not options.paths:
-        x, input_notes = decode_images([*train.x, *(() if test is None else x_test)], path)
+    if train.kind == "image files" and (options.image_size or not options.paths):
+        files = [*train.x, *(() if test is None else x_test)]
+        size = (options.image_size, options.image_size) if options.image_size else options.image_shape[:2]
+        x, input_notes = decode_images(files, path, "", size, options.default_image_size)
         train = train._replace(x=x[:rows])
         test = test and test._replace(x=x[rows:])
         notes = notes + input_notes

@@ -65,6 +65,7 @@ class Splits(NamedTuple):
         clients have their own test sets.
       target: name of the target column, if the format of the data determines it; otherwise empty.
       dtypes: name → dtype of each column of numbers, if a table was made from named arrays; otherwise empty.
+      options: fields of `ReadOptions` that the reader has translated for its tables, such as `input_key`.
     """
 
     path: str
@@ -74,6 +75,7 @@ class Splits(NamedTuple):
     test_owner: np.ndarray | None = None
     target: str = ""
     dtypes: Mapping[str, str] = {}
+    options: Mapping[str, Any] = {}
 
     def training_split(self) -> str:
         """Return the name of the training split; raise `InputError` if it is not clear which split this is."""

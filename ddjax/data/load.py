@@ -12,8 +12,9 @@ from ddjax.data.dataset import Dataset
 from ddjax.data.examples import Splits
 from ddjax.data.labels import check_classes
 from ddjax.data.limits import report_memory_errors
+from ddjax.data.preprocessing.resizing import resize_dataset
 from ddjax.data.preprocessing.sentinels import array_notes, refuse_masks
-from ddjax.data.readers.formats import TYPED_TABLES, detect_format, is_leaf
+from ddjax.data.readers.formats import MEDIA, TYPED_TABLES, detect_format, is_leaf
 from ddjax.data.readers.memory import find_object_format, open_objects
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError, missing_file_error, unknown_name_error
@@ -85,6 +86,8 @@ def find_dataset(spec: Any) -> DatasetEntry:
             if entry.form and entry.recognize(path):
                 return entry
         if file_format := detect_format(path):
+            if file_format in MEDIA:
+                return DATASETS["images"]
             return DATASETS["parquet" if file_format in TYPED_TABLES else file_format]
         remedy = "accepted: " + ", ".join(entry.usage for entry in paths)
         if reader := _READERS.get(path.suffix.lower()):
@@ -143,6 +146,8 @@ def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
         if not isinstance(dataset, Dataset):
             dataset = assemble_dataset(open_objects(dataset, options.ignore_columns), options)
         refuse_masks(*dataset[:4])
+        if options.image_size:
+            dataset = resize_dataset(dataset, options.image_size, source)
         dataset = pack_dataset(dataset, options)
     if dataset.as_given:
         return dataset

@@ -34,6 +34,8 @@ class Inputs(TypedDict):
         runs of earlier versions, they get `hashed_ngrams`.
       vocabulary_size: number of possible token ids, if the data came as token ids.
       padding: id with which these token ids are padded, and whether it precedes the text; absent for 0 after the text.
+      documents: present if each text was a file.
+      resized: present if `image_size` was given, so that new images of any size and dtype are resized too.
       sample_rate: sample rate of audio, in Hz.
       samples: number of samples to which an audio clip is cut or padded.
       full_scale: largest possible amplitude of an audio sample.
@@ -54,6 +56,8 @@ class Inputs(TypedDict):
     marks_words: NotRequired[bool]
     vocabulary_size: NotRequired[int]
     padding: NotRequired[list[Any]]
+    documents: NotRequired[bool]
+    resized: NotRequired[bool]
     sample_rate: NotRequired[int]
     samples: NotRequired[int]
     full_scale: NotRequired[int]

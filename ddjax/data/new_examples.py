@@ -12,13 +12,15 @@ from ddjax.data.examples import Examples, Splits
 from ddjax.data.limits import report_memory_errors
 from ddjax.data.load import find_dataset, load_dataset, open_dataset
 from ddjax.data.preprocessing.transform import Preprocessing, describe_unscaled
+from ddjax.data.readers.folders import open_folder, read_folder
 from ddjax.data.readers.items import to_numpy
 from ddjax.data.readers.memory import open_inputs, open_objects
+from ddjax.data.readers.tables import are_documents
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array
 from ddjax.data.tabular.columns import parse_columns
 from ddjax.data.tabular.encoding import read_target
-from ddjax.data.tabular.table import Table, find_column, match_ignoring_case
+from ddjax.data.tabular.table import Table, find_target_column, match_ignoring_case, name_by_position
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 
@@ -75,20 +77,19 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
     if keys and isinstance(data, Mapping) and keys <= data.keys():
         data = to_numpy({key: data[key] for key in keys}, batched=True)
     with report_memory_errors(_name(data)):
-        examples, notes = _read_test_split(
-            _open_splits(data, options) if isinstance(data, str | Path) else open_inputs(data)
-        )
+        splits = _open_splits(data, options, fitted) if isinstance(data, str | Path) else open_inputs(data)
+        options = options._replace(**splits.options)
+        examples, notes = _read_test_split(splits)
         encoded = fitted.encode(examples, options)
         x, input_notes = fitted.scale(encoded)
-    if isinstance(examples, Examples) and examples.kind == "image files":
-        return NewExamples(x, examples.files, notes + input_notes)
     files = examples.by_row("file") if isinstance(examples, Table) else examples.files
-    identifiers = {"file": files} if len({*files}) > 1 else {}
-    if isinstance(examples, Table):
+    names = next(iter(examples.file_names.values()), ()) if isinstance(examples, Table) else ()
+    identifiers = {"file": files} if len({*files}) > 1 and files != names else {}
+    if isinstance(examples, Table) and examples.names != name_by_position(len(examples.names)):
         used = (*encoded.used, *examples.classes, match_ignoring_case(options.target_column, examples.names))
-        names = [name for name in examples.names if name not in used and examples.kind(name) == "values"]
-        identifiers |= {name: examples.texts(name) for name in names}
-    return NewExamples(x, (), notes + input_notes, identifiers)
+        unused = [name for name in examples.names if name not in used and examples.kind(name) == "values"]
+        identifiers |= {name: examples.texts(name) for name in unused}
+    return NewExamples(x, names, notes + input_notes, identifiers)
 
 
 @renamed_parameters(facts="metadata", request="options")
@@ -110,9 +111,9 @@ def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions
         raise InputError("an extra test set needs targets, but here next tokens are predicted; leave it out")
     options = fitted.read_options(options)._replace(new=True, unlabeled=False)
     with report_memory_errors(_name(data)):
-        examples, notes = _read_test_split(
-            _open_splits(data, options) if isinstance(data, str | Path) else open_objects(data)
-        )
+        splits = _open_splits(data, options, fitted) if isinstance(data, str | Path) else open_objects(data)
+        options = options._replace(**splits.options)
+        examples, notes = _read_test_split(splits)
         if isinstance(examples, Table):
             examples = examples.without_empty_rows()
             options = options._replace(target_column=_find_target(examples, fitted, options))
@@ -145,8 +146,11 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     options = fitted.read_options(ReadOptions(**attributes))._replace(unlabeled=True)
     tabular = fitted.columns and not dataset.tokens
     encodes = tabular or fitted.extractor or fitted.inputs.keys() & {"sample_rate", "names"} or dataset.keeps_inputs
+    if "documents" in fitted.inputs and are_documents(spec):
+        return read_folder(options, spec)
     with report_memory_errors(spec):
         if encodes and (splits := open_dataset(spec, options)):
+            options = options._replace(**splits.options)
             examples = splits.readers[splits.training_split()]()
             if isinstance(examples, Table) or not (tabular or "names" in fitted.inputs):
                 x, notes, _, missing = fitted.encode(
@@ -155,18 +159,35 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
                 masks = (missing, missing[:0]) if missing is not None and missing.any() else None
                 x = x.astype(dataset.x_train.dtype, copy=False)
                 return unlabeled_dataset(x, columns=dataset.columns, notes=notes, missing=masks)
+    shape = dataset.x_train.shape[1:]
+    attributes["image_shape"] = shape if len(shape) > 1 else ()
     reference = load_dataset(spec, **attributes, unlabeled=True)
+    x, fit_notes = fitted.fit_images(reference.x_train, spec)
+    if fit_notes and x.dtype.kind == dataset.x_train.dtype.kind:
+        _check_brightness(spec, dataset.x_train, x)
+    reference = reference._replace(x_train=x, notes=(*reference.notes, *fit_notes))
     if dataset.keeps_inputs:
         return unlabeled_dataset(encode_given_inputs(Examples(spec, reference.x_train), fitted.inputs))
     return reference
+
+
+def _check_brightness(spec: str, training: Any, reference: np.ndarray) -> None:
+    """Raise `InputError` if pixels have different ranges, as those of `digits` (0 to 16) and MNIST (0 to 255) do."""
+    private, public = (float(np.abs(x[:999]).max()) for x in (training, reference))
+    if max(private, public) > 8 * min(private, public):
+        raise InputError(
+            f"the pixels of the reference data {spec} reach {public:g}, but the devices' reach {private:g}"
+        )
 
 
 def _name(data: Any) -> str:
     return str(data) if isinstance(data, str | Path) else "the new examples"
 
 
-def _open_splits(spec: str | Path, options: ReadOptions) -> Splits:
+def _open_splits(spec: str | Path, options: ReadOptions, fitted: Preprocessing) -> Splits:
     """Return the splits of a dataset; if its registry entry has no `read` function, return only its test set."""
+    if "documents" in fitted.raw.inputs and are_documents(spec):
+        return open_folder(options, str(spec))
     if splits := open_dataset(spec, options):
         return splits
     dataset = load_dataset(spec, **_attributes_for(spec, options))
@@ -195,9 +216,11 @@ def _find_target(table: Table, fitted: Preprocessing, options: ReadOptions) -> s
     Raise `InputError` if there is no candidate, or if there are several and the run recorded no table columns.
     """
     if options.target_column:
-        return find_column("column", str(options.target_column), table.names)
-    raw = Preprocessing.from_metadata(fitted.extractor.raw) if fitted.extractor else fitted
-    inputs = [*(column.name for column in raw.columns), *raw.inputs.get("names", ()), *table.unnamed]
+        return find_target_column(str(options.target_column), table.names)
+    if table.file_names and "label" in table.names:
+        return "label"
+    raw = fitted.raw
+    inputs = [*(column.name for column in raw.columns), *raw.inputs.get("names", ()), *table.unnamed, *table.file_names]
     inputs += [options.input_key, options.owner_key, *options.ignore_columns.split("+")]
     names = [name for name in table.names if name.casefold() not in map(str.casefold, inputs)]
     names = [name for name in names if name in table.classes] or [
@@ -214,7 +237,7 @@ def _read_targets(table: Table, fitted: Preprocessing, name: str) -> np.ndarray:
     A `ClassLabel` column yields class names instead of indices if the training data used any of these names.
     """
     table.check_columns([name])
-    if table.kind(name) != "values" or {*table.classes.get(name, ())} & {*fitted.classes}:
+    if table.kind(name) != "values" or table.file_names or {*table.classes.get(name, ())} & {*fitted.classes}:
         return read_array(table, name, table.rows) if name not in table.classes else np.array(table.texts(name))
     numbers = [column.name for column in fitted.columns if column.kind == "number" and column.name in table.untyped]
     return read_target(table, name, parse_columns(table, [name, *numbers], name)[name])  # they show the decimal sign

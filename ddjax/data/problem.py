@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend.placement import as_flat_examples
 from ddjax.data import references
 from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS, Dataset
 from ddjax.data.load import load_dataset
@@ -29,6 +30,7 @@ from ddjax.data.partitioning.shifts import apply_shift
 from ddjax.data.partitioning.validation import remove_examples, split_validation
 from ddjax.data.preprocessing.missing import impute_median
 from ddjax.data.preprocessing.next_tokens import truncate_evaluation_texts
+from ddjax.data.preprocessing.pixels import is_worth_keeping_bytes, keep_bytes
 from ddjax.data.preprocessing.scaling import Scaling, input_scaling, scaled_targets
 from ddjax.data.preprocessing.tokens import ids_reader
 from ddjax.data.registry import PARTITIONS, ReadOptions
@@ -299,6 +301,11 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     y: Any = y_train[private]
     if options.shards == 1 or options.feature_shift:  # otherwise, each shard later preprocesses only its own rows
         x = x[:]
+    if isinstance(x, LazyRows) and x_scaling and is_worth_keeping_bytes(dataset.x_train, len(private), x_scaling):
+        x = keep_bytes(dataset.x_train, private, x_scaling)
+        x_test: Any = as_flat_examples(keep_bytes(dataset.x_test, test, x_scaling))
+    else:
+        x_test = prepare_rows(dataset.x_test, test)
     labeled = options.reference_labels and not options.external
     problem = Problem(
         x=x,
@@ -307,7 +314,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         private_counts=jax.device_put(sizes),
         reference=as_inputs(reference_inputs, np.arange(options.reference_size)),
         network=network,
-        x_test=prepare_rows(dataset.x_test, test),
+        x_test=x_test,
         y_test=jax.device_put(y_test[test]),
         known=references.known_by_device(network.devices, options.reference_size, options.reference_known, rng),
         reference_labels=jax.device_put(y_train[reference_rows]) if labeled else None,

@@ -44,6 +44,12 @@ class ReadOptions(NamedTuple):
       as_given: whether the data are for a user's loss, so that arrays keep their shapes, their dtypes and their values.
       max_length: number of tokens after which texts are cut; 0 for the default.
       whole_texts: whether that default keeps at least 99 % of the training texts whole; if not, it is 64.
+      image_size: height and width to which images are resized; 0 keeps the size that all images share.
+      default_image_size: height and width of images that differ in size, if `image_size` is 0.
+      image_shape: shape of the training images, which the image files of a reference set get; otherwise empty.
+      classes: names of the training classes, by which the level of the classes is found in a further folder.
+      opens_files: whether a column with the names of local files stands for these files.
+      earlier_rules: whether the data are read as ddjax 0.5 read them, for the work that it has stored.
     """
 
     seed: int = 0
@@ -69,6 +75,12 @@ class ReadOptions(NamedTuple):
     as_given: bool = False
     max_length: int = 0
     whole_texts: bool = False
+    image_size: int = 0
+    default_image_size: int = 32
+    image_shape: tuple[int, ...] = ()
+    classes: tuple[str, ...] = ()
+    opens_files: bool = True
+    earlier_rules: bool = False
 
 
 def _recognize_nothing(path: Path) -> bool:

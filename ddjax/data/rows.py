@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 BLOCK = 2**14  # rows per block
+_BLOCK_NUMBERS = 2**24  # limit for a block that is copied
 
 
 class Streamed:
@@ -85,9 +86,10 @@ class LazyRows:
 
     def __init__(self, x: Any, rows: np.ndarray, ready: Callable[[Any, np.ndarray], np.ndarray]):
         self._x, self._rows, self._ready = x, rows, ready
-        self.shape = (len(rows), *x.shape[1:])
-        self.ndim = x.ndim
-        self.dtype = ready(x[:1], np.arange(1)).dtype
+        sample = ready(x[:1], np.arange(1))
+        self.shape = (len(rows), *sample.shape[1:])
+        self.ndim = sample.ndim
+        self.dtype = sample.dtype
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -102,8 +104,9 @@ class LazyRows:
             for block, places, offsets in locate_rows(self._x, rows):
                 values[places] = self._ready(block, offsets)
         else:
-            for start in range(0, len(rows), BLOCK):
-                values[start : start + BLOCK] = self._ready(self._x, rows[start : start + BLOCK])
+            step = min(BLOCK, _BLOCK_NUMBERS // max(1, math.prod(self.shape[1:])) + 1)
+            for start in range(0, len(rows), step):
+                values[start : start + step] = self._ready(self._x, rows[start : start + step])
         return values
 
 

@@ -52,7 +52,7 @@ MODULES = {
     "data.holdings": "data.partitioning.holdings",
     "data.hub": "data.readers.hub",
     "data.idx": "data.readers.idx",
-    "data.images": "data.readers.images",
+    "data.images": "data.readers.folders",
     "data.in_memory": "data.readers.memory",
     "data.json_lines": "data.readers.json_files",
     "data.leaf": "data.readers.leaf",

@@ -72,6 +72,9 @@ NAMES: dict[str, dict[str, str]] = {
     "data.json_lines": {
         "is_json_table": "data.readers.formats.is_json_table",
     },
+    "data.images": {
+        "read_images": "read_folder",
+    },
     "data.labels": {
         "listed": "join_names",
     },

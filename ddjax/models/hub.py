@@ -193,6 +193,14 @@ class Pretrained:
         return config.projection_dim if self._joint else getattr(config, "hidden_size", 0) or config.hidden_sizes[-1]
 
     @property
+    def image_size(self) -> int:
+        """The longer side, in pixels, of the images that a model of images takes."""
+        from PIL import Image
+
+        pixels = self.processor(Image.new("RGB", (224, 224)), return_tensors="pt")["pixel_values"]
+        return max(pixels.shape[-2:])
+
+    @property
     def vocabulary(self) -> tuple[str, ...]:
         """The text of each token in the model's vocabulary, in the order of the tokenizer's ids."""
         return tuple(self.tokenizer.batch_decode([[token] for token in range(self.network.config.vocab_size)]))

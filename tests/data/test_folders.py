@@ -51,8 +51,6 @@ FOLDERS = {
         "config.json": None, "rawdata/a.csv": None, "test/0.npz": "test:0", "test/1.npz": "test:1",
         "train/0.npz": "train:0", "train/1.npz": "train:1",
     },
-    "a class called train": {"labels.csv": None, "ship/_1.png": "train:", "train/1.png": "train:"},
-    "images by split": {"test/a/1.png": "test:", "train/a/1.png": "train:", "val/a/1.png": "validation:"},
 }  # fmt: skip
 
 

@@ -182,8 +182,7 @@ def test_images_without_a_test_folder_and_of_unlike_sizes(tmp_path):
             (tmp_path / label / f"{number}.png").write_bytes(image()[0])
     assert len(load_dataset(str(tmp_path)).y_test) == 2
     (tmp_path / "dog" / "9.png").write_bytes(image((7, 5))[0])
-    with pytest.raises(InputError, match=r"6×5 in 0.png and 7×5 in 9.png"):
-        load_dataset(str(tmp_path))
+    assert "differ in size, so all get 32×32 pixels" in " ".join(load_dataset(str(tmp_path)).notes)
     (tmp_path / "dog" / "9.png").write_bytes(b"none")
     with pytest.raises(InputError, match=r"9.png is not a readable image"):
         load_dataset(str(tmp_path))

@@ -44,7 +44,7 @@ FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # rel
         *(("0fe83f4", name, name) for name in ("clients", "indices", "krum", "dual")),
         ("ca758137", "distillation", "distillation"),
         ("bc3b1599", "distillation", "distillation"),
-        *(("ba6f7c06", name, name) for name in ("texts", "regression", "adam", "photos")),
+        *(("ba6f7c06", name, name) for name in ("texts", "regression", "adam", "photos", "tfds_images", "tfds_table")),
         ("294d11f4", "distillation", "distillation"),
     ],
 )

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.data.dataset import Raw
+from ddjax.data.limits import check_memory
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.types import working_dtype
@@ -17,6 +18,7 @@ _WINDOW, _HOP = 0.032, 0.016  # seconds
 _FLOOR = 1e-6  # added to each power; far below the power of a full-scale tone, and above the rounding noise of 16 bits
 _CUT = 0.95  # share of the training clips that are not cut
 _AT_A_TIME = 256  # audio clips per step, to save memory
+_SAMPLES_AT_A_TIME = 2**24
 
 
 @renamed_parameters(sounds="clips")
@@ -65,7 +67,8 @@ def log_mel(clips: np.ndarray, sample_rate: int, training: np.ndarray | None = N
         power = jnp.abs(jnp.fft.rfft(frames)) ** 2 / size
         return jnp.log(power @ bands + _FLOOR)
 
-    parts = [clips[start : start + _AT_A_TIME] for start in range(0, max(1, len(clips)), _AT_A_TIME)]
+    step = min(_AT_A_TIME, _SAMPLES_AT_A_TIME // clips.shape[1] + 1)
+    parts = [clips[start : start + step] for start in range(0, max(1, len(clips)), step)]
     spectrograms = np.concatenate([np.asarray(features(jnp.asarray(part))) for part in parts]).astype(working_dtype())
     if training is None and np.ptp(spectrograms) == 0:
         raise InputError("the audio is silent: all of its log-mel features are equal")
@@ -129,6 +132,8 @@ def _mel_filterbank(sample_rate: int, size: int) -> np.ndarray:
 
 def pad_audio(clips: Sequence[np.ndarray], length: int) -> np.ndarray:
     """Cut audio clips to `length` samples, or pad them with zeros; return an array `[M, length]`."""
+    size = len(clips) * length * clips[0].itemsize
+    check_memory(f"an array of {len(clips):,} audio clips", size, "use fewer or shorter recordings")
     array = np.zeros((len(clips), length), clips[0].dtype)
     for row, clip in zip(array, clips, strict=True):
         row[: len(clip)] = clip[:length]

@@ -1,5 +1,6 @@
 """Preprocessing of new examples in the same way as the training examples. No example is ever dropped."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -18,6 +19,7 @@ from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.missing import fill_missing
 from ddjax.data.preprocessing.padding import Padding, fit_length, infer_padding
 from ddjax.data.preprocessing.pretrained import FeatureExtractor, compute_features
+from ddjax.data.preprocessing.resizing import is_image_shape, resize_images
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.data.preprocessing.tokens import token_ids, truncation_notes
 from ddjax.data.registry import ReadOptions
@@ -25,7 +27,7 @@ from ddjax.data.tabular.array_columns import read_array, to_examples
 from ddjax.data.tabular.columns import parse_as_trained
 from ddjax.data.tabular.encoding import encode_columns, list_input_names
 from ddjax.data.tabular.roles import assign_roles
-from ddjax.data.tabular.table import Table, match_ignoring_case
+from ddjax.data.tabular.table import Table, match_ignoring_case, name_by_position
 from ddjax.data.texts import decode_utf8
 from ddjax.errors import InputError
 from ddjax.models.packing import Packing
@@ -98,11 +100,19 @@ class Preprocessing(NamedTuple):
             metadata["outputs"],
         )
 
-    def read_options(self, options: ReadOptions) -> ReadOptions:
-        """Fill the unset fields of `options` with the values that `ddjax features` used to read the raw examples.
+    @property
+    def raw(self) -> "Preprocessing":
+        """The preprocessing before the feature extractor; without an extractor, all of it."""
+        return Preprocessing.from_metadata(self.extractor.raw) if self.extractor else self
 
-        Without a feature extractor, `options` is returned unchanged.
+    def read_options(self, options: ReadOptions) -> ReadOptions:
+        """Return the options with which new examples are read like the training examples.
+
+        Unset fields get the values with which `ddjax features` read the raw examples.
         """
+        raw = self.raw
+        opens_files = "documents" in raw.inputs or not (raw.columns or raw.inputs["tokens"] or "names" in raw.inputs)
+        options = options._replace(opens_files=opens_files, classes=self.classes)
         recorded = self.extractor.options if self.extractor else {}
         return options._replace(**{name: getattr(options, name) or value for name, value in recorded.items()})
 
@@ -120,13 +130,40 @@ class Preprocessing(NamedTuple):
         if INPUT_FIELDS in self.inputs:
             names = tuple(".".join(field["path"]) for field in self.inputs[INPUT_FIELDS])
             return Encoded(encode_given_inputs(examples, self.inputs), used=names)
+        if isinstance(examples, Table) and self.columns:
+            examples = self._restore_positions(examples)
         if isinstance(examples, Table) and self.columns and not self.inputs["tokens"]:
             return self._encode_columns(examples, options)
         arrays, used = self._select_arrays(examples, options)
+        images, image_notes = self.fit_images(arrays.x, arrays.path)
+        arrays = arrays._replace(x=images, notes=(*arrays.notes, *image_notes))
         if self._keeps_inputs and arrays.kind != "image files" and "sample_rate" not in self.inputs:
             return Encoded(encode_given_inputs(arrays, self.inputs), arrays.notes, used)
         x, notes = self._encode_arrays(arrays)
         return Encoded(x, (*arrays.notes, *notes), used)
+
+    def fit_images(self, x: Any, path: str) -> tuple[Any, tuple[str, ...]]:
+        """Give arrays of images the size and the channels of the training images; also return a note if they change."""
+        shape, given = tuple(self.inputs["shape"]), x.shape[1:]
+        is_resized = "resized" in self.inputs
+        if is_resized and channels_first(x.shape) and given != shape:
+            return self.fit_images(np.moveaxis(x, 1, -1), path)
+        if given == shape or "sample_rate" in self.inputs or x.dtype.kind not in "iuf":
+            return x, ()
+        if {shape, given} == {(28, 28), (784,)}:  # LEAF stores images as rows
+            return np.reshape(x, (-1, *shape)), ()
+        if given[:2] == shape[:2] and math.prod(given) == math.prod(shape) and not self._keeps_inputs:
+            return resize_images(x, shape, path), ()
+        are_images = is_image_shape(shape) and is_image_shape(given)
+        if is_resized:
+            fits = are_images or (len(given) == len(shape) and given[2:] == shape[2:])
+        else:  # other arrays may be signals, or have their axes in another order
+            fits = are_images and x.dtype == self.inputs["dtype"] == "uint8" and sorted(given) != sorted(shape)
+        if not fits:
+            return x, ()
+        return resize_images(x, shape, path), (
+            f"images {list(given)} get the shape {list(shape)} of the training data",
+        )
 
     @property
     def _keeps_inputs(self) -> bool:
@@ -171,6 +208,16 @@ class Preprocessing(NamedTuple):
         check_finite(name, "y", numbers)
         return self.target_scaling.apply(numbers)
 
+    def _restore_positions(self, table: Table) -> Table:
+        """Give the columns of a table without a header the numbers that they had beside the target."""
+        names = [column.name for column in self.columns]
+        positions = name_by_position(len(names) + 1)
+        if table.names not in (positions, positions[:-1]) or not {*names} < {*positions}:
+            return table
+        data = table.data.select(names) if table.names == positions else table.data.rename_columns(names)
+        parts = tuple(part._replace(columns=frozenset(names)) for part in table.parts)
+        return table._replace(data=data, parts=parts, untyped=frozenset(names))
+
     def _find_columns(self, table: Table, names: Sequence[str]) -> tuple[str, ...]:
         """Return the name that each of the training columns `names` has in `table`, where letter case may differ."""
         spelled = {name: match_ignoring_case(name, table.names) for name in names}
@@ -206,12 +253,18 @@ class Preprocessing(NamedTuple):
         table = examples
         names = [column.name for column in self.columns if column.kind == "text"]
         notes: tuple[str, ...] = ()
+        if table.file_names and self.inputs["tokens"]:
+            names = [name for name in table.file_names if table.kind(name) == "values"]
+            if not names:
+                raise InputError(f"{table.path} holds images or audio, but the models learned from texts")
         if names := names or self.inputs.get("names", []):
             used = self._find_columns(table, names)
         else:
             roles = assign_roles(table, options := options._replace(unlabeled=True))
             table.check_columns(used := (roles.input,) if roles.input else roles.remaining)
             if roles.input and table.kind(roles.input) != "values":
+                if table.kind(roles.input) == "files":
+                    options = options._replace(sample_rate=self.inputs.get("sample_rate", 0))
                 return to_examples(table, roles, options), used
             if table.untyped and len(used) > 1:
                 notes = (f"the models learned from arrays, so the columns count in their order: {join_names(used)}",)
@@ -236,7 +289,9 @@ class Preprocessing(NamedTuple):
             x = as_array(x[:, inputs["first_column"] :][:, : shape[0]])  # other columns have no weights
             x = np.pad(x, ((0, 0), (0, shape[0] - x.shape[1])))
         elif examples.kind == "image files":
-            x, notes = decode_images(x, path, "RGB" if shape[2:] == (3,) else "L")
+            if len(shape) < 2 or "sample_rate" in inputs:
+                raise InputError(f"{path} holds images, but the models learned from other inputs")
+            x, notes = decode_images(x, path, "RGB" if shape[2:] == (3,) else "L", shape[:2])
             x = x[..., None] if shape[2:] == (1,) else x
         elif "vocabulary_size" in inputs:
             x = as_token_ids(x, inputs["vocabulary_size"], f"{path}: x")
@@ -291,9 +346,11 @@ class Preprocessing(NamedTuple):
         """Compute the features of raw texts, images, audio or rows of numbers."""
         from tqdm import tqdm
 
-        raw = Preprocessing.from_metadata(extractor.raw)
+        raw = self.raw
         kind = extractor.kind
-        if kind in ("token ids", "rows of numbers") or (kind == "images" and not extractor.origin):
+        if kind in ("token ids", "rows of numbers") or (
+            kind == "images" and ("resized" in raw.inputs or not extractor.origin)
+        ):
             x, notes, used, _ = raw.encode(examples, options)
         else:  # a pretrained model takes images of any size
             arrays, used = raw._select_arrays(examples, options)

@@ -8,8 +8,9 @@ from typing import Any
 import numpy as np
 
 from ddjax.data.labels import join_names
+from ddjax.data.readers.csv_headers import explain_data_row, is_header
 from ddjax.data.readers.csv_layouts import SEPARATORS, find_layout, read_rows
-from ddjax.data.tabular.table import Table, make_table
+from ddjax.data.tabular.table import Table, make_table, name_by_position, parse_position
 from ddjax.data.texts import clean_text, read_numbers
 from ddjax.errors import InputError
 from ddjax.text_files import read_text
@@ -23,7 +24,9 @@ _OTHERS = {"<!doctype": "a web page", "<html": "a web page", "@relation": "an AR
            "[[": "JSON", "versionhttps://git-lfs": "a pointer of Git LFS, not the file itself"}  # fmt: skip
 
 
-def read_table(path: str, encoding: str = "", comment: str = "", ignore_columns: str = "") -> Table:
+def read_table(
+    path: str, encoding: str = "", comment: str = "", ignore_columns: str = "", column: str | None = None
+) -> Table:
     """Read a table from a file, which may be compressed; cells are read as strings, and empty cells become null.
 
     The separator is inferred from the first rows: a separator is preferred if it splits every row into the same number
@@ -35,6 +38,8 @@ def read_table(path: str, encoding: str = "", comment: str = "", ignore_columns:
       encoding: encoding of the file; empty to use the file's byte-order mark, or else UTF-8.
       comment: prefix of the lines that are skipped; empty to skip no line.
       ignore_columns: names of unused columns, joined by `+`; all other column names must be unique in the header.
+      column: the user's name or position of a column, or an empty text; `None` if the table must have a header. The
+        columns of a table without a header are named 1, 2, ….
 
     Raises:
       InputError: the file is missing or cannot be read, or the header or a row is malformed.
@@ -68,25 +73,37 @@ def read_table(path: str, encoding: str = "", comment: str = "", ignore_columns:
     notes: tuple[str, ...] = ()
     if separator != "," and not excel:
         notes = (f"{SEPARATORS[separator]} separates the columns",)
-    if skipped:
+    has_header = column is None or is_header([*map(clean_text, rows[skipped])], rows[skipped + 1 :], column)
+    if not has_header:
+        skipped = 0
+        width = len(rows[0]) if any(row[-1].strip() for row in rows) else len(rows[0]) - 1
+        rows.insert(0, name_by_position(width))
+        lines.insert(0, lines[0])
+        notes += (f"the table has no header, so its columns are numbered from 1 to {width}",)
+    elif skipped:
         title = next(filter(str.strip, rows[0]))
         notes += (f"the header is on line {lines[skipped]}; what is above it ({clean_text(title)!r}) is not read",)
     head = [clean_text(name) for name in rows[skipped]]
     rows = rows[skipped + 1 :]
     lines = lines[skipped:]
-    _check_header(path, head, rows, lines[0])
-    if _has_row_names(head, rows, separator):
+    if has_header and (reason := explain_data_row(head, rows)):
+        raise InputError(
+            f"{path}: line {lines[0]} {reason}; add a header with the names of the columns above it, or remove a "
+            "header that is repeated" + ("" if column is None else ", or give a position, as in --target_column=-1")
+        )
+    if has_header and _has_row_names(head, rows, separator):
         head = ["", *head]
         notes += (f"the header has one name less than the rows have values; {rows[0][0]!r}, … name the rows",)
     while len(head) > 1 and not head[-1]:
         head.pop()
-    if all(map(str.isdecimal, head)):
+    if has_header and (parse_position(column or "") is not None or np.isfinite(read_numbers(head).values).any()):
         notes += (f"the columns are named {join_names(head)}",)
     for row, line in zip(rows, lines[1:], strict=True):
         if len(row) < len(head) or any(map(str.strip, row[len(head) :])):
             raise InputError(
-                f"{path}: line {line} has {len(row)} values, but the header names {len(head)} columns; correct the "
-                f"line ({SEPARATORS.get(separator, repr(separator))} inside a text needs quotes)"
+                f"{path}: line {line} has {len(row)} values, but {'the header names' if has_header else 'there are'} "
+                f"{len(head)} columns; correct the line "
+                f"({SEPARATORS.get(separator, repr(separator))} inside a text needs quotes)"
             )
     # A row of empty cells is an example to predict; so is an empty line between the rows of a single column.
     by_line = dict(zip(lines[1:], rows, strict=True))
@@ -120,25 +137,3 @@ def _has_row_names(head: Sequence[str], rows: Sequence[Sequence[str]], separator
         return False
     # A comma or a semicolon may also be part of a text or a number.
     return separator in " \t" or names == [str(number) for number in range(1, len(rows) + 1)]
-
-
-def _check_header(path: str, head: list[str], rows: Sequence[Sequence[str]], line: int) -> None:
-    """Raise `InputError` if the supposed header `head` looks like a row of data.
-
-    It looks like data if it holds only numbers, or if its texts also occur as values in their columns.
-    """
-    numbers = read_numbers(head)
-    texts = [place for place in numbers.strange if head[place]]
-    counted = [str(place) for place in range(len(head))]  # the names that pandas gives to columns
-    if not texts and not numbers.missing.all() and [name for name in head if name] not in (counted, counted[:-1]):
-        raise InputError(
-            f"{path}: line {line} holds numbers ({join_names(head)}), but a header with names is needed there"
-        )
-    held = [
-        place for place in texts if any(len(row) > place and clean_text(row[place]) == head[place] for row in rows[:99])
-    ]
-    if held and (len(held) == len(texts) > 1 or len(texts) < len(head) - numbers.missing.sum()):
-        raise InputError(
-            f"{path}: line {line} seems to be a row of data, because {head[held[0]]!r} is also a value in its column; "
-            "add a header with the names of the columns above it, or remove a header that is repeated"
-        )

@@ -13,7 +13,15 @@ from urllib.parse import unquote
 
 from ddjax.data.examples import SPLIT_WORDS, Splits, find_split_word
 from ddjax.data.labels import join_names
-from ddjax.data.readers.formats import format_by_name, is_json_table, is_leaf, is_saved_dataset, split_suffix, walk
+from ddjax.data.readers.formats import (
+    TABLE_SUFFIXES,
+    format_by_name,
+    is_json_table,
+    is_leaf,
+    is_saved_dataset,
+    split_suffix,
+    walk,
+)
 from ddjax.errors import InputError
 
 Parts = tuple[str, ...]  # names of the folders below the root, and of the file
@@ -23,7 +31,6 @@ _ANONYMOUS_SHARD = re.compile(r"part\W.*|[0-9a-f]{32}-\d+")  # as Spark, Dask an
 _SPLIT_AFFIX = re.compile(r"^(train|test)[-_. ]+|[-_. ]+(train|test)$", re.IGNORECASE)
 _AMBIGUOUS = ("val", "dev", "eval")  # words for splits that may also name a device
 _INDEXES = ("state.json", "dataset_info.json", "dataset_dict.json", "_SUCCESS")  # files that list other files
-_TABLES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".jsonl", ".ndjson")
 
 
 class DataFile(NamedTuple):
@@ -45,7 +52,7 @@ class DataFile(NamedTuple):
     constants: Mapping[str, str | None] = {}
 
 
-def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[list[DataFile], list[str]]:
+def find_files(path: str, file_format: str, only: Sequence[Parts] = ()) -> tuple[list[DataFile], list[str]]:
     """Find the files of a dataset, and determine the split and the device to which each file belongs.
 
     A word such as `train` or `test` in the name of a folder or a file gives the split; without such a word, the split
@@ -55,7 +62,7 @@ def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[li
     Args:
       path: path of a file or a folder.
       file_format: format of the files, from `formats.detect_format`.
-      one_split: whether all images count as one split, whatever their folders are called.
+      only: the files of the folder that are considered; empty for all.
 
     Returns:
       The files of the dataset in sorted order, and the names of the skipped files (not counting hidden files).
@@ -68,17 +75,15 @@ def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[li
         return [DataFile(root)], []
     if (root / "_delta_log").is_dir():
         raise InputError(f"{path} is a Delta table, which also keeps deleted rows; export it as a Parquet file")
-    everything = [*walk(root)]
+    everything = [*(only or walk(root))]
     members = _select_format(root, everything, file_format)
-    if file_format == "images":
-        splits = dict.fromkeys(members, "train") if one_split else _split_images(members)
-    elif file_format == "idx":
+    if file_format == "idx":
         splits = {parts: "train" if "train" in parts[-1].lower() else "test" for parts in members}
     else:
         if file_format != "leaf" and not (_has_pair(members) or any(parts[-1] == "state.json" for parts in everything)):
             _check_one_format(path, everything, members)
         splits = _split_by_words(path, members)
-    devices = {} if file_format in ("images", "idx") else _name_devices(splits, file_format)
+    devices = {} if file_format == "idx" else _name_devices(splits, file_format)
     files = [
         DataFile(root.joinpath(*parts), split, devices.get(parts, ""), "/".join(parts), _read_constants(parts))
         for parts, split in splits.items()
@@ -87,27 +92,26 @@ def find_files(path: str, file_format: str, one_split: bool = False) -> tuple[li
 
 
 def open_files(
-    path: str, file_format: str, read: Callable[[str, Sequence[DataFile]], Any], one_split: bool = False
+    path: str, file_format: str, read: Callable[[str, Sequence[DataFile]], Any], only: Sequence[Parts] = ()
 ) -> Splits:
     """Find the files of a dataset with `find_files`, and return its splits without reading them yet.
 
     When a split is needed, it is read by `read(name, files)`, where `name` identifies the split in errors.
     """
-    files, skipped = find_files(path, file_format, one_split)
+    files, skipped = find_files(path, file_format, only)
     readers = {}
     for split in dict.fromkeys(file.split for file in files):
         members = [file for file in files if file.split == split]
         name = path if split == "train" else f"{path} ({split})"
         readers[split] = partial(read, str(members[0].path) if members[0].name and not members[1:] else name, members)
-    notes = [f"files that are not read ({len(skipped):,}): {join_names(skipped)}"] if skipped else []
     if not readers:
-        raise InputError(
-            f"{path} has no folder with images that Pillow can read (.png, .jpg, …), but {join_names(skipped, 3)}; "
-            "put the images of each class in a separate folder"
-            if file_format == "images"
-            else f"{path} has no {file_format} file with examples"
-        )
-    return Splits(path, readers, tuple(notes))
+        raise InputError(f"{path} has no {file_format} file with examples")
+    return Splits(path, readers, skipped_notes(skipped))
+
+
+def skipped_notes(names: list[str]) -> tuple[str, ...]:
+    """Return a note that names the files which are not read, if there are any."""
+    return (f"files that are not read ({len(names):,}): {join_names(names)}",) if names else ()
 
 
 def devices_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
@@ -147,7 +151,12 @@ def _check_one_format(path: str, everything: Sequence[Parts], members: Sequence[
     folders = {folder for folder, _ in stems}
     for parts in everything:
         stem, suffix = split_suffix(parts[-1])
-        if suffix in _TABLES and parts[:-1] in folders and (parts[:-1], stem) not in stems and format_by_name(parts):
+        if (
+            suffix in TABLE_SUFFIXES
+            and parts[:-1] in folders
+            and (parts[:-1], stem) not in stems
+            and format_by_name(parts)
+        ):
             raise InputError(
                 f"{path} holds tables of several formats, such as {members[0][-1]} and {parts[-1]}; save all in one "
                 "format, or move one of them away"
@@ -158,19 +167,6 @@ def _has_pair(files: Iterable[Parts]) -> bool:
     """Return whether replacing `train` by `test` in the path of one file gives the path of another file."""
     names = {"/".join(parts).lower() for parts in files}
     return any("train" in name and name.replace("train", "test") in names for name in names)
-
-
-def _split_images(members: Sequence[Parts]) -> dict[Parts, str]:
-    """Return the split of each image, judging by the name of its top-level folder.
-
-    A folder called `train` may be a class rather than a split. In that case, all images belong to the training split.
-    """
-    members = [parts for parts in members if len(parts) > 1]
-    splits = {parts: SPLIT_WORDS.get(parts[0].lower(), "") for parts in members}
-    training = [parts for parts in members if splits[parts] == "train"]
-    if not (training and ({*splits.values()} - {"train", ""} or any(len(parts) > 2 for parts in training))):
-        return dict.fromkeys(members, "train")
-    return {parts: split for parts, split in splits.items() if split}
 
 
 class _Mark(NamedTuple):

@@ -1,9 +1,10 @@
 """Detection of the format of a data file or folder from the names and the first bytes of the files."""
 
+import collections
 import mimetypes
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -20,6 +21,9 @@ SUFFIXES = {
     ".npz": "npz",
 }
 TYPED_TABLES = ("parquet", "arrow", "jsonl", "json")
+MEDIA = {"images": "image", "audio": "audio", "texts": "text"}  # formats with a file per example → name of the column
+TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".jsonl", ".ndjson")
+_AUDIO_SUFFIXES = (".wav", ".flac", ".ogg", ".oga", ".opus", ".mp3", ".aif", ".aiff", ".au")
 _DOCUMENTATION = re.compile(r"readme|licen[cs]e|citation|changelog", re.IGNORECASE)
 _LEAF_STARTS = ('{"users":', '{"num_samples":', '{"user_data":', '{"hierarchies":')
 _LIBSVM_LINE = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?(\s+(qid:\d+\s+)?\d+:\S+)+\s*(#.*)?", re.IGNORECASE)
@@ -68,13 +72,40 @@ def format_by_name(parts: tuple[str, ...]) -> str:
     return "" if auxiliary or _DOCUMENTATION.fullmatch(stem) else SUFFIXES.get(suffix, "")
 
 
+def find_medium(parts: tuple[str, ...]) -> str:
+    """Return the key of `MEDIA` for a file that may be one example; otherwise an empty text."""
+    suffix = os.path.splitext(parts[-1])[1].lower()
+    if suffix in _image_suffixes():
+        return "images"
+    if suffix in _AUDIO_SUFFIXES:
+        return "" if any(folder.startswith("_") for folder in parts[:-1]) else "audio"  # such as _background_noise_
+    return "texts" if suffix == ".txt" and format_by_name(parts) else ""
+
+
+def choose_medium(media: Iterable[str]) -> str:
+    """Return the medium of a folder, given that of each file; each image or recording may have a few text files."""
+    counts = collections.Counter(filter(None, media))
+    return next((medium for medium in MEDIA if 5 * counts[medium] > counts.total()), "")
+
+
+def is_table_name(parts: tuple[str, ...]) -> bool:
+    """Return whether a file is a table by its suffix, other than the form in which Kaggle asks for predictions."""
+    stem, suffix = split_suffix(parts[-1])
+    return suffix in TABLE_SUFFIXES and "submission" not in stem.lower()
+
+
 def detect_format(path: Path) -> str:
-    """Return the format of a file or a folder: a value of `SUFFIXES`, `leaf`, `libsvm`, `idx`, `images` or `""`."""
+    """Return the format of a file or a folder: a value of `SUFFIXES`, a key of `MEDIA`, `leaf`, `libsvm` or `idx`.
+
+    The result is empty if the format is unknown.
+    """
     if path.is_dir():
         return _detect_folder_format(path)
     suffix = split_suffix(path.name)[1]
     if suffix == ".json" and is_leaf(path):
         return "leaf"
+    if suffix in _AUDIO_SUFFIXES:
+        return "audio"
     announced = format_by_name((path.name,)) or SUFFIXES.get(suffix, "")
     if announced not in ("csv", "") or suffix in (".csv", ".tsv"):
         return announced
@@ -105,12 +136,28 @@ def _detect_folder_format(root: Path) -> str:
         "leaf": any(map(is_leaf, jsons[:9])),
         "arrow": any(map(is_saved_dataset, (file.parent for file in jsons if file.name == "state.json"))),
     }
+    medium = choose_medium(find_medium(parts) for members in files.values() for parts in members)
+    if medium in ("audio", "texts"):
+        examples = [parts for members in files.values() for parts in members if find_medium(parts) == medium]
+        tables = sum(is_table_name(parts) for members in files.values() for parts in members)
+        is_dataset = len(examples) > 4 * tables and files.keys().isdisjoint({"npz", *TYPED_TABLES} - {"jsonl"})
+        evidence[medium] = is_dataset and (medium == "audio" or bool(tables) or _are_sorted_texts(root, examples))
+        evidence["images"] &= not evidence[medium]
     if not any(len(parts) == 1 or _is_csv(parts) for parts in files.get("csv", [])):  # text files are everywhere
         files.pop("csv", None)
     present: list[str] = [name for name in ("parquet", "arrow", "jsonl") if name in files]
     present += ["json"] if any(map(is_json_table, jsons)) else []
     present += sorted(files.keys() & {"csv", "npz", "images"}, key=lambda name: (-len(files[name]), name))
     return next(iter([name for name, shown in evidence.items() if shown] + present), "")
+
+
+def _are_sorted_texts(root: Path, files: Sequence[tuple[str, ...]]) -> bool:
+    """Return whether `.txt` files are documents in subfolders, and not tables that share a header."""
+    nested = [parts for parts in files if len(parts) > 1]
+    if len(nested) < max(2, len(files) / 2):
+        return False
+    first, last = (first_lines(root.joinpath(*parts)) for parts in (nested[0], nested[-1]))
+    return not (first.count("\n") > 2 and first.partition("\n")[0] == last.partition("\n")[0] and has_columns(first))
 
 
 def _is_csv(parts: tuple[str, ...]) -> bool:

@@ -11,7 +11,8 @@ import numpy as np
 from ddjax.data.assembly import assemble_dataset
 from ddjax.data.dataset import Dataset
 from ddjax.data.examples import Examples, Splits, concatenate_examples
-from ddjax.data.labels import join_names
+from ddjax.data.labels import NEXT_TOKEN, join_names
+from ddjax.data.preprocessing import characters
 from ddjax.data.preprocessing.arrays import compact_inputs
 from ddjax.data.readers.files import DataFile, open_files
 from ddjax.data.readers.formats import detect_format, format_by_name
@@ -25,7 +26,8 @@ def read_leaf(request: ReadOptions, path: str) -> Dataset:
     """Read a file or a folder in LEAF's JSON format (`users`, `user_data`); each user owns their examples.
 
     The words `train` and `test` in the names of folders or files indicate the splits. If there are no test files, a
-    fifth of the examples is drawn for testing.
+    fifth of the examples is drawn for testing. Rows of 784 numbers from 0 to 1, as in FEMNIST, become images of 28×28
+    pixels. Texts of 80 characters, as in Shakespeare, become the token ids of their characters.
 
     Raises:
       InputError: a file cannot be read, or examples differ in shape.
@@ -45,10 +47,19 @@ def _read_split(options: ReadOptions, path: str, files: Sequence[DataFile]) -> E
         raise InputError(f"{files[0].path} has no user with examples")
     examples = concatenate_examples(path, users)
     x, y = examples.x, examples.y
-    if y is None or x.dtype.kind != "U" or y.dtype != "U1" or np.ptp(np.char.str_len(x)):
+    if options.earlier_rules or options.sample_rate or options.task == NEXT_TOKEN:
         return examples
-    note = "these texts are read as words; to predict the next character from characters, use --dataset=shakespeare"
-    return examples._replace(notes=(note,))
+    if x.shape[1:] == (784,) and x.dtype.kind == "f" and 0 <= x.min() <= x.max() <= 1 and not options.as_given:
+        return examples._replace(x=x.reshape(-1, 28, 28), notes=("rows of 784 numbers are read as 28×28 pixels",))
+    are_windows = x.dtype.kind == "U" and (np.char.str_len(x) == characters.WINDOW).all()
+    if not are_windows or (y is not None and y.dtype != "U1"):
+        return examples
+    return examples._replace(
+        x=characters.encode_characters(x.tolist(), characters.WINDOW),
+        y=None if y is None else np.array(characters.CLASSES)[characters.encode_characters(y.tolist(), 1)[:, 0] - 1],
+        source={"vocabulary_size": characters.VOCABULARY_SIZE},
+        notes=("the texts are read as characters, from which the next character is predicted",),
+    )
 
 
 def _read_users(file: Path, options: ReadOptions) -> Iterator[Examples]:

@@ -94,7 +94,7 @@ def wrap_dataset(data: Any, choose_name: Callable[[str], str], *, reference: boo
         uses = DATASETS["npz"].uses
     elif kind_of(data) == "dataframe":
         digest = _digest_frame(data) or _digest_tables(parts)
-        uses = (*DATASETS["csv"].uses, "sample_rate")
+        uses = DATASETS["csv"].uses
     else:
         digest = _digest_tables(parts)
         uses = TABLE_USES

@@ -29,6 +29,7 @@ from ddjax.errors import InputError, missing_file_error, unknown_name_error
 _BYTES = 2**20  # bytes per read of a streamed array; they fit into a processor's cache
 _LARGE = 2**25  # bytes from which an array is worth streaming in a single process
 _ATTRIBUTES = ("sample_rate", "vocabulary_size", "feature_extractor")  # optional arrays about the inputs
+_MEDMNIST = {"train_images": "x_train", "train_labels": "y_train", "test_images": "x_test", "test_labels": "y_test"}
 
 
 def read_npz(
@@ -42,7 +43,7 @@ def read_npz(
     `tokens.tokenize`). Audio clips `[M, samples]` become log-mel spectrograms (see `audio.log_mel`) if the archive or
     the caller gives a `sample_rate`. An optional array `owner` `[M]` contains the owner of each training example, as a
     number or a name. If the archive has an array `vocabulary_size`, integer inputs `[M, L]` are token ids, which must
-    be smaller than `vocabulary_size`.
+    be smaller than `vocabulary_size`. MedMNIST's names, such as `train_images` and `test_labels`, are accepted too.
 
     Args:
       path: path of the file, or of a folder in PFLlib's layout, which has one archive with the arrays `x` and `y` for
@@ -85,7 +86,7 @@ def _open_npz(options: ReadOptions, path: Any) -> Splits:
     if Path(path).expanduser().is_dir():
         return open_files(path, "npz", partial(_read_devices, options))
     with _report_errors(path), zipfile.ZipFile(Path(path).expanduser()) as archive:
-        names = [name.removesuffix(".npy") for name in archive.namelist()]
+        names = [*_list_arrays(archive)]
     if options.new:
         suffixes = {"test": "_test" if "x_test" in names else ""}
     elif "x_train" not in names and ("x" in names or names == ["data"] or _is_single_input(options, names)):
@@ -95,7 +96,15 @@ def _open_npz(options: ReadOptions, path: Any) -> Splits:
         _check_names(
             path, [name for suffix in suffixes.values() for name in _required_array_names(options, suffix)], names
         )
-    return Splits(path, {split: partial(_read_examples, options, path, suffix) for split, suffix in suffixes.items()})
+    readers = {split: partial(_read_examples, options, path, suffix) for split, suffix in suffixes.items()}
+    return Splits(path, readers, ("val_images and val_labels are not read",) if "val_images" in names else ())
+
+
+def _list_arrays(archive: zipfile.ZipFile) -> dict[str, zipfile.ZipInfo]:
+    members = {member.filename.removesuffix(".npy"): member for member in archive.infolist()}
+    if members.keys() & {"x", "x_train", "x_test"}:
+        return members
+    return {_MEDMNIST.get(name, name): member for name, member in members.items()}
 
 
 def _read_devices(options: ReadOptions, path: str, files: Sequence[DataFile]) -> Examples:
@@ -129,7 +138,7 @@ def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
     arrays = dict[str, Any]()
     owner = "" if options.unlabeled or options.new or suffix == "_test" else options.owner_key or "owner"
     with _report_errors(path), zipfile.ZipFile(Path(path).expanduser()) as archive:
-        members = {member.filename.removesuffix(".npy"): member for member in archive.infolist()}
+        members = _list_arrays(archive)
         if [*members] == ["data"]:
             check_memory(path, 2 * members["data"].file_size)
             arrays = _read_pickled_dictionary(path, archive.open(members.pop("data")))
@@ -141,7 +150,7 @@ def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
             raise unknown_name_error(f"array of {path}", owner, names)
         for name in sorted({*required, *_ATTRIBUTES, owner} & members.keys()):
             large = members[name].file_size >= _LARGE and members[name].compress_type == zipfile.ZIP_STORED
-            again = name == "x_train" and (_is_multiprocess() or (options.streamed and large))
+            again = name == "x_train" and (_is_multiprocess() or options.image_size or (options.streamed and large))
             arrays[name] = _stream_array(path, name) if again else None
             if arrays[name] is None:
                 check_memory(path, members[name].file_size)
@@ -234,7 +243,7 @@ def _stream_array(path: str, name: str) -> Streamed | None:
         If `checked` is true, an uncompressed array is read directly from disk, without verifying its checksum.
         """
         archive = zipfile.ZipFile(Path(path).expanduser())
-        place = archive.getinfo(f"{name}.npy")
+        place = _list_arrays(archive)[name]
         if not checked or place.compress_type != zipfile.ZIP_STORED:
             return archive.open(place)
         file = Path(path).expanduser().open("rb")

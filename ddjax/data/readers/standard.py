@@ -4,7 +4,6 @@ import contextlib
 import io
 import json
 import os
-import re
 import string
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -17,6 +16,7 @@ from tqdm import tqdm
 
 from ddjax.data.dataset import Dataset
 from ddjax.data.load import load_dataset
+from ddjax.data.preprocessing import characters
 from ddjax.data.readers.plain_pickles import load_plain_pickle
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError
@@ -35,8 +35,6 @@ _IDX_FILES = [f"{split}-{part}-ubyte" for split in ("train", "t10k") for part in
 _FASHION = ("T-shirt/top", "Trouser", "Pullover", "Dress", "Coat", "Sandal", "Shirt", "Sneaker", "Bag", "Ankle boot")
 _CIFAR10_FIRST_LABELS = ((6, 9, 9, 4), (1, 6, 6, 8), (8, 5, 0, 6), (0, 6, 0, 2), (1, 8, 5, 1))  # of each training batch
 _FEMNIST_CLASSES = string.digits + string.ascii_uppercase + string.ascii_lowercase
-_ALPHABET = "".join(sorted(string.ascii_letters + string.digits + "\n !\"&'(),-.:;>?[]}"))  # LEAF's 80 characters
-_WINDOW = 80  # characters per example of Shakespeare
 
 
 class _ImageSource(NamedTuple):
@@ -206,31 +204,20 @@ def read_shakespeare(request: ReadOptions, roles: int = 0) -> Dataset:
             parse_options=csv.ParseOptions(newlines_in_values=True),
             convert_options=csv.ConvertOptions(column_types=dict.fromkeys(("character_id", "x", "y"), pa.string())),
         )
-        x = _encode_characters(table["x"], _WINDOW)
+        x = _encode_characters(table["x"], characters.WINDOW)
         y = _encode_characters(table["y"], 1)[:, 0].astype(np.int32) - 1
         groups = _group_rows(table["character_id"])
-    groups = {name: rows for name, rows in groups.items() if len(rows) - len(rows) * 4 // 5 >= _WINDOW}
+    groups = {name: rows for name, rows in groups.items() if len(rows) - len(rows) * 4 // 5 >= characters.WINDOW}
     groups = _draw_owners(groups, roles, "roles", np.random.default_rng(request.seed))
     train = {name: rows[: len(rows) * 4 // 5] for name, rows in groups.items()}
-    test = [rows[len(rows) * 4 // 5 + _WINDOW - 1 :] for rows in groups.values()]
-    classes = tuple({"\n": "newline", " ": "space"}.get(character, character) for character in _ALPHABET)
+    test = [rows[len(rows) * 4 // 5 + characters.WINDOW - 1 :] for rows in groups.values()]
     note = f"the last fifth of the text of each of the {len(groups):,} roles is the test set"
-    dataset = _make_owned_dataset(x, y, train, test, classes, note)
-    return dataset._replace(tokens=True, source={"vocabulary_size": len(_ALPHABET) + 1})
+    dataset = _make_owned_dataset(x, y, train, test, characters.CLASSES, note)
+    return dataset._replace(tokens=True, source={"vocabulary_size": characters.VOCABULARY_SIZE})
 
 
 def _encode_characters(column: Any, length: int) -> np.ndarray:
-    """Convert an Arrow column of texts to token ids `[M, length]` uint8; characters unknown to LEAF become spaces."""
-    ids = np.full(256, _ALPHABET.index(" ") + 1, np.uint8)
-    ids[list(_ALPHABET.encode())] = np.arange(1, len(_ALPHABET) + 1)
-    blocks = []
-    for chunk in column.chunks:
-        texts = chunk.to_pylist()
-        if any(len(text) != length for text in texts):
-            raise ValueError(f"a text does not have {length} characters")
-        codes = re.sub(r"[^\x00-\x7f]", " ", "".join(texts)).encode()
-        blocks.append(ids[np.frombuffer(codes, np.uint8)])
-    return np.concatenate(blocks).reshape(-1, length)
+    return np.concatenate([characters.encode_characters(chunk.to_pylist(), length) for chunk in column.chunks])
 
 
 def _check_owner_key(request: ReadOptions, name: str, column: str) -> None:

@@ -11,10 +11,11 @@ from ddjax.data.examples import Splits
 from ddjax.data.labels import NEXT_TOKEN, check_task
 from ddjax.data.readers.arrow_files import read_arrow_file
 from ddjax.data.readers.csv_files import read_table
-from ddjax.data.readers.files import DataFile, devices_notes, open_files
+from ddjax.data.readers.files import DataFile, Parts, devices_notes, open_files
 from ddjax.data.readers.formats import SUFFIXES, TYPED_TABLES, detect_format, format_by_name, split_suffix, walk
 from ddjax.data.readers.json_files import read_json_file
 from ddjax.data.readers.memory import TABLE_USES, open_objects
+from ddjax.data.readers.named_files import open_named_files
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
 from ddjax.errors import InputError
@@ -33,7 +34,7 @@ def read_csv(
     encoding: str = "",
     comment: str = "",
 ) -> Dataset:
-    r"""Read a table with a header as a dataset; without a separate test table, a fifth of the rows is held out.
+    r"""Read a table as a dataset; without a separate test table, a fifth of the rows is held out.
 
     `csv_files.read_table` finds the separator and the header. `columns.parse_columns` decides what a column holds,
     and `labels.read_targets` decides whether the targets are classes or numbers. All columns but the target are inputs.
@@ -46,7 +47,7 @@ def read_csv(
     Args:
       path: path of the file, or of a folder with one table for training and one for testing, such as `train.csv` and
         `test.csv`. Instead of a path, you can pass a pandas `DataFrame`; its index is ignored.
-      target_column: name of the column with the targets.
+      target_column: name of the column with the targets, or its position from 1; `-1` is the last column.
       seed: seed of the random split into training and test rows.
       task: `classification` or `regression`; empty to decide from the targets.
       ignore_columns: names of columns that are not inputs, joined by `+`.
@@ -80,7 +81,7 @@ def read_tables(options: ReadOptions, path: Any) -> Dataset:
     try:
         return assemble_dataset(open_tables(options, path), options)
     except InputError as error:
-        if options.task != NEXT_TOKEN and not options.unlabeled and _are_documents(path):
+        if options.task != NEXT_TOKEN and not options.unlabeled and are_documents(path):
             raise InputError(f"{error}; if these are texts without labels, add --task={NEXT_TOKEN}") from None
         raise
 
@@ -92,13 +93,19 @@ def open_tables(options: ReadOptions, path: Any) -> Splits:
     root = Path(path).expanduser()
     path = str(path)
     file_format = detected if (detected := detect_format(root)) in TYPED_TABLES else "csv"
-    documents = options.task == NEXT_TOKEN and _are_documents(path)
+    documents = options.task == NEXT_TOKEN and are_documents(path)
     splits = open_files(path, file_format, partial(_read_split, options, "documents" if documents else file_format))
     test = root.parent / root.name.replace("train", "test")
     if options.new or test == root or not (root.is_file() and test.is_file()):
         return splits
     note = f"{test.name} beside it is not read; to use both files, name a folder that holds only them"
     return splits._replace(notes=(note,))
+
+
+def open_label_tables(options: ReadOptions, path: str, tables: Sequence[Parts]) -> Splits:
+    """Return the splits of these tables in a folder, whose other files they name."""
+    file_format = SUFFIXES[split_suffix(tables[0][-1])[1]]
+    return open_files(path, file_format, partial(_read_split, options, file_format), tables)
 
 
 def _read_split(options: ReadOptions, file_format: str, path: str, files: Sequence[DataFile]) -> Table:
@@ -112,11 +119,13 @@ def _read_split(options: ReadOptions, file_format: str, path: str, files: Sequen
                 str(file.path), pa.table({"text": [read_text(str(file.path), ".txt", options.encoding)]})
             )
         elif file_format == "csv":
-            table = read_table(
-                str(file.path) if file.name else path, options.encoding, options.comment, options.ignore_columns
-            )
+            column = None if options.earlier_rules else options.target_column or options.input_key
+            name = str(file.path) if file.name else path
+            table = read_table(name, options.encoding, options.comment, options.ignore_columns, column)
         else:
             table = (read_json_file if "json" in file_format else read_arrow_file)(file.path, options)
+        if file_format != "documents" and options.opens_files and not options.earlier_rules:
+            table = open_named_files(table, file.path, options)
         data, (part,) = table.data, table.parts
         constants = {name: value for name, value in file.constants.items() if name not in table.names}
         for name, value in constants.items():
@@ -131,7 +140,7 @@ def _read_split(options: ReadOptions, file_format: str, path: str, files: Sequen
     return table._replace(notes=table.notes + (() if options.new else devices_notes(files)))
 
 
-def _are_documents(path: Any) -> bool:
+def are_documents(path: Any) -> bool:
     """Return whether a path is a `.txt` file, which may be compressed, or a folder whose data files are all `.txt`."""
     if not isinstance(path, str | Path):
         return False
@@ -144,7 +153,7 @@ DATASETS.add(
     DatasetEntry(
         "csv",
         read_tables,
-        uses=("target_column", "task", "ignore_columns", "input_key", "encoding", "comment"),
+        uses=("target_column", "task", "ignore_columns", "input_key", "encoding", "comment", "sample_rate"),
         form="FILE.csv",
         suffixes=(".csv", ".tsv"),
         recognize=lambda path: detect_format(path) == "csv",

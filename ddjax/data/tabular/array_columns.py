@@ -1,20 +1,21 @@
 """Conversion to arrays for tables whose input is a single column of images, audio or lists of numbers."""
 
 import io
+import os
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from ddjax.data.examples import Examples, object_array
-from ddjax.data.labels import join_names
 from ddjax.data.limits import check_memory
 from ddjax.data.preprocessing.arrays import compact_inputs
+from ddjax.data.preprocessing.audio_files import decode_audio
+from ddjax.data.readers.formats import find_medium
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table, is_number, storage_type
 from ddjax.errors import InputError
-from ddjax.phrases import install_hint
 
 
 class _EmbeddedFile(io.BytesIO):
@@ -36,12 +37,13 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
       InputError: a value is missing, lists differ in length, or audio cannot be read.
     """
     name, rate, kind = roles.input, options.sample_rate, "audio"
+    notes: tuple[str, ...] = ()
     if table.kind(name) == "files":
         x = _list_files(table, name)
         if _are_images(table, name, x):
             kind = "image files"
         else:
-            x, stored_rate = _decode_audio(table, name, x)
+            x, stored_rate, notes = decode_audio(x, table.path, 0 if options.earlier_rules else rate)
             rate = rate or stored_rate
     elif rate:
         _check_present(table, name, table.data[name], 0)
@@ -51,7 +53,8 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
         kind = "arrays"
     y = None if options.unlabeled else read_array(table, roles.target, table.rows)
     source = {"sample_rate": rate} if kind == "audio" else {}
-    return Examples(table.path, x, y, None, kind, table.by_row("file"), table.classes.get(roles.target, ()), source)
+    classes = table.classes.get(roles.target, ())
+    return Examples(table.path, x, y, None, kind, table.by_row("file"), classes, source, notes)
 
 
 def read_array(table: Table, name: str, rows: int, compact: bool = False) -> np.ndarray:
@@ -131,46 +134,21 @@ def _list_files(table: Table, name: str) -> np.ndarray:
             content, path = (value.get("bytes"), value.get("path")) if isinstance(value, dict) else (value, "")
             if not content and not path:
                 raise _missing_value_error(table, name, len(files))
-            files.append(_EmbeddedFile(content, table, name, len(files)) if content else Path(path or ""))
+            files.append(_EmbeddedFile(content, table, name, len(files)) if content else Path(os.fsdecode(path or "")))
     return object_array(files)
 
 
 def _are_images(table: Table, name: str, files: np.ndarray) -> bool:
     from PIL import Image
 
+    if isinstance(files[0], Path) and (medium := find_medium((files[0].name,))):
+        return medium == "images"
     try:
         for file in files[:1]:
             with Image.open(file):
                 pass
     except Image.UnidentifiedImageError:
-        if isinstance(files[0], _EmbeddedFile):
-            files[0].seek(0)
         return False
     except (OSError, Image.DecompressionBombError) as error:
         raise InputError(f"{table.path}: the first file in the column {name!r} cannot be read: {error}") from None
     return True
-
-
-def _decode_audio(table: Table, name: str, files: np.ndarray) -> tuple[np.ndarray, int]:
-    """Return mono audio clips (the mean of the channels) with values from −1 to 1, and their sample rate in Hz."""
-    try:
-        import soundfile
-    except ImportError:
-        raise InputError(
-            f"{table.path}: the files in the column {name!r} are not images; for audio, {install_hint('hub')}"
-        ) from None
-    clips = list[np.ndarray]()
-    rates = set[int]()
-    for file in files:
-        try:
-            clip, rate = soundfile.read(file, dtype="float32", always_2d=True)
-        except (soundfile.SoundFileError, OSError) as error:
-            raise InputError(f"{file} is neither a readable image nor readable audio: {error}") from None
-        if not clips:
-            check_memory(table.path, len(files) * len(clip) * 4)
-        clips.append(clip.mean(1))
-        rates.add(rate)
-    if len(rates) > 1:
-        listing = join_names([*map(str, sorted(rates))])
-        raise InputError(f"{table.path}: the audio clips have different sample rates, {listing} Hz; resample them")
-    return object_array(clips), rates.pop()

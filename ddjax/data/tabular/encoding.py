@@ -2,14 +2,16 @@
 
 import collections
 import re
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ddjax.data.dataset import Column
 from ddjax.data.labels import differ_in_case
 from ddjax.data.preprocessing.sentinels import sentinel_notes
+from ddjax.data.readers.formats import find_medium
 from ddjax.data.tabular.columns import MAX_CATEGORIES, ParsedColumn
 from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table
@@ -19,6 +21,15 @@ from ddjax.phrases import format_count
 
 _LARGEST = 1e100  # far below 1e154, beyond which squares are infinite
 _IDENTIFIER = re.compile(r"(.*[\W_])?(?i:id)|.*[a-z](Id|ID)")  # names such as patient_id and PassengerId
+
+_MOST_REASONS = 5
+
+
+class _Fault(NamedTuple):
+    """Why a column is unusable, and what the user can do besides leaving it out."""
+
+    reason: str
+    remedy: str = ""
 
 
 def fit_columns(
@@ -32,48 +43,62 @@ def fit_columns(
     sets it to the median.
 
     Raises:
-      InputError: a column has no value, a malformed value, or too many different texts.
+      InputError: columns have no value, malformed values, or too many different texts; the message names them all.
     """
     columns = list[Column]()
     notes = list[str]()
-    free_texts: dict[str, int] = {}
+    faults: dict[str, _Fault] = {}
     for name in table.names:
         if name in roles.ignored:
             columns.append(Column(name, "ignored", why=roles.ignored[name]))
         elif name == roles.input:
             columns.append(Column(name, "text"))
+        elif name not in (*parsed, roles.target):
+            faults[name] = _Fault(f"holds {table.data.field(name).type}, not single numbers or texts")
         elif name != roles.target:
-            column = parsed[name]
-            _check_values(table, name, column)
-            missing = int(column.missing.sum())
-            present = train[~column.missing[train]]
-            notes += [column.note] if column.note else []
-            if column.kind != "texts" and len(present):
-                columns.append(Column(name, "number", missing, np.nan, (), "", column.numbers.decimal, column.form))
-                notes += _number_notes(name, column)
+            column = _find_fault(table, name, parsed[name]) or _fit_column(table, name, parsed[name], train)
+            if isinstance(column, _Fault):
+                faults[name] = column
                 continue
-            texts = table.texts(name)
-            categories = tuple(sorted({texts[row] for row in present.tolist()}))
-            if categories and len(categories) <= min(MAX_CATEGORIES, len(present) // 2):
-                columns.append(Column(name, "category", missing, categories=categories))
-                notes += _category_notes(table, name, texts, categories)
-            elif len(categories) <= MAX_CATEGORIES and 2 * len(present) < len(train):
-                count = f"a value in only {len(present)}" if len(present) else "no value in any"
-                raise InputError(
-                    f"{table.path}: column {name!r} has {count} of the {len(train)} training rows; use "
-                    f"--ignore_columns={name}"
-                )
+            columns.append(column)
+            notes += filter(None, [parsed[name].note])
+            if column.categories:
+                notes += _category_notes(table, name, table.texts(name), column.categories)
             else:
-                free_texts[name] = len(categories)
-    if free_texts:
-        name, different = next(iter(free_texts.items()))
-        spelling = parsed[name].note.partition(" holds ")[2] if max(map(len, table.texts(name))) <= 30 else ""
-        raise InputError(
-            f"{table.path}: column {name!r} has {different} different texts, too many for categories; use "
-            f"--ignore_columns={'+'.join(free_texts)}, or --input_key={name} to learn from texts"
-            + (f" (it holds {spelling})" if spelling else "")
-        )
+                notes += _number_notes(name, parsed[name])
+    if faults:
+        raise _unusable_columns_error(table, faults, [name for name, why in roles.ignored.items() if why == "asked"])
     return tuple(columns), notes
+
+
+def _fit_column(table: Table, name: str, column: ParsedColumn, train: np.ndarray) -> Column | _Fault:
+    missing = int(column.missing.sum())
+    present = train[~column.missing[train]]
+    if column.kind != "texts" and len(present):
+        return Column(name, "number", missing, np.nan, (), "", column.numbers.decimal, column.form)
+    texts = table.texts(name)
+    categories = tuple(sorted({texts[row] for row in present.tolist()}))
+    if categories and len(categories) <= min(MAX_CATEGORIES, len(present) // 2):
+        return Column(name, "category", missing, categories=categories)
+    if len(categories) <= MAX_CATEGORIES and 2 * len(present) < len(train):
+        count = f"a value in only {len(present)}" if len(present) else "no value in any"
+        return _Fault(f"has {count} of the {len(train)} training rows")
+    if all(find_medium((text,)) for text in categories):
+        remedy = "pass the table as a file, with local paths that are relative to it"
+        return _Fault(f"names files that were not found, such as {categories[0]!r}", remedy)
+    spelling = column.note.partition(" holds ")[2] if max(map(len, texts)) <= 30 else ""
+    remedy = f"--input_key={shlex.quote(name)} to learn from texts" + (f" (it holds {spelling})" if spelling else "")
+    return _Fault(f"has {len(categories)} different texts, too many for categories", remedy)
+
+
+def _unusable_columns_error(table: Table, faults: Mapping[str, _Fault], ignored: Sequence[str]) -> InputError:
+    """Name the columns and their faults, with the flag that leaves out both them and the `ignored` ones."""
+    reasons = [f"column {name!r} {fault.reason}" for name, fault in faults.items()]
+    if len(reasons) > _MOST_REASONS:
+        reasons[_MOST_REASONS - 1 :] = [f"{len(reasons) - _MOST_REASONS + 1} more columns are unusable"]
+    flag = f"--ignore_columns={shlex.quote('+'.join([*ignored, *faults]))}"
+    alternative = next((f", or {fault.remedy}" for fault in faults.values() if fault.remedy), "")
+    return InputError(f"{table.path}: {'; '.join(reasons)}; use {flag}{alternative}")
 
 
 def encode_columns(
@@ -133,35 +158,30 @@ def _quote_cell(table: Table, name: str, row: int) -> str:
     return f"{quote_text(table.texts(name)[row])} on {table.at(row)}"
 
 
-def _check_values(table: Table, name: str, column: ParsedColumn) -> None:
-    """Raise `InputError` if a column cannot be used as an input or as the target.
+def _find_fault(table: Table, name: str, column: ParsedColumn) -> _Fault | None:
+    """Return why a column cannot be used as an input or as the target; `None` if it can.
 
     A column is unusable if it is empty, mixes texts with numbers or dates, has dates whose day and month are ambiguous,
     or has an extremely large number.
     """
     strange = column.numbers.strange
-    place = f"{table.path}: column {name!r}"
     if column.missing.all():
-        raise InputError(f"{place} has no value; use --ignore_columns={name}")
+        return _Fault("has no value")
     if column.kind == "texts":
-        return
+        return None
     if strange:
-        raise InputError(
-            f"{place} holds {column.kind}, except {_quote_cell(table, name, strange[0])}"
-            + (f" and {len(strange) - 1} more texts" if len(strange) > 1 else "")
-            + f"; write plain {column.kind}, leave missing ones empty, or use --ignore_columns={name}"
-        )
+        more = f" and {len(strange) - 1} more texts" if len(strange) > 1 else ""
+        reason = f"holds {column.kind}, except {_quote_cell(table, name, strange[0])}{more}"
+        return _Fault(reason, f"write plain {column.kind}, and leave missing ones empty")
     if column.unsure:
         row, meanings = column.unsure
-        raise InputError(
-            f"{place} holds {_quote_cell(table, name, row)}, which may be {meanings}; write dates as year-month-day, "
-            f"or use --ignore_columns={name}"
+        return _Fault(
+            f"holds {_quote_cell(table, name, row)}, which may be {meanings}", "write dates as year-month-day"
         )
     if (enormous := np.abs(column.numbers.values) > _LARGEST).any():
-        raise InputError(
-            f"{place} holds {_quote_cell(table, name, int(enormous.argmax()))}, which is beyond {_LARGEST:g}; correct "
-            "this number, or leave it empty if it is missing"
-        )
+        reason = f"holds {_quote_cell(table, name, int(enormous.argmax()))}, which is beyond {_LARGEST:g}"
+        return _Fault(reason, "correct this number, or leave it empty if it is missing")
+    return None
 
 
 def _number_notes(name: str, column: ParsedColumn) -> Iterator[str]:
@@ -202,7 +222,8 @@ def read_target(table: Table, name: str, column: ParsedColumn) -> np.ndarray:
             f"{table.path}: {name!r} is missing{sign} in {format_count(column.missing.sum(), 'row')}, beginning with "
             f"{table.at(first)}; remove these rows"
         )
-    _check_values(table, name, column)
+    if fault := _find_fault(table, name, column):
+        raise InputError(f"{table.path}: column {name!r} {fault.reason}; {fault.remedy or 'choose another target'}")
     if column.kind != "texts":
         return column.numbers.values
     texts = table.texts(name)

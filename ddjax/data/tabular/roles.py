@@ -4,7 +4,16 @@ from typing import NamedTuple
 
 from ddjax.data.labels import NEXT_TOKEN, join_names
 from ddjax.data.registry import ReadOptions
-from ddjax.data.tabular.table import Table, find_column, match_ignoring_case, parse_column_names
+from ddjax.data.tabular.columns import MAX_CATEGORIES, parse_columns
+from ddjax.data.tabular.table import (
+    Table,
+    find_column,
+    find_target_column,
+    is_string,
+    match_ignoring_case,
+    name_by_position,
+    parse_column_names,
+)
 from ddjax.errors import InputError
 
 
@@ -38,8 +47,8 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
 
     The input is the column `options.input_key`. If that is empty, the input is the only column of images, audio or
     lists of numbers; for next-token prediction, it is the only column of sentences. If a table has just a text column
-    and a target of the type `ClassLabel`, the text column is the input. The target is `options.target_column`. If that
-    is empty, the target is the only `ClassLabel` column, or else the only column besides the input.
+    and a target, the text column is the input. The target is `options.target_column`, a name or a position. If that is
+    empty, the target is the only `ClassLabel` column, or else the only column besides the input, or the column `label`.
 
     Raises:
       InputError: a column named in `options` is missing or has two roles, or the input or the target is unclear.
@@ -52,7 +61,10 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
 
     if options.task == NEXT_TOKEN and options.target_column:
         raise InputError(f"--task=next_token has no target column; leave out --target_column={options.target_column}")
-    target = find("column", options.target_column, options.unlabeled)
+    if options.target_column and not options.unlabeled:
+        target = find_target_column(options.target_column, names)
+    else:
+        target = find("column", options.target_column, optional=True)
     owner = find("owner column", options.owner_key, options.unlabeled or options.new)
     source = find("--input_key", options.input_key, False)
     requested = parse_column_names(options.ignore_columns, names)
@@ -64,11 +76,21 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
     ignored |= {owner: "it contains the owners of the rows"} if owner else {}
     remaining = [name for name in names if name not in ignored and name not in (target, source)]
     source = source or _find_input(table, remaining, options.task)
+    if not source and len(remaining) <= (1 if target else 2):
+        texts = [name for name in remaining if _holds_free_text(table, name)]
+        source = texts[0] if len(texts) == 1 else ""
     remaining = [name for name in remaining if name != source]
     if not target and options.task != NEXT_TOKEN:
         candidates = [name for name in remaining if name in table.classes] or (remaining if source else [])
+        if source in table.file_names and "label" in candidates:
+            candidates = ["label"]
         if len(candidates) == 1:
             remaining.remove(target := candidates[0])
+        elif not options.unlabeled and names == name_by_position(len(names)):
+            raise InputError(
+                f"{path} has no header, so --target_column must be the position of the column to predict: 1 to "
+                f"{len(names)}, or -1 for the last"
+            )
         elif not options.unlabeled:
             listing = join_names(remaining or names, 30)
             raise InputError(f"{path}: --target_column must name the column to predict: {listing}")
@@ -96,10 +118,20 @@ def _find_input(table: Table, names: list[str], task: str) -> str:
             listing = join_names(texts or table.names, 30)
             raise InputError(f"{table.path}: --input_key must name the column of texts: {listing}")
         return texts[0]
-    arrays = [name for name in names if table.kind(name) in ("arrays", "files")]
+    arrays = [name for name in names if table.kind(name) in ("arrays", "files") or name in table.file_names]
     if len(arrays) > 1:
         raise InputError(f"{table.path}: {join_names(arrays)} can be the input; name one of them with --input_key")
     return "".join(arrays)
+
+
+def _holds_free_text(table: Table, name: str) -> bool:
+    """Return whether a column has sentences that are no dates or quantities, and too many for categories."""
+    if not is_string(table.data[name].type):
+        return False
+    texts = table.texts(name)
+    if not _has_sentences(texts) or len({*texts}) <= min(MAX_CATEGORIES, len(texts) // 2):
+        return False
+    return parse_columns(table, [name])[name].kind == "texts"
 
 
 def _has_sentences(texts: list[str]) -> bool:

@@ -51,6 +51,7 @@ class Table(NamedTuple):
       unnamed: names that ddjax or pandas gave to columns without a name.
       classes: names of the labels 0, 1, … for each column that has the Hugging Face type `ClassLabel`.
       notes: remarks for the user about how the files were read.
+      file_names: the name of each row's file, for each column that was read from one file per row.
     """
 
     path: str
@@ -60,6 +61,7 @@ class Table(NamedTuple):
     unnamed: frozenset[str] = frozenset()
     classes: Mapping[str, tuple[str, ...]] = {}
     notes: tuple[str, ...] = ()
+    file_names: Mapping[str, Sequence[str]] = {}
 
     @property
     def names(self) -> list[str]:
@@ -220,6 +222,7 @@ def concatenate_tables(path: str, tables: Sequence[Table]) -> Table:
                 classes |= {name: class_names} if class_names else {}
             united[name] = unite_columns(path, name, parts)
         data = pa.table(united)
+    named = [name for name in first.file_names if all(name in table.file_names for table in tables)]
     return Table(
         path,
         data,
@@ -228,6 +231,7 @@ def concatenate_tables(path: str, tables: Sequence[Table]) -> Table:
         frozenset(name for table in tables for name in table.unnamed),
         classes,
         tuple(dict.fromkeys(note for table in tables for note in table.notes)),
+        {name: [file for table in tables for file in table.file_names[name]] for name in named},
     )
 
 
@@ -297,6 +301,28 @@ def find_column(kind: str, name: str, columns: Collection[str]) -> str:
     if (column := match_ignoring_case(name, columns)) not in columns:
         raise unknown_name_error(kind, name, columns)
     return column
+
+
+def parse_position(text: str) -> int | None:
+    """Parse the position of a column, which is counted from 1, or from −1 for the last; `None` for a name."""
+    return int(text.replace("−", "-")) if re.fullmatch(r"[-−]?[0-9]{1,9}", text) else None
+
+
+def find_target_column(name: str, columns: Sequence[str]) -> str:
+    """Find a column as `find_column` does, or else by its position."""
+    position = parse_position(name)
+    if position is None or name in columns:
+        return find_column("column", name, columns)
+    if not 0 < abs(position) <= len(columns):
+        raise InputError(
+            f"--target_column={name} is no column; positions run from 1 to {len(columns)}, and -1 is the last column"
+        )
+    return columns[position - 1 if position > 0 else position]
+
+
+def name_by_position(count: int) -> list[str]:
+    """Return the names of the columns of a table without a header."""
+    return [str(position) for position in range(1, count + 1)]
 
 
 def is_number(stored: "pa.DataType") -> bool:

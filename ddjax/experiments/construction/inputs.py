@@ -233,7 +233,9 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
     attributes |= {"devices": count_all_devices(settings), "train": training_examples(settings)}
     attributes |= {"owner_key": data.owner_key(settings.partition), "streamed": True}
     attributes["needs_test_set"] = settings.evaluate_on != "training"
-    attributes["whole_texts"] = _reads_whole_texts(settings)
+    attributes |= {"whole_texts": _reads_whole_texts(settings), "earlier_rules": settings._has_earlier_defaults}
+    if sizes := _list_trained_image_sizes(settings):
+        attributes["default_image_size"] = max(sizes)
     if not (settings.partition and dict(settings.split_options).get("keep_clients", True)):
         attributes["partition"] = "iid"  # which asks nothing of a drawn test set
     if isinstance(settings, ObjectiveSettings) and "task" in data.find_dataset(settings.dataset).names:
@@ -244,6 +246,18 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
     dataset = load_sparse_or_dense(settings, resolved or resolve_settings(settings), options)
     key = _adapt_dataset, Identity(dataset), _identify_models(settings)
     return compute_once(key, lambda: _adapt_dataset(settings, dataset))
+
+
+def _list_trained_image_sizes(settings: Settings) -> list[int]:
+    """List the sizes of the images on which the models were pretrained; ImageNet's is assumed for a user's CNN."""
+    sizes = []
+    for name in _model_names(settings):
+        if not is_pretrained(name):
+            traits = inspect_model(name)
+            sizes += [224] if traits.has_trained_weights and traits.convolutional else []
+        elif load_pretrained(name).kind == "images":
+            sizes.append(load_pretrained(name).image_size)
+    return sizes
 
 
 def _reads_whole_texts(settings: Settings) -> bool:
@@ -325,7 +339,7 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     names = data.find_dataset(settings.reference_dataset).names
     attributes = {name: getattr(settings, name) for name in names if name in builtin_fields(Settings)}
     attributes |= {"devices": settings.devices, "seed": settings.seed, "train": settings.reference_size or 2000}
-    attributes |= {"owner_key": data.owner_key(settings.partition)}
+    attributes |= {"owner_key": data.owner_key(settings.partition), "earlier_rules": settings._has_earlier_defaults}
     dataset = dataset or load_device_dataset(settings)
     if dataset.tokens:
         width = dataset.x_train.shape[1] if _reads_whole_texts(settings) else 0
@@ -380,7 +394,7 @@ def prepare_inputs(
         "shards": max(2, shards),  # private inputs are prepared only when they are placed, so memory holds them once
         **{name: value for name, value in settings.split_options if name in data.SplitOptions._fields},
         "extra_test": settings.extra_test or None,
-        "reading": read_options(settings.values()),
+        "reading": read_options(settings.values())._replace(earlier_rules=settings._has_earlier_defaults),
     }
     try:
         problem, metadata = _divide_dataset(dataset, topology, choices)

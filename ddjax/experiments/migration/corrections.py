@@ -1,10 +1,17 @@
 """Faults of earlier releases that make stored results wrong, with the warnings for resumed runs and reports."""
 
+import contextlib
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.data.labels import join_names
+from ddjax.data.readers.folder_levels import are_owner_names
+from ddjax.data.readers.folders import find_misread_classes
+from ddjax.errors import InputError
+from ddjax.experiments.migration.defaults import has_earlier_defaults
 from ddjax.experiments.migration.runs import may_lack_messages, upgrade_flags
 from ddjax.experiments.options.fields import Role, builtin_fields
 from ddjax.experiments.options.settings import Settings
@@ -254,7 +261,8 @@ def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> l
       folder: name of the sweep or of the single run, for the warnings.
       configs: content of each run's `config.json`.
     """
-    return [
+    configs = [*configs]
+    return describe_misread_folders(configs) + [
         f"{folder!r} {'may have' if text.startswith('if ') else 'has'} wrong results from an earlier version of ddjax: "
         f"{text}; repeat these runs in a new folder"
         for text in _list_faults(configs)
@@ -268,7 +276,30 @@ def describe_resumed_run(config: Mapping[str, Any]) -> list[str]:
     if may_lack_messages(config):
         mixing = config["flags"]["mixing"]
         texts.append(f"{start}, which did not check that {mixing} gets enough messages to be robust")
-    return texts
+    return texts + describe_misread_folders([config])
+
+
+def describe_misread_folders(configs: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return a warning for each folder of images whose clients, domains or splits the stored runs took for classes."""
+    classes_of = {}
+    for config in filter(has_earlier_defaults, configs):
+        data = config.get("data", {})
+        dataset = config.get("flags", {}).get("dataset")
+        if data.get("classes") and dataset in data.get("files", ()) and data["inputs"].get("dtype") == "uint8":
+            classes_of[dataset] = data["classes"]
+    return [
+        f"an earlier version of ddjax took the folders {join_names(classes, 3)} of {dataset!r} for the classes, so the "
+        "models predict clients, domains or splits; unless you intended this, repeat the work in a new folder"
+        for dataset, classes in classes_of.items()
+        if _is_misread(dataset, classes)
+    ]
+
+
+def _is_misread(dataset: str, classes: Sequence[str]) -> bool:
+    with contextlib.suppress(InputError, OSError):
+        if Path(dataset).expanduser().is_dir():
+            return find_misread_classes(dataset) == {*classes}
+    return are_owner_names(classes) and not Path(dataset).suffix
 
 
 def _list_faults(configs: Iterable[Mapping[str, Any]]) -> list[str]:

@@ -16,7 +16,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
 
 # A stored run without these settings needs no translation.
-_ADDED_AFTER_294D11F4 = {"loss_function", "frozen", "polyak_limit", "position_mask", "max_length"}
+_ADDED_AFTER_294D11F4 = {"loss_function", "frozen", "polyak_limit", "position_mask", "max_length", "image_size"}
 UNRECORDED_SHARDS = "unrecorded_shards"  # key of `sweep.json` that keeps the result of `has_unrecorded_shards`
 FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
 

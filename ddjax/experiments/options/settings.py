@@ -131,8 +131,12 @@ class Settings:
         "and y_test. IDX is the file format of MNIST.",
         registry=DATASETS,
     )
-    target_column: str = _data("", "Column of a table that holds the targets; the other columns are inputs.")
-    ignore_columns: str = _data("", "Columns of a .csv that are not inputs, joined by +, as in id+name.")
+    target_column: str = _data(
+        "",
+        "Column of a table that holds the targets, by its name or by its position from 1; -1 is the last column. For "
+        "a folder, it is the level of the subfolders that are the classes.",
+    )
+    ignore_columns: str = _data("", "Columns of a table that are not inputs, joined by +, as in id+name.")
     input_key: str = _data(
         "",
         "In a table, the one column to use as the input, such as a text column, or several columns joined by +, which "
@@ -145,14 +149,23 @@ class Settings:
         "Folder in which ddjax finds or downloads standard datasets such as mnist and cifar10, like torchvision's "
         "root. For tfds datasets, it is their data folder, by default ~/tensorflow_datasets.",
     )
-    encoding: str = _data("", "Text encoding of a .csv, such as cp1252; default UTF-8.")
+    encoding: str = _data("", "Text encoding of .csv and .txt files, such as cp1252; default UTF-8.")
     comment: str = _data("", "Comment prefix, such as #; lines of a .csv that begin with this text are skipped.")
     sample_rate: int = _data(
         0,
-        "Sample rate of the audio clips in a .npz or a tfds dataset, which become log-mel spectrograms; 0 uses the "
-        "rate that is stored with the data, if there is one.",
+        "Sample rate of audio clips, which become log-mel spectrograms. Audio files are resampled to this rate; 0 uses "
+        "the rate that is stored with the data, or the most frequent one.",
         unit="hertz",
         minimum=0,
+    )
+    image_size: int = _data(
+        0,
+        "Height and width to which all images are resized, without cropping. With 0, images of one size keep it, and "
+        "mixed sizes get 32, or the size that a pretrained model takes.",
+        unit="pixels",
+        minimum=0,
+        kw_only=True,
+        yields=True,
     )
     max_length: int = _data(
         0,

@@ -1,0 +1,36 @@
+"""Decoding of many files on all cores, with a progress bar."""
+
+import collections
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from ddjax.backend import host
+
+T = TypeVar("T")
+_CHUNK = 16  # files per task
+
+
+def map_files(decode: Callable[[Any], T], files: Any, activity: str, threads: int = 0) -> Generator[T, None, None]:
+    """Yield `decode(file)` for each file, in order; by default, there is a thread for each core."""
+    from tqdm import tqdm
+
+    threads = threads or host.available_cores()
+    results = map(decode, files) if threads == 1 else _map_in_threads(decode, files, threads)
+    yield from tqdm(results, activity, len(files), leave=False, unit=" files", disable=None, delay=1)
+
+
+def _map_in_threads(decode: Callable[[Any], T], files: Any, threads: int) -> Iterator[T]:
+    """Submit only a few tasks ahead, so that an error or an interruption need not wait for all files."""
+
+    def decode_chunk(start: int) -> list[T]:
+        return [decode(file) for file in files[start : start + _CHUNK]]
+
+    pending: collections.deque[Future] = collections.deque()
+    with ThreadPoolExecutor(threads) as pool:
+        for start in range(0, len(files), _CHUNK):
+            pending.append(pool.submit(decode_chunk, start))
+            if len(pending) > 2 * threads:
+                yield from pending.popleft().result()
+        for task in pending:
+            yield from task.result()
