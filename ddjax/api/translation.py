@@ -26,7 +26,7 @@ _USUAL_ELSEWHERE = {"lr": "learning_rate", "epochs": "local_epochs", "clients": 
 _USUAL_ELSEWHERE |= {"server_lr": "server_learning_rate", "step_size": "learning_rate"}
 # A whole command within a message, which keeps its flags; or a flag, whose value ends before punctuation.
 _FLAG = re.compile(
-    r"\b(?:ddjax [a-z]+|tfds build \S+|dask worker(?: \S+)?|srun)(?: --\S+)+"
+    r"\b(?:ddjax [a-z]+|dask worker(?: \S+)?|srun)(?: --\S+)+"
     r"|(?<![\w-])--(?P<name>\w+)(?:=(?P<value>'[^']*'|\S*?)(?=[,;:.)]?(?:\s|$)))?"
 )
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.backend.memo import compute_once
 from ddjax.data.as_given import check_given_examples, holds_numbers, is_records, read_named_columns
 from ddjax.data.dataset import Column, Dataset, unlabeled_dataset
 from ddjax.data.examples import Examples, Splits
@@ -65,7 +66,7 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
         train = train.without_empty_rows()
         roles = assign_roles(train, options)
     test, test_notes = (
-        (None, ()) if options.unlabeled or not options.needs_test_set else _read_test_split(splits, name, roles)
+        (None, ()) if options.unlabeled or not options.needs_test_set else _read_test_split(splits, name, train, roles)
     )
     notes = (*train.notes, *splits.notes, *test_notes)
     if isinstance(train, Examples):
@@ -95,13 +96,16 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
     return _from_examples(splits.path, training._replace(owner=owner), held_out if test else None, options, notes)
 
 
-def _read_test_split(splits: Splits, training: str, roles: Roles | None) -> tuple[Any, tuple[str, ...]]:
+def _read_test_split(splits: Splits, training: str, train: Any, roles: Roles | None) -> tuple[Any, tuple[str, ...]]:
     """Read the first test or validation split that has labels; return it (or `None`) and notes for the user."""
     notes: tuple[str, ...] = ()
     read = [training]
     for name in splits.test_splits():
         read.append(name)
         test = splits.readers[name]()
+        if isinstance(test, Examples) and test.y is None and train.y is not None:
+            notes += (f"the split {name!r} has no labels",)
+            continue
         if isinstance(test, Examples) or not (roles and roles.target) or _has_labels(test, roles.target):
             notes += (f"the test set is {test.path}",) if test.path != splits.path else ()
             return test, notes + splits.unused_notes(*read)
@@ -193,9 +197,10 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     rows = len(train.x) if np.ndim(train.x) else 0
     x_test = train.x if test is None else test.x
     if train.kind == "image files" and (options.image_size or not options.paths):
-        files = [*train.x, *(() if test is None else x_test)]
-        size = (options.image_size, options.image_size) if options.image_size else options.image_shape[:2]
-        x, input_notes = decode_images(files, path, "", size, options.default_image_size)
+        files = (*train.x, *(() if test is None else x_test))
+        decode = partial(decode_images, files, path, "", options.image_sides, options.default_image_size)
+        # The seeds of a sweep draw different test sets from the same images.
+        x, input_notes = decode() if test else compute_once((decode.func, decode.args), decode)
         train = train._replace(x=x[:rows])
         test = test and test._replace(x=x[rows:])
         notes = notes + input_notes

@@ -9,6 +9,7 @@ import numpy as np
 from ddjax.data.as_given import encode_given_inputs
 from ddjax.data.dataset import Dataset, unlabeled_dataset
 from ddjax.data.examples import Examples, Splits
+from ddjax.data.labels import join_names
 from ddjax.data.limits import report_memory_errors
 from ddjax.data.load import find_dataset, load_dataset, open_dataset
 from ddjax.data.preprocessing.transform import Preprocessing, describe_unscaled
@@ -113,13 +114,14 @@ def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions
     with report_memory_errors(_name(data)):
         splits = _open_splits(data, options, fitted) if isinstance(data, str | Path) else open_objects(data)
         options = options._replace(**splits.options)
-        examples, notes = _read_test_split(splits)
+        examples, notes = _read_test_split(splits, needs_labels=True)
         if isinstance(examples, Table):
             examples = examples.without_empty_rows()
             options = options._replace(target_column=_find_target(examples, fitted, options))
             y: Any = _read_targets(examples, fitted, options.target_column)
         else:
-            y = examples.y
+            y, class_notes = _match_classes(examples, fitted)
+            notes += class_notes
         x, input_notes = fitted.scale(fitted.encode(examples, options))
     if y is None or len(x) != len(y):
         raise InputError(f"{_name(data)} has {len(x)} inputs, but {'no' if y is None else len(y)} targets")
@@ -165,7 +167,7 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     x, fit_notes = fitted.fit_images(reference.x_train, spec)
     if fit_notes and x.dtype.kind == dataset.x_train.dtype.kind:
         _check_brightness(spec, dataset.x_train, x)
-    reference = reference._replace(x_train=x, notes=(*reference.notes, *fit_notes))
+    reference = reference._replace(x_train=x, notes=reference.notes if reference.columns else fit_notes)
     if dataset.keeps_inputs:
         return unlabeled_dataset(encode_given_inputs(Examples(spec, reference.x_train), fitted.inputs))
     return reference
@@ -188,7 +190,9 @@ def _open_splits(spec: str | Path, options: ReadOptions, fitted: Preprocessing) 
     """Return the splits of a dataset; if its registry entry has no `read` function, return only its test set."""
     if "documents" in fitted.raw.inputs and are_documents(spec):
         return open_folder(options, str(spec))
-    if splits := open_dataset(spec, options):
+    splits = open_dataset(spec, options)
+    # The stored runs of ddjax 0.5 drew an extra test set from a dataset of TFDS without a test split.
+    if splits and not (options.earlier_rules and find_dataset(spec).name == "tfds"):
         return splits
     dataset = load_dataset(spec, **_attributes_for(spec, options))
     raw = dataset.raw
@@ -199,14 +203,31 @@ def _open_splits(spec: str | Path, options: ReadOptions, fitted: Preprocessing) 
 
 
 def _attributes_for(spec: str | Path, options: ReadOptions) -> dict[str, Any]:
-    names = ("seed", "devices", *find_dataset(spec).names)
+    names = ("seed", "devices", "earlier_rules", *find_dataset(spec).names)
     return {name: value for name, value in options._asdict().items() if name in names}
 
 
-def _read_test_split(splits: Splits) -> tuple[Examples | Table, tuple[str, ...]]:
+def _read_test_split(splits: Splits, needs_labels: bool = False) -> tuple[Examples | Table, tuple[str, ...]]:
     """Read the test split, else the validation split, else the training split; also return notes on unread data."""
-    name = next(iter(splits.test_splits()), "") or splits.training_split()
-    return splits.readers[name](), splits.notes + splits.unused_notes(name)
+    for name in splits.test_splits() or [splits.training_split()]:
+        examples = splits.readers[name]()
+        if not needs_labels or isinstance(examples, Table) or examples.y is not None:
+            break
+    return examples, splits.notes + splits.unused_notes(name)
+
+
+def _match_classes(examples: Examples, fitted: Preprocessing) -> tuple[Any, tuple[str, ...]]:
+    """Return the targets with the names of the training classes; a note says if labels are matched by their numbers."""
+    y = examples.y
+    if y is None or y.dtype.kind not in "iu" or not fitted.classes or "as_given" in fitted.inputs:
+        return y, ()
+    if {*examples.classes} & {*fitted.classes}:
+        return np.array(examples.classes)[y], ()
+    are_numbered = examples.kind != "arrays" and all(map(str.isdecimal, examples.classes))
+    are_named = not any(name.lstrip("-").isdecimal() for name in fitted.classes)
+    if are_numbered and are_named and 0 <= y.min() <= y.max() < len(fitted.classes):
+        return np.array(fitted.classes)[y], (f"the labels 0, 1, … stand for {join_names(fitted.classes, 2)}",)
+    return y, ()
 
 
 def _find_target(table: Table, fitted: Preprocessing, options: ReadOptions) -> str:

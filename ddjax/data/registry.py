@@ -82,6 +82,11 @@ class ReadOptions(NamedTuple):
     opens_files: bool = True
     earlier_rules: bool = False
 
+    @property
+    def image_sides(self) -> tuple[int, ...]:
+        """Height and width at which image files are decoded; empty if the files decide."""
+        return (self.image_size, self.image_size) if self.image_size else self.image_shape[:2]
+
 
 def _recognize_nothing(path: Path) -> bool:
     return False

@@ -71,7 +71,7 @@ MODULES = {
     "data.table_files": "data.readers.csv_files",
     "data.table_layouts": "data.readers.csv_layouts",
     "data.tables": "data.readers.tables",
-    "data.tfds": "data.readers.tfds",
+    "data.tfds": "data.readers.tfds.reader",
     "data.tokens": "data.preprocessing.tokens",
     "data.validation": "data.partitioning.validation",
     "experiments.benchmarks.benchmark": "cli.benchmark",

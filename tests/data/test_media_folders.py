@@ -1,5 +1,7 @@
 """Folders of photos, recordings and texts, and tables that name their files."""
 
+import json
+
 import jax
 import numpy as np
 import pandas as pd
@@ -158,6 +160,23 @@ def test_a_table_without_a_header_loses_no_row(tmp_path, row):
     assert read_new_examples(tmp_path / "new.data", describe(data), ReadOptions(**options)).x.tolist() == [[7]]
     with pytest.raises(InputError, match="has no header"):
         load_dataset(tmp_path / "uci.data")
+
+
+def test_the_archives_of_medmnist_and_leaf(tmp_path):
+    x = np.random.default_rng(0).integers(256, size=(10, 28, 28), dtype=np.uint8)
+    y = np.arange(10) % 2
+    np.savez(tmp_path / "med.npz", train_images=x, train_labels=y[:, None], test_images=x[:2], test_labels=y[:2, None])
+    np.testing.assert_equal(load_dataset(tmp_path / "med.npz")[:4], (x, y, x[:2], y[:2]))
+
+    def load_leaf(x, y):
+        (tmp_path / "leaf.json").write_text(json.dumps({"users": ["a"], "user_data": {"a": {"x": x, "y": y}}}))
+        return load_dataset(tmp_path / "leaf.json", needs_test_set=False)
+
+    np.testing.assert_array_equal(load_leaf((x.reshape(10, -1) / 256).tolist(), y.tolist()).x_train, x / 256)
+    text = load_leaf(["a " * 40, " a" * 40] * 5, ["a", " "] * 5)
+    assert text.classes == ("a", "space")
+    np.testing.assert_array_equal(text.x_train[0, 1:], text.x_train[1, :-1])
+    assert text.x_train.shape == (10, 80)
 
 
 def test_one_refusal_names_all_unusable_columns():

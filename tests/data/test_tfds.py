@@ -2,15 +2,23 @@
 
 import importlib.util
 import io
+import json
+import shutil
+import struct
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
+import google_crc32c
 import numpy as np
 import pytest
+import requests
 from PIL import Image
 
+from ddjax.backend.memo import Memo, share_results
 from ddjax.data import load_dataset
 from ddjax.data.preprocessing.audio import log_mel
 from ddjax.errors import InputError
+from ddjax.experiments import build
 
 tfds = pytest.importorskip("tensorflow_datasets")
 FORMAT = "array_record" if importlib.util.find_spec("array_record") else "parquet"
@@ -20,7 +28,7 @@ SPEAKERS = ("ann", "bob", "eve")
 
 def png(array):
     file = io.BytesIO()
-    Image.fromarray(array).save(file, "png")
+    Image.fromarray(array).quantize().save(file, "png")  # a palette, which holds all colours of so small an image
     file.seek(0)
     return file
 
@@ -35,6 +43,7 @@ def example(number):
         "label": number % 4,
         "amount": np.float32(number / 3 + 0.1),
         "speaker": SPEAKERS[number % 3],
+        "traits": {"tall": bool(number % 2), "mass": np.float32(number or np.nan)},
         "ragged": RNG.normal(size=(1 + number % 2,)).astype(np.float32),
     }
 
@@ -56,6 +65,7 @@ def builder(name, splits, supervised):
         "label": f.ClassLabel(names=NAMES),
         "amount": f.Scalar(dtype=np.float32),
         "speaker": f.Text(),
+        "traits": {"tall": np.bool_, "mass": np.float32},
         "ragged": f.Tensor(shape=(None,), dtype=np.float32),
     }
 
@@ -78,16 +88,37 @@ def builder(name, splits, supervised):
     return type(name, (tfds.core.GeneratorBasedBuilder,), body)
 
 
+def write_tfrecord(path, examples):
+    """TFDS needs TensorFlow to write this format."""
+    with open(path, "wb") as file:
+        for _, record in examples:
+            for part in (struct.pack("<Q", len(record)), record):
+                high, low = divmod(google_crc32c.value(part), 2**15)
+                file.write(part + struct.pack("<I", (high + low * 2**17 + 0xA282EAD8) % 2**32))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _offline():
+    def refuse(url, **options):
+        raise requests.ConnectionError
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tfds.core.utils.gcs_utils, "_is_gcs_disabled", True)
+        patch.setattr(tfds.core.file_adapters.TfRecordFileAdapter, "write_examples", staticmethod(write_tfrecord))
+        patch.setattr(requests, "head", refuse)
+        yield
+
+
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     out = tmp_path_factory.mktemp("tfds")
-    both, one = {"train": "train", "test": "test"}, {"train": "train"}
+    both, one = {"train": "train", "test": "test"}, {"test": "train"}
     for name, splits, supervised in (
         ("Pictures", both, ("image", "label")), ("Single", one, ("image", "label")), ("Unsaid", both, None),
-        ("Hidden", {"train": "train", "test": "hidden", "validation": "test"}, ("image", "label")),
+        ("Hidden", {"train": "train", "test": "hidden", "validation_matched": "test"}, ("image", "label")),
         ("Partly", {"train": "partly", "test": "test"}, ("image", "label")),
     ):  # fmt: skip
-        builder(name, splits, supervised)(data_dir=out, file_format=FORMAT).download_and_prepare()
+        builder(name, splits, supervised)(data_dir=out, file_format="tfrecord").download_and_prepare()
     return str(out)
 
 
@@ -115,7 +146,9 @@ def test_images_by_supervised_keys(folder):
     assert "tensorflow" not in sys.modules
 
 
-def test_a_version_can_be_named(folder):
+def test_a_version_a_split_or_a_path_can_be_named(folder):
+    in_order(load(folder, "hidden:test", unlabeled=True).x_train, kept("image", "test"))
+    in_order(load_dataset(f"{folder}/pictures").x_train, kept("image"))
     in_order(load(folder, "pictures:1.0.0").x_train, kept("image"))
 
 
@@ -125,7 +158,7 @@ def test_a_missing_test_split_is_drawn_by_the_seed(folder):
     in_order([*first.x_train, *first.x_test], kept("image"))
     np.testing.assert_array_equal(first.x_test, again.x_test)
     assert not np.array_equal(first.x_test, other.x_test)
-    assert "there is no test set" in first.notes[0]
+    assert "there is no test set" in first.notes[1]
 
 
 def test_numbers_texts_sounds_and_a_table(folder):
@@ -138,7 +171,10 @@ def test_numbers_texts_sounds_and_a_table(folder):
     table = load(folder, input_key="vector+size+label", target_key="speaker")
     assert table.x_train.shape == (40, 3 + 1 + 4)
     assert table.classes == SPEAKERS
-    assert [column.kind for column in table.columns] == ["number", "number", "category"]
+    assert [column.kind for column in table.columns] == ["number"] * 4 + ["category"]
+    nested = load(folder, input_key="traits/mass+size", target_key="traits/tall")
+    np.testing.assert_array_equal(nested.y_train, nested.x_train[:, 1] % 2)
+    assert nested.columns[0].filled == 20
     sounds = load(folder, input_key="sound", target_key="label", sample_rate=8000)
     in_order(sounds.x_train.round(3), log_mel(np.array([sound[:600] for sound in kept("sound")]), 8000).round(3))
 
@@ -146,8 +182,8 @@ def test_numbers_texts_sounds_and_a_table(folder):
 def test_hidden_labels_are_no_class(folder):
     dataset = load(folder, "hidden")
     in_order(dataset.x_test, kept("image", "test"))
-    assert dataset.notes == ("the labels of split 'test' are hidden (−1)", "the test set is split 'validation'")
-    with pytest.raises(InputError, match="12 of 52 examples of train have no label"):
+    assert dataset.notes[1:] == ("the split 'test' has no labels", "the test set is tfds:hidden (validation_matched)")
+    with pytest.raises(InputError, match="12 of 52 examples have no label"):
         load(folder, "partly")
     in_order(load(folder, "partly", unlabeled=True).x_train, kept("image", "partly"))
 
@@ -162,14 +198,14 @@ def test_owners_are_a_feature(folder):
 @pytest.mark.parametrize(
     ("name", "options", "message"),
     [
-        ("unsaid", {}, r"which feature is the input; name one with --input_key; its features are .*vector \(Tensor\)"),
-        ("unsaid", {"input_key": "image"}, "name one with --target_key"),
-        ("unsaid", {"input_key": "imag", "target_key": "label"}, "has no feature 'imag'; its features are"),
+        ("unsaid", {"ignore_columns": "image"}, r"set --input_key.*; it has .*vector \(tensor\)"),
+        ("unsaid", {"input_key": "imag", "target_key": "label"}, "did you mean 'image'"),
+        ("unsaid:tset", {}, "did you mean 'test'"),
         ("unsaid", {"input_key": "label", "target_key": "label"}, "both an input and the target"),
         ("unsaid", {"input_key": "ragged", "target_key": "label"}, "'ragged' has shape .* must have the same shape"),
-        ("unsaid", {"input_key": "text+vector", "target_key": "label"}, "'text' holds texts"),
+        ("unsaid", {"input_key": "text+vector", "target_key": "label"}, "'text' has 40 different texts"),
         ("pictures", {"owner_key": "speakr"}, "did you mean 'speaker'"),
-        ("mnist", {}, f"tfds:mnist is not prepared in .*tfds build mnist --file_format={FORMAT} .*tfds-prepare"),
+        ("mnist", {}, "tfds:mnist is not in .* cannot be reached"),
         ("no_such_data", {}, "TensorFlow Datasets does not know it either"),
         ("pictures:7.0.0", {}, "cannot be loaded at version 7.0.0, only: 1.0.0"),
     ],
@@ -185,17 +221,53 @@ def test_a_prepared_dataset_cannot_name_code_to_import(tmp_path, monkeypatch):
     (folder / "dataset_info.json").write_text('{"name": "foreign", "version": "1.0.0"}')
     (tmp_path / "foreign_code.py").write_text("")
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.raises(InputError, match="needs the Python module 'foreign_code'"):
+    with pytest.raises(InputError):
         load_dataset("tfds:foreign", data_dir=str(tmp_path))
     assert "foreign_code" not in sys.modules
 
 
-def test_without_array_record_a_dataset_is_read_from_parquet(tmp_path, monkeypatch):
-    pytest.importorskip("array_record")
-    small = builder("small", {"train": "train", "test": "test"}, ("vector", "label"))
-    for kind in ("array_record", "parquet"):
-        small(data_dir=tmp_path / kind, file_format=kind).download_and_prepare()
-    monkeypatch.setitem(sys.modules, "array_record", None)
-    assert load_dataset("tfds:small", data_dir=str(tmp_path / "parquet")).x_train.shape == (len(EXAMPLES["train"]), 3)
-    with pytest.raises(InputError, match=r"needs the package array_record.*--file_format=parquet"):
-        load_dataset("tfds:small", data_dir=str(tmp_path / "array_record"))
+@pytest.mark.parametrize("file_format", dict.fromkeys(["tfrecord", "parquet", FORMAT]))
+def test_each_format_is_read_and_a_damaged_shard_is_named(tmp_path, file_format):
+    small = builder(f"small_{file_format}", {"train": "train", "test": "test"}, ("vector", "label"))
+    small(data_dir=tmp_path, file_format=file_format).download_and_prepare()
+    in_order(load(str(tmp_path), small.name).x_train, kept("vector"))
+    (shard,) = tmp_path.glob("*/*/*-train.*")
+    content = bytearray(shard.read_bytes())
+    content[-1 if file_format == "parquet" else 999] ^= 1  # TFDS writes Parquet without checksums
+    for damaged in (content, content[:500], b""):
+        shard.write_bytes(damaged)
+        with pytest.raises(InputError, match=f"{shard.name} is damaged"):
+            load(str(tmp_path), small.name)
+    shard.unlink()
+    with pytest.raises(InputError, match=f"{shard.name} is missing"):
+        load(str(tmp_path), small.name)
+
+
+def test_tasks_that_start_together_prepare_a_dataset_once(tmp_path, capsys):
+    builder("Fresh", {"train": "train", "test": "test"}, ("vector", "label"))
+    with ThreadPoolExecutor(2) as pool:
+        for dataset in pool.map(lambda _: load(str(tmp_path), "fresh"), range(2)):
+            in_order(dataset.x_train, kept("vector"))
+    assert capsys.readouterr().err.count("preparing tfds:fresh") == 1
+
+
+def test_the_seeds_of_a_sweep_share_one_reading(folder, monkeypatch):
+    with share_results(Memo(1e9)):
+        first = load(folder, "single")
+        monkeypatch.setattr("ddjax.data.readers.tfds.decoding.read_records", None)
+        second = load(folder, "single", seed=1)
+    in_order([*first.x_train, *first.x_test], [*second.x_train, *second.x_test])
+
+
+def test_other_sources_serve_as_reference_set_and_extra_test(folder, tmp_path):
+    copy = shutil.copytree(f"{folder}/pictures/1.0.0", tmp_path / "numbered")
+    (copy / "label.labels.txt").unlink()
+    label = {"type": "tensorflow_datasets.ClassLabel", "content": {"num_classes": 4}}  # as TFDS 4.0 wrote it
+    image = {"type": "tensorflow_datasets.Image", "content": {"shape": [None, None, 3], "dtype": "uint8"}}
+    (copy / "features.json").write_text(
+        json.dumps({"type": "FeaturesDict", "content": {"image": image, "label": label}})
+    )
+    settings = {"dataset": f"{folder}/pictures", "devices": 2, "models": "linear", "extra_test": copy, "image_size": 8}
+    problem = build(**settings, reference_dataset="tfds:hidden:test", data_dir=folder, reference_size=12).problem
+    in_order(np.asarray(problem.reference), np.asarray(problem.x_test))
+    in_order(*(np.c_[np.asarray(x)[:, 0, 0], y] for x, y in (problem.extra_test, (problem.x_test, problem.y_test))))

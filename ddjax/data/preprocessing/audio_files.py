@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import io
 import re
 from collections.abc import Iterator
 from functools import partial
@@ -46,10 +47,8 @@ def decode_audio(files: Any, path: str, sample_rate: int = 0) -> tuple[np.ndarra
 def _open_recording(file: Any) -> Iterator[Any]:
     import soundfile  # loads a shared library
 
-    if hasattr(file, "seek"):
-        file.seek(0)
     try:
-        with soundfile.SoundFile(file) as recording:
+        with soundfile.SoundFile(io.BytesIO(file.getvalue()) if isinstance(file, io.BytesIO) else file) as recording:
             yield recording
     except (soundfile.SoundFileError, OSError) as error:
         reason = getattr(error, "error_string", error)

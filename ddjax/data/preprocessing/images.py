@@ -1,6 +1,7 @@
 """Decoding of image files."""
 
 import contextlib
+import io
 import math
 from collections.abc import Iterator
 from functools import partial
@@ -74,7 +75,8 @@ def decode_images(
 def _open_image(file: Any) -> Iterator[Image.Image]:
 
     try:
-        with Image.open(file) as image:
+        # The threads of a sweep may share a file in memory, so each gets its own position in it.
+        with Image.open(io.BytesIO(file.getvalue()) if isinstance(file, io.BytesIO) else file) as image:
             yield image
     except InputError:
         raise

@@ -144,25 +144,25 @@ class Preprocessing(NamedTuple):
 
     def fit_images(self, x: Any, path: str) -> tuple[Any, tuple[str, ...]]:
         """Give arrays of images the size and the channels of the training images; also return a note if they change."""
-        shape, given = tuple(self.inputs["shape"]), x.shape[1:]
+        shape, actual = tuple(self.inputs["shape"]), x.shape[1:]
         is_resized = "resized" in self.inputs
-        if is_resized and channels_first(x.shape) and given != shape:
+        if is_resized and channels_first(x.shape) and actual != shape:
             return self.fit_images(np.moveaxis(x, 1, -1), path)
-        if given == shape or "sample_rate" in self.inputs or x.dtype.kind not in "iuf":
+        if actual == shape or "sample_rate" in self.inputs or x.dtype.kind not in "iuf":
             return x, ()
-        if {shape, given} == {(28, 28), (784,)}:  # LEAF stores images as rows
+        if {shape, actual} == {(28, 28), (784,)}:  # LEAF stores images as rows
             return np.reshape(x, (-1, *shape)), ()
-        if given[:2] == shape[:2] and math.prod(given) == math.prod(shape) and not self._keeps_inputs:
+        if actual[:2] == shape[:2] and math.prod(actual) == math.prod(shape) and not self._keeps_inputs:
             return resize_images(x, shape, path), ()
-        are_images = is_image_shape(shape) and is_image_shape(given)
+        are_images = is_image_shape(shape) and is_image_shape(actual)
         if is_resized:
-            fits = are_images or (len(given) == len(shape) and given[2:] == shape[2:])
+            fits = are_images or (len(actual) == len(shape) and actual[2:] == shape[2:])
         else:  # other arrays may be signals, or have their axes in another order
-            fits = are_images and x.dtype == self.inputs["dtype"] == "uint8" and sorted(given) != sorted(shape)
+            fits = are_images and x.dtype == self.inputs["dtype"] == "uint8" and sorted(actual) != sorted(shape)
         if not fits:
             return x, ()
         return resize_images(x, shape, path), (
-            f"images {list(given)} get the shape {list(shape)} of the training data",
+            f"images {list(actual)} get the shape {list(shape)} of the training data",
         )
 
     @property

@@ -25,6 +25,7 @@ MEDIA = {"images": "image", "audio": "audio", "texts": "text"}  # formats with a
 TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".jsonl", ".ndjson")
 _AUDIO_SUFFIXES = (".wav", ".flac", ".ogg", ".oga", ".opus", ".mp3", ".aif", ".aiff", ".au")
 _DOCUMENTATION = re.compile(r"readme|licen[cs]e|citation|changelog", re.IGNORECASE)
+_TFDS_SHARD = re.compile(r"\.(tfrecord|array_record|parquet)-\d+-of-\d+$")
 _LEAF_STARTS = ('{"users":', '{"num_samples":', '{"user_data":', '{"hierarchies":')
 _LIBSVM_LINE = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?(\s+(qid:\d+\s+)?\d+:\S+)+\s*(#.*)?", re.IGNORECASE)
 
@@ -97,7 +98,7 @@ def is_table_name(parts: tuple[str, ...]) -> bool:
 def detect_format(path: Path) -> str:
     """Return the format of a file or a folder: a value of `SUFFIXES`, a key of `MEDIA`, `leaf`, `libsvm` or `idx`.
 
-    The result is empty if the format is unknown.
+    The result is `tfds_folder` for a folder of TensorFlow Datasets, and empty if the format is unknown.
     """
     if path.is_dir():
         return _detect_folder_format(path)
@@ -125,6 +126,9 @@ def _detect_folder_format(root: Path) -> str:
     files: dict[str, list[tuple[str, ...]]] = {}
     for parts in walk(root):
         files.setdefault(format_by_name(parts), []).append(parts)
+    descriptions = {parts[:-1] for parts in files.get("json", []) if parts[-1] == "dataset_info.json"}
+    if any(parts[:-1] in descriptions and _TFDS_SHARD.search(parts[-1]) for parts in files.get("", [])):
+        return "tfds_folder"
     flat = all(len(parts) == 1 for members in files.values() for parts in members)
     jsons = [root.joinpath(*parts) for parts in files.get("json", [])]
     pictures = files.get("images") or [parts for parts in files.get("", []) if _announces_image(parts[-1])]

@@ -31,7 +31,13 @@ from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.construction.sparse import load_sparse_or_dense
 from ddjax.experiments.options.fields import builtin_fields
-from ddjax.experiments.options.resolution import ResolvedSettings, needs_reference, required_datasets, resolve_settings
+from ddjax.experiments.options.resolution import (
+    ResolvedSettings,
+    list_further_data_settings,
+    needs_reference,
+    required_datasets,
+    resolve_settings,
+)
 from ddjax.experiments.options.settings import ObjectiveSettings, Settings
 from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import MODELS, parse_models
@@ -232,6 +238,8 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
     }
     attributes |= {"devices": count_all_devices(settings), "train": training_examples(settings)}
     attributes |= {"owner_key": data.owner_key(settings.partition), "streamed": True}
+    for name in list_further_data_settings(settings).difference(data.find_dataset(settings.dataset).names, ["task"]):
+        attributes.pop(name, None)
     attributes["needs_test_set"] = settings.evaluate_on != "training"
     attributes |= {"whole_texts": _reads_whole_texts(settings), "earlier_rules": settings._has_earlier_defaults}
     if sizes := _list_trained_image_sizes(settings):
@@ -412,7 +420,7 @@ def prepare_inputs(
     metadata["notes"] = metadata["notes"] + notes
     metadata["digest"] = digest_inputs(dataset, reference, topology)
     metadata["files"] = file_digests(settings)
-    if reference is not None and reference.columns and not reference.tokens:
+    if reference is not None and not reference.tokens:
         metadata["notes"] += [f"{settings.reference_dataset}: {note}" for note in reference.notes]
     if not dataset.as_given:  # with a user's loss, the outputs of the models determine the task
         check_task(settings, problem)

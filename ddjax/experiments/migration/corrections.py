@@ -2,7 +2,7 @@
 
 import contextlib
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +10,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.data.labels import join_names
 from ddjax.data.readers.folder_levels import are_owner_names
 from ddjax.data.readers.folders import find_misread_classes
+from ddjax.data.readers.tfds.earlier import list_earlier_faults
 from ddjax.errors import InputError
 from ddjax.experiments.migration.defaults import has_earlier_defaults
 from ddjax.experiments.migration.runs import may_lack_messages, upgrade_flags
@@ -262,7 +263,7 @@ def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> l
       configs: content of each run's `config.json`.
     """
     configs = [*configs]
-    return describe_misread_folders(configs) + [
+    return describe_misread_data(configs) + [
         f"{folder!r} {'may have' if text.startswith('if ') else 'has'} wrong results from an earlier version of ddjax: "
         f"{text}; repeat these runs in a new folder"
         for text in _list_faults(configs)
@@ -276,23 +277,30 @@ def describe_resumed_run(config: Mapping[str, Any]) -> list[str]:
     if may_lack_messages(config):
         mixing = config["flags"]["mixing"]
         texts.append(f"{start}, which did not check that {mixing} gets enough messages to be robust")
-    return texts + describe_misread_folders([config])
+    return texts + describe_misread_data([config])
 
 
-def describe_misread_folders(configs: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return a warning for each folder of images whose clients, domains or splits the stored runs took for classes."""
-    classes_of = {}
-    for config in filter(has_earlier_defaults, configs):
-        data = config.get("data", {})
-        dataset = config.get("flags", {}).get("dataset")
-        if data.get("classes") and dataset in data.get("files", ()) and data["inputs"].get("dtype") == "uint8":
-            classes_of[dataset] = data["classes"]
+def describe_misread_data(configs: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return a warning for each dataset that stored runs have misread, and that their models need in that form."""
+    earlier = [config for config in configs if has_earlier_defaults(config) and config.get("data", {}).get("inputs")]
+    datasets = {config["flags"]["dataset"]: config for config in earlier}
     return [
-        f"an earlier version of ddjax took the folders {join_names(classes, 3)} of {dataset!r} for the classes, so the "
-        "models predict clients, domains or splits; unless you intended this, repeat the work in a new folder"
-        for dataset, classes in classes_of.items()
-        if _is_misread(dataset, classes)
+        f"an earlier version of ddjax {fault}; repeat this work in a new folder"
+        for dataset, config in datasets.items()
+        for fault in _list_misreadings(dataset, config["flags"], config["data"])
     ]
+
+
+def _list_misreadings(dataset: str, flags: Mapping[str, Any], data: Mapping[str, Any]) -> Iterator[str]:
+    classes = data.get("classes")
+    has_pixels = data["inputs"].get("dtype") == "uint8"
+    if classes and has_pixels and dataset in data.get("files", ()) and _is_misread(dataset, classes):
+        yield (
+            f"took the folders {join_names(classes, 3)} of {dataset!r} for the classes, so the models predict clients, "
+            "domains or splits"
+        )
+    if dataset.startswith("tfds:"):
+        yield from list_earlier_faults(dataset.removeprefix("tfds:"), flags["data_dir"], data["inputs"]["shape"])
 
 
 def _is_misread(dataset: str, classes: Sequence[str]) -> bool:

@@ -125,6 +125,15 @@ def required_datasets(settings: Settings) -> list[str]:
     return [settings.dataset, *({settings.reference_dataset} - {"", "noise", "none"})]
 
 
+def list_further_data_settings(settings: Settings) -> set[str]:
+    """Return the settings with which the reference dataset is read, and `data_dir` if the extra test set needs it."""
+    names = {name for spec in required_datasets(settings)[1:] for name in find_dataset(spec).names}
+    extra = settings.extra_test.partition(":")[0]
+    if extra in DATASETS.own and "data_dir" in DATASETS.own[extra].names:
+        names.add("data_dir")
+    return names
+
+
 def is_timed(entry: AlgorithmEntry, settings: Settings) -> bool:
     """Return whether the devices' speeds affect the training itself, as with asynchronous algorithms or deadlines."""
     impatient = 0 < settings.deadline < math.inf or settings.over_selection > 0
@@ -157,7 +166,7 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         effective = dataclasses.replace(effective, update_clipping_norm=1.0)
     if is_timed(entry, settings) and not settings.clock:
         effective = dataclasses.replace(effective, clock=_DEFAULT_CLOCK)
-    names = {*entry.names, *entry.refuses}.union(*(find_dataset(spec).names for spec in required_datasets(settings)))
+    names = {*entry.names, *entry.refuses, *find_dataset(settings.dataset).names, *list_further_data_settings(settings)}
     if settings.loss_function:
         names.add("task")  # which then describes the outputs
     for setting, registry in _CHOOSING.items():

@@ -143,11 +143,11 @@ class Settings:
         "a Flax model gets as a dictionary. In a dataset of TensorFlow Datasets "
         "(tfds), the input feature, or several features joined by +.",
     )
-    target_key: str = _data("", "Feature of a tfds dataset that holds the targets.")
+    target_key: str = _data("", "Feature of a tfds dataset that holds the targets, such as attributes/Smiling.")
     data_dir: str = _data(
         "",
         "Folder in which ddjax finds or downloads standard datasets such as mnist and cifar10, like torchvision's "
-        "root. For tfds datasets, it is their data folder, by default ~/tensorflow_datasets.",
+        "root. For tfds datasets, it is their data folder, by default $TFDS_DATA_DIR or ~/tensorflow_datasets.",
     )
     encoding: str = _data("", "Text encoding of .csv and .txt files, such as cp1252; default UTF-8.")
     comment: str = _data("", "Comment prefix, such as #; lines of a .csv that begin with this text are skipped.")

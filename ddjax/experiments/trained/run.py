@@ -23,7 +23,7 @@ from ddjax.experiments.construction.inputs import read_options
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.formatting.scores import find_main_metrics
-from ddjax.experiments.migration.corrections import describe_misread_folders
+from ddjax.experiments.migration.corrections import describe_misread_data
 from ddjax.experiments.migration.defaults import has_earlier_defaults
 from ddjax.experiments.migration.runs import upgrade_config
 from ddjax.experiments.options.extensions import INCLUDING, include_digests
@@ -317,7 +317,7 @@ class TrainedRun:
         ):
             options = read_options(self._flags)._replace(earlier_rules=has_earlier_defaults(self._config))
             examples = read_new_examples(data, self._metadata, options)
-        for note in (*examples.notes, *describe_misread_folders([self._config])):
+        for note in (*examples.notes, *describe_misread_data([self._config])):
             self._say(note)
         if shift := self._flags["feature_shift"]:
             self._say(f"new inputs are taken as they are, without --feature_shift={shift} of the run")

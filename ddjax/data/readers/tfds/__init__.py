@@ -1,0 +1,1 @@
+"""Datasets of TensorFlow Datasets (TFDS), which are read without TensorFlow."""
