@@ -139,6 +139,7 @@ class Metadata(TypedDict):
       files: digest of each file that the run reads, by path.
       pretrained: origin of each pretrained model, by model name.
       frozen: digest of each model's frozen parameters, by model name. Models without frozen parameters have no entry.
+      frozen_values: such a digest → a `Fingerprint` of the values, for the parameters that `--frozen` selects.
       weights: mismatches between each model and the `--weights` file, by model name: the parameters that the file
         lacks, and the weights in the file that the model does not use.
       own_loss: present with a user's loss. `outputs` says what the models return: `logits`, `values`, or `several`
@@ -161,6 +162,7 @@ class Metadata(TypedDict):
     files: NotRequired[dict[str, str]]
     pretrained: NotRequired[dict[str, dict[str, Any]]]
     frozen: NotRequired[dict[str, str]]
+    frozen_values: NotRequired[dict[str, Any]]
     weights: NotRequired[dict[str, dict[str, Any]]]
     own_loss: NotRequired[dict[str, Any]]
 

@@ -8,6 +8,8 @@ from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError
 from ddjax.registry import Argument, integer_in_range, number_in_range
 
+DEPENDS_ON_PROCESSOR = "depends_on_processor"  # key of `Dataset.source` for data whose last bits depend on the BLAS
+
 
 def draw_quadratics(
     options: ReadOptions,
@@ -51,7 +53,8 @@ def draw_quadratics(
     gradients *= scale
     b = a @ optimum[:, None] - np.linalg.solve(a.mT, gradients)
     x, y = (rows.reshape(devices * dimension, -1) * (dimension / 2) ** 0.5 for rows in (a, b))
-    return Dataset(x, y, x, y, 1, np.arange(devices).repeat(dimension), scaled=True)
+    owner = np.arange(devices).repeat(dimension)
+    return Dataset(x, y, x, y, 1, owner, scaled=True, source={DEPENDS_ON_PROCESSOR: True})
 
 
 _PARSERS = dict.fromkeys(("HETEROGENEITY", "DIMENSION", "L", "MU", "DISTANCE"), number_in_range(0))

@@ -82,7 +82,8 @@ class SweepRun(NamedTuple):
         settings = ((name, self.values.get(name)) for name, field in self.fields.items() if field.role in program_roles)
         present = [(name, getattr(self.settings, name) > 0) for name in ("epsilon", *OPTIONAL)]
         strategies = [(name, getattr(self.settings, name)) for name in STRATEGIES]  # `values` lacks autotuned ones
-        return *settings, *present, *strategies, ("include", str(self.values.get("include")))
+        metrics = self.settings.metrics if self.settings.include else ""  # so that each function is traced
+        return *settings, *present, *strategies, ("include", f"{self.values.get('include')}{metrics}")
 
 
 def split_copy(name: str) -> tuple[str, str]:

@@ -1,6 +1,7 @@
 """Execution of one training run, used by both the function `ddjax.train` and the command `ddjax train`."""
 
 import contextlib
+import dataclasses
 import gc
 import shlex
 import warnings
@@ -18,7 +19,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
-from ddjax.experiments.construction.experiment import build_experiment
+from ddjax.experiments.construction.experiment import build_experiment, trace_users_code
 from ddjax.experiments.construction.recommended import apply_recommended, list_recommended
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
 from ddjax.experiments.formatting.units import format_duration
@@ -46,6 +47,7 @@ from ddjax.experiments.storage.resuming import (
 )
 from ddjax.experiments.storage.run_folder import RunFolder
 from ddjax.experiments.storage.scalars import Scalars, check_tensorboard
+from ddjax.experiments.storage.trace_changes import Record, trace_or_warn
 from ddjax.experiments.trained.storage import select_models
 
 # The phase `compiling` includes building the programs, autotuning and, unless the run is resumed, the first
@@ -179,11 +181,12 @@ def _open_and_train(
                     "jax.distributed; give --coordinator_address=auto on every host"
                 )
             caller.interrupted()  # from now on, no process ends alone; they agree on a round
-        folder = RunFolder(settings, mirror, caller.warn) if stores else None
+        folder = RunFolder(settings, mirror, caller.warn, defers_code=True) if stores else None
         try:
             if folder and request.values["resume"] and not settings.resume:
                 caller.say(f"{str(folder.path)!r} holds no run to resume, so a new run starts there")
             if folder and folder.complete():
+                folder.check_code(partial(trace_or_warn, partial(_build_and_trace, settings), caller.warn))
                 if (rounds := folder.early_stop()) is not None:
                     caller.warn(
                         f"a callback stopped the run in {str(folder.path)!r} early, after round {rounds:,}, and it has "
@@ -198,6 +201,10 @@ def _open_and_train(
             if folder:
                 with contextlib.closing(folder):
                     folder.upload()
+
+
+def _build_and_trace(settings: Settings) -> Record:
+    return trace_users_code(build_experiment(dataclasses.replace(settings, autotune=False)))
 
 
 def _train(
@@ -215,6 +222,8 @@ def _train(
         tuning = tuning._replace(interrupted=caller.interrupted)
     experiment = build_experiment(settings, mesh, entering=clock.enter, tuning_options=tuning)
     notes = [folder.check_data(experiment.facts) if folder else "", mesh_note]
+    if folder:
+        folder.check_code(partial(trace_users_code, experiment))
     memory = capacity.check_and_describe_memory(experiment.simulation)
     if folder and any(score.is_numpy for _, score in experiment.customization.scores):
         # Only real outputs show a mistake in a NumPy metric, which must not leave a half-written folder.

@@ -1,6 +1,7 @@
 """Frozen parameters: constants of a model, which all devices share and no algorithm sees."""
 
 import fnmatch
+import functools
 import hashlib
 import inspect
 from collections.abc import Callable, Collection, Mapping
@@ -10,6 +11,7 @@ import jax
 import numpy as np
 from flax import nnx
 
+from ddjax.backend.fingerprints import Fingerprint, fingerprint_arrays
 from ddjax.backend.memo import count_constants
 from ddjax.errors import InputError
 from ddjax.types import PyTree
@@ -37,6 +39,11 @@ class FrozenParameters:
         with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())), jax.ensure_compile_time_eval():
             self._constants = jax.device_put(self.arrays)
         count_constants(self.digest, sum(array.nbytes for array in self.arrays.values()))
+
+    @functools.cached_property
+    def fingerprint(self) -> Fingerprint:
+        """Summary of the names and the values that, unlike the digest, tolerates rounding."""
+        return fingerprint_arrays(self.arrays)
 
     def __hash__(self) -> int:
         return hash(self.digest)

@@ -38,6 +38,7 @@ from ddjax.experiments.construction.profiles import load_profiles
 from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
+from ddjax.experiments.construction.traces import CodeTracer
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.distillation_weight import apply_default_weight, misses_default_limit
 from ddjax.experiments.options.fields import builtin_fields
@@ -78,6 +79,7 @@ class Experiment(NamedTuple):
       tuning: execution strategies that `autotune` picked, which are also in `resolved`; `None` without `autotune`.
       customization: the user's own loss, metrics and frozen parameters, as the learners have them.
       default_rate: how the learning rate was chosen; `None` if the user gave it.
+      tracer: source of the fingerprints by which stored work recognizes the user's code.
     """
 
     settings: Settings
@@ -93,6 +95,7 @@ class Experiment(NamedTuple):
     tuning: Tuning | None = None
     customization: Customization = Customization()
     default_rate: DefaultRate | None = None
+    tracer: CodeTracer | None = None
 
     def run(self) -> list[Evaluation]:
         """Run all rounds and return the evaluations, the first of which precedes round 1.
@@ -345,6 +348,7 @@ class _Assembler(NamedTuple):
             self.facts,
             resolved,
             customization=self.groups[0].customization,
+            tracer=CodeTracer(resolved.settings, self.shapes, self.facts["outputs"], self.groups),
         )
 
     def _find_simulation(
@@ -379,6 +383,9 @@ class _Assembler(NamedTuple):
         pairs = zip(self.groups, experiment.population.groups, strict=True)
         if frozen := {group.model: built.learner.frozen for group, built in pairs if built.learner.frozen}:
             facts["frozen"] = frozen
+            # With `--frozen` alone, the values may stem from an initializer, whose rounding depends on the processor.
+            drawn = self.groups[0].customization.frozen
+            facts["frozen_values"] = {parameters.digest: parameters.fingerprint for _, parameters in drawn}
 
         def rebuild_algorithm(resolved: ResolvedSettings) -> Algorithm:
             return factory.build_algorithm(resolved, self.shapes, facts["outputs"], self.groups, self.hyperparameters)
@@ -520,6 +527,11 @@ def _freeze_parameters(
         if name in loaded:
             loaded[name] = {key: array for key, array in loaded[name].items() if key not in parameters.arrays}
     return _customize_groups(groups, frozen=tuple(frozen.items()))
+
+
+def trace_users_code(experiment: Experiment) -> dict[str, Any]:
+    """Return `CodeTracer.record`; it is empty for an experiment that was not built from settings."""
+    return experiment.tracer.record if experiment.tracer else {}
 
 
 def current_input_digest(settings: Settings) -> str:

@@ -463,8 +463,8 @@ def file_digests(settings: Settings) -> dict[str, str]:
     for spec in required_datasets(settings):
         if (entry := data.find_dataset(spec)).form:
             paths += [spec, *filter(None, [entry.beside(Path(spec).expanduser())])]
-    arrays = {named.entry.name: named.digest for named in bound_objects(settings.weights)}
-    return {str(path): arrays.get(str(path)) or digest_shared_path(path) for path in paths}
+    arrays = {named.entry.name for named in bound_objects(settings.weights)}  # which are compared as objects
+    return {str(path): digest_shared_path(path) for path in paths if str(path) not in arrays}
 
 
 def auxiliary_files(flags: Mapping[str, Any]) -> list[str]:

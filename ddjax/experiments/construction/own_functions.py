@@ -16,7 +16,7 @@ from ddjax.models.flax.examination import TRACED_BATCH, format_arrays
 from ddjax.types import PyTree
 
 _SAMPLE = 16  # examples with which a function is tried
-_MANY = 256
+LARGE_BATCH = 256
 _NEEDS_NUMPY = (jax.errors.TracerArrayConversionError, jax.errors.ConcretizationTypeError)
 
 
@@ -97,8 +97,8 @@ def _trace_with_size(score: Score, shapes: OutputShapes, y: np.ndarray, size: in
 def _takes_many_examples(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool:
     """Return whether a function works for a large batch, which a recall among the best ten needs."""
     try:
-        values = _trace_with_size(score, shapes, y, _MANY)
-        return values.shape in ((), (_MANY,)) and values.dtype.kind != "c"
+        values = _trace_with_size(score, shapes, y, LARGE_BATCH)
+        return values.shape in ((), (LARGE_BATCH,)) and values.dtype.kind != "c"
     except Exception:  # of any type, from the user's code
         return False
 
@@ -111,7 +111,7 @@ def may_broadcast_pairs(score: Score, shapes: OutputShapes, y: np.ndarray) -> bo
         return False
     try:
         with jax.numpy_rank_promotion("raise"):
-            _trace_with_size(score, shapes, y, _MANY)
+            _trace_with_size(score, shapes, y, LARGE_BATCH)
     except ValueError:
         return True
     return False

@@ -50,7 +50,7 @@ def attach_own_task(
     if not (loss or metrics):
         return problem, custom
     models = build_models(custom)
-    returned = [_describe_outputs(model, problem, facts["outputs"], bool(loss)) for model in models]
+    returned = [describe_outputs(model, problem, facts["outputs"], bool(loss)) for model in models]
     if loss:
         problem = _interpret_outputs(settings, problem, facts, [modes[0] for modes in returned], metrics)
         _check_position_mask(settings, facts)
@@ -152,7 +152,7 @@ def _check_settings(settings: Settings, facts: Any) -> None:
         )
 
 
-def _describe_outputs(model: Constructor, problem: Problem, outputs: int, has_own_loss: bool) -> list[OutputShapes]:
+def describe_outputs(model: Constructor, problem: Problem, outputs: int, has_own_loss: bool) -> list[OutputShapes]:
     """Return the shapes of what a user's functions get from a model: in evaluation and, if they differ, in training."""
     if not (model.behavior and has_own_loss):
         rows = (jax.ShapeDtypeStruct((size, outputs), working_dtype()) for size in (TRACED_BATCH, LARGER_BATCH))
@@ -168,7 +168,7 @@ def _describe_outputs(model: Constructor, problem: Problem, outputs: int, has_ow
             shapes.append(OutputShapes(training, jax.eval_shape(pure.train, params, x)[0]))
         return shapes
 
-    return compute_once((_describe_outputs, Identity(model)), trace)
+    return compute_once((describe_outputs, Identity(model)), trace)
 
 
 def _find_packing(facts: Any) -> Packing | None:

@@ -29,8 +29,8 @@ def list_earlier_labels(config: Mapping[str, Any]) -> list[str]:
 
 def read_earlier_record(label: str, config: Mapping[str, Any]) -> dict[str, Any]:
     """Collect what a `config.json` says about an object; its `digest` joins all hashes, and is empty if it has none."""
-    digests = dict(text.rpartition(":")[::2] for text in config.get("objects", "").split(","))
-    digest = digests.get(label.rpartition(" ")[2], "")
+    pairs = [text.rpartition(":")[::2] for key in ("objects", "include") for text in config.get(key, "").split(",")]
+    digest = next((digest for name, digest in pairs if label.endswith(f" {name}")), "")
     code = config.get("code", {})
     fingerprints = {prefix: code[prefix + label] for prefix in _FINGERPRINTS if prefix + label in code}
     return {

@@ -36,10 +36,12 @@ class PinnedFile(str):
 
     Attributes:
       digest: digest of the source that was executed.
+      components: what the file has registered.
       namespace: the global names of the executed file.
     """
 
     digest: str
+    components: list[NamedObject]
     namespace: Mapping[str, Any]
 
     def __reduce__(self) -> tuple:
@@ -73,7 +75,7 @@ def pin_files(paths: Iterable[str]) -> tuple[PinnedFile, ...]:
                 file = _include_file(text)
                 files[Path(text).name, file.digest] = file
                 text = PinnedFile(text)
-                text.digest, text.namespace = file.digest, file.namespace
+                text.digest, text.components, text.namespace = file
             pinned.append(text)
         components = [named for file in files.values() for named in file.components]
         counts = Counter((named.registry, named.entry.name) for named in components)
@@ -88,6 +90,11 @@ def pin_files(paths: Iterable[str]) -> tuple[PinnedFile, ...]:
 def list_included_objects(paths: Iterable[str]) -> list[Mapping[str, Any]]:
     """Include files, and return name → object for the global names of each."""
     return [file.namespace for file in pin_files(paths)]
+
+
+def list_included_components(paths: Iterable[str]) -> list[NamedObject]:
+    """Include files, and return the components that they register."""
+    return [named for file in pin_files(paths) for named in file.components]
 
 
 def is_included(entry: Entry) -> bool:

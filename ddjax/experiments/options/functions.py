@@ -84,6 +84,11 @@ def find_frozen_filters(settings: Any) -> dict[str, Predicate]:
     return filters
 
 
+def names_included_filter(settings: Any) -> bool:
+    """Return whether the setting `frozen` names a filter of an included file."""
+    return any(part.startswith(_FILTER) for part in settings.frozen.split("+"))
+
+
 def _list_passed_objects(name: str) -> list[Any]:
     objects = [named for named in bound_objects(name) if named.registry is FUNCTIONS]
     return [named.entry.build() for named in objects if named.entry.name == str(name)]

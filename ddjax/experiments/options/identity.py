@@ -63,6 +63,11 @@ class Identity:
     opaque: str = ""
     sources: tuple[Any, ...] = dataclasses.field(default=(), compare=False, repr=False)
 
+    @classmethod
+    def from_digest(cls, digest: str) -> "Identity":
+        """Make the identity of a file or of arrays, which have no parts."""
+        return cls(digest, {}, (), {})
+
     def __reduce__(self) -> tuple:
         return Identity, (self.digest, self.parts, self.definitions, self.versions, self.opaque)
 

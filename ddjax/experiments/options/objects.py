@@ -40,7 +40,7 @@ from ddjax.registry import BoundSpec, Entry, NamedObject, Registry, bound_object
 from ddjax.schedules import SCHEDULES, CompleteSchedule, Schedule
 from ddjax.types import Mixer
 
-_WEIGHTS: Registry[Entry] = Registry("weights")  # for arrays that a call passes; nothing is registered
+WEIGHTS: Registry[Entry] = Registry("weights")  # for arrays that a call passes; nothing is registered
 
 
 def bind_components(settings: Any) -> Any:
@@ -114,6 +114,13 @@ def list_code(values: Mapping[str, Any]) -> list[Code]:
     """List the objects with code that settings carry, except for the components of included files."""
     objects = [named for named in bound_objects(*values.values()) if named.identity]
     return [Code(named.registry.kind, named.entry.name, named.identity, bool(named.digest)) for named in objects]
+
+
+def list_included_files(paths: Collection[str]) -> list[Code]:
+    """List included files as objects, whose digests are part of the names of a sweep's runs."""
+    return [
+        Code("included file", os.path.basename(file), Identity.from_digest(file.digest)) for file in pin_files(paths)
+    ]
 
 
 def record_identities(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -298,7 +305,8 @@ class ObjectNames:
         if (key := ("weights", id(weights))) not in self._specs:
             arrays = read_arrays(weights)
             entry = Entry(self._free_name("variables"), functools.partial(dict, arrays))
-            self.objects.append(NamedObject(_WEIGHTS, entry, _digest_arrays(arrays)))
+            digest = _digest_arrays(arrays)
+            self.objects.append(NamedObject(WEIGHTS, entry, digest, Identity.from_digest(digest)))
             self._specs[key] = BoundSpec(entry.name, self.objects)
         return self._specs[key]
 

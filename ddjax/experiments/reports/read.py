@@ -20,6 +20,7 @@ from ddjax.experiments.options.conditions import PRIVACY, is_in_force
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.reports.measures import report_measures
 from ddjax.experiments.reports.sources import DEFAULTS, as_sweep_files, summarize_configs
+from ddjax.experiments.storage.trace_changes import TRACES, match_traces
 from ddjax.experiments.sweeps.plan import split_copy
 from ddjax.experiments.sweeps.statistics import total_traffic_bytes
 from ddjax.experiments.sweeps.tables import read_configs
@@ -168,6 +169,7 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
             configs = json.loads(texts["configs"])
         else:  # a table without a folder has the name of one that may belong to another sweep
             configs = summarize_configs(str(folder), read_configs(folder) if folder.is_absolute() or not texts else {})
+    about[TRACES] = configs.get(TRACES, [])
     runs = runs.copy().assign(**{TITLE: runs["algorithm"].map(configs.get("titles", {}))})
     picked: frozenset[str] = frozenset()
     trials = []
@@ -232,23 +234,35 @@ def _common_metric(metrics: Iterable[str]) -> str:
     return metric
 
 
+def _number_versions(sweeps: list[Sweep]) -> dict[str, dict[tuple[int, str], int]]:
+    """Return input → (position of a sweep, digest) → number of the version; traces take precedence over digests."""
+    traces = [sweep.about[0][TRACES] for sweep in sweeps]
+    versions: dict[str, dict[tuple[int, str], int]] = {}
+    for place, sweep in enumerate(sweeps):
+        for key, digest in dict.fromkeys(item for inputs in sweep.cells["inputs"] for item in inputs.items()):
+            numbers = versions.setdefault(key, {})
+            version = max(numbers.values(), default=0) + 1
+            for (earlier_place, earlier_digest), number in numbers.items():
+                is_same = match_traces(key, traces[earlier_place], traces[place])
+                if is_same or (is_same is None and digest == earlier_digest):
+                    version = min(version, number)
+            numbers[place, digest] = version
+    return versions
+
+
 def _tell_versions_apart(sweeps: list[Sweep]) -> list[Sweep]:
     """If the runs read several versions of an input, give each run the flag `VERSION`, and a name that includes it."""
-    digests: dict[str, dict[str, int]] = {}
-    for sweep in sweeps:
-        for key, digest in (item for inputs in sweep.cells["inputs"] for item in inputs.items()):
-            numbers = digests.setdefault(key, {})
-            numbers.setdefault(digest, len(numbers) + 1)
-    changed = {key: numbers for key, numbers in digests.items() if len(numbers) > 1}
+    changed = {key: numbers for key, numbers in _number_versions(sweeps).items() if max(numbers.values()) > 1}
     short = {key: Path(key).name if len({Path(k).name for k in changed}) == len(changed) else key for key in changed}
     notes = tuple(
-        f"the runs used {len(numbers)} different versions of {key!r}, which are numbered in the order of the results"
+        f"the runs used {max(numbers.values())} different versions of {key!r}, which are numbered in the order of the "
+        "results"
         for key, numbers in changed.items()
     )
 
-    def rename(sweep: Sweep) -> Sweep:
+    def rename(place: int, sweep: Sweep) -> Sweep:
         versions = [
-            ", ".join(f"{short[key]} version {changed[key][inputs[key]]}" for key in changed if key in inputs)
+            ", ".join(f"{short[key]} version {changed[key][place, inputs[key]]}" for key in changed if key in inputs)
             for inputs in sweep.cells["inputs"]
         ]
         new = {run: f"{run} {version}" for run, version in zip(sweep.cells.index, versions, strict=True)}
@@ -261,7 +275,7 @@ def _tell_versions_apart(sweeps: list[Sweep]) -> list[Sweep]:
             warnings=(*sweep.warnings, *notes),
         )
 
-    return [*map(rename, sweeps)] if changed else sweeps
+    return [rename(place, sweep) for place, sweep in enumerate(sweeps)] if changed else sweeps
 
 
 def read_sweeps(folders: Sequence[Any]) -> Sweep:

@@ -20,9 +20,10 @@ from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.code_changes import list_recorded_digests
 from ddjax.experiments.storage.mirror import Mirror, download_folder
+from ddjax.experiments.storage.trace_changes import TRACES
 from ddjax.experiments.sweeps.inventory import Inventory
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED
-from ddjax.experiments.sweeps.stored_code import read_present_digests
+from ddjax.experiments.sweeps.stored_code import read_present_code
 from ddjax.experiments.sweeps.tables import csv_text, read_configs, read_plan, read_tables
 from ddjax.experiments.trained.run import TrainedRun
 
@@ -37,21 +38,25 @@ def summarize_configs(folder: str, configs: Mapping[str, Mapping[str, Any]]) -> 
     Returns:
       The `warnings` about corrected faults and, by the name of a run, its `revisions` and its `inputs`. The inputs map
       each file, dataset in memory or piece of the user's code to a digest. `titles` has the titles of users'
-      algorithms.
+      algorithms, and `traces` the records of the user's traced code.
     """
-    present = read_present_digests(Path(folder))
+    present, traces = read_present_code(Path(folder))
+    traces = traces or [config[TRACES] for config in configs.values() if TRACES in config]
+    latest = {label.rpartition(" ")[2]: digest for label, digest in present.items()}
     inputs = {}
     for name, config in configs.items():
         named = re.findall(r"([^,]+):([^,:]+)", f"{config.get('include', '')},{config.get('objects', '')}")
-        inputs[name] = dict(named) | config.get("data", {}).get("files", {})
+        inputs[name] = {key: latest.get(key, digest) for key, digest in named} | config.get("data", {}).get("files", {})
+        for label in config.get(TRACES, {}).get("objects", ()):  # an included object has no digest of its own
+            inputs[name].setdefault(label.rpartition(" ")[2], "")
         if depends_on_changed_defaults(config):
             inputs[name][DEFAULTS] = "earlier" if has_earlier_defaults(config) else "current"
         for label, digest in list_recorded_digests(config).items():
-            inputs[name][label.rpartition(" ")[2]] = present.get(digest, digest)
+            inputs[name][label.rpartition(" ")[2]] = present.get(label, digest)
     revisions = {name: config.get("revision", 0) for name, config in configs.items()}
     titles = {config["flags"]["algorithm"]: config["title"] for config in configs.values() if "title" in config}
     warnings = describe_corrections(folder, configs.values())
-    return {"warnings": warnings, "revisions": revisions, "inputs": inputs, "titles": titles}
+    return {"warnings": warnings, "revisions": revisions, "inputs": inputs, "titles": titles, TRACES: traces}
 
 
 def attach_sweep_files(results: pd.DataFrame, folder: Path, permanent: bool) -> pd.DataFrame:

@@ -1,13 +1,15 @@
 """Decides whether a Python object is the one with which a stored run was executed, also after upgrades."""
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from ddjax.errors import InputError
 from ddjax.experiments.migration import objects as legacy
 from ddjax.experiments.options.identity import BYTECODE, OWN
 from ddjax.experiments.options.libraries import is_defined, shorten_name
 from ddjax.experiments.options.objects import Code
+from ddjax.experiments.storage.trace_changes import TraceComparison
 
 # The digests of the objects that the user declares unchanged. A digest holds for no later edit of its object.
 _CONFIRMATION = "DDJAX_UNCHANGED"
@@ -39,6 +41,39 @@ def list_recorded_digests(config: Mapping[str, Any]) -> dict[str, str]:
     return {label: record["digest"] for label, record in records.items()}
 
 
+def check_code(
+    records: Iterable[tuple[Code, Mapping[str, Any]]],
+    traces: TraceComparison,
+    since: str,
+    tolerates_opaque: bool = False,
+) -> list[str]:
+    """Compare objects by their `traces` or, where these do not decide, with their records; return warnings.
+
+    The other arguments are those of `compare_code`.
+
+    Raises:
+      InputError: an object has changed, or may have.
+    """
+    digests = dict(traces.changed)
+    verdicts = {label: [_refuse(label, f"{since}, and computes something else")] for label in traces.changed}
+    for code, record in records:
+        if code.label in traces.equal and _list_upgrades(code, record).keys() <= {"ddjax"}:
+            continue
+        # This verdict comes first, because it can say where the change is.
+        verdicts.setdefault(code.label, []).insert(0, _compare_record(code, record, since, tolerates_opaque))
+        digests.setdefault(code.label, code.identity.digest)
+    warnings = []
+    for label in verdicts:
+        for verdict in verdicts[label]:
+            verdict = _apply_confirmation(verdict, label, digests[label])
+            if verdict.refusal:
+                raise InputError(verdict.refusal)
+            warnings.append(verdict.warning)
+    for label in sorted(traces.unclear):
+        warnings.append(f"the traced {label} has changed {since}; ddjax assumes that an upgrade is the only cause")
+    return [*filter(None, dict.fromkeys(warnings))]
+
+
 def compare_code(code: Code, record: Mapping[str, Any], since: str, tolerates_opaque: bool = False) -> Verdict:
     """Compare an object with its record.
 
@@ -48,16 +83,41 @@ def compare_code(code: Code, record: Mapping[str, Any], since: str, tolerates_op
       since: words for the time of the record, such as `since the run began`.
       tolerates_opaque: whether a value that cannot be hashed causes only a warning.
     """
+    verdict = _compare_record(code, record, since, tolerates_opaque)
+    return _apply_confirmation(verdict, code.label, code.identity.digest)
+
+
+def is_confirmed(digest: str) -> bool:
+    """Return whether the user has declared the object with this digest unchanged."""
+    return digest in _list_confirmed()
+
+
+def offer_confirmation(*digests: str) -> str:
+    """Return the end of a refusal, which says how to declare the objects with these digests unchanged."""
+    value = ",".join([*_list_confirmed(), *digests])
+    return f"if it computes what it did before, set the environment variable {_CONFIRMATION}={value}"
+
+
+def _apply_confirmation(verdict: Verdict, label: str, digest: str) -> Verdict:
+    if not verdict.refusal:
+        return verdict
+    if is_confirmed(digest):
+        return Verdict(warning=f"the {label} counts as unchanged, as {_CONFIRMATION} says")
+    remedy = f"undo the change, or name a new folder; {offer_confirmation(digest)}"
+    return verdict._replace(refusal=f"{verdict.refusal}; {remedy}")
+
+
+def _compare_record(code: Code, record: Mapping[str, Any], since: str, tolerates_opaque: bool) -> Verdict:
     if not record["digest"]:
         return Verdict()
+    if not code.identity.parts:
+        return Verdict("" if code.identity.digest == record["digest"] else f"the {code.label} has changed {since}")
     compare = _compare_identity if "parts" in record else _compare_earlier_hashes
     verdict = compare(code, record, since)
     if code.identity.opaque and not verdict.refusal:
         reason = f"it uses an object of the type {code.identity.opaque}, which cannot be compared"
         warning = f"the {code.label} may have changed: {reason}"
-        verdict = Verdict(warning=warning) if tolerates_opaque else _doubt(code, since, reason)
-    if verdict.is_doubtful and code.identity.digest in _list_confirmed():
-        return Verdict(warning=f"the {code.label} counts as unchanged, as {_CONFIRMATION} says")
+        return Verdict(warning=warning) if tolerates_opaque else _doubt(code, since, reason)
     return verdict
 
 
@@ -82,7 +142,7 @@ def _compare_identity(code: Code, record: Mapping[str, Any], since: str) -> Verd
     is_unreleased = ".dev" in code.identity.versions.get("ddjax", "")  # many commits have such a version
     if is_unreleased and not any(name.startswith(OWN) for name in changed):
         return _doubt(code, since, f"it differs in {where}")
-    return _refuse(code, f"{since} (in {where})")
+    return _refuse(code.label, f"{since} (in {where})")
 
 
 def _list_changed_parts(stored: Mapping[str, str], parts: Mapping[str, str]) -> list[str]:
@@ -137,19 +197,12 @@ def _accept(code: Code, upgrades: Mapping[str, str], unchecked: str = "") -> Ver
     return Verdict(warning=f"{origin}; its arguments are unchanged, but the new version may compute other numbers")
 
 
-def _refuse(code: Code, since: str) -> Verdict:
-    return Verdict(
-        f"the {code.label}, or a value that it reads, has changed {since}; undo the change, or name a new folder"
-    )
+def _refuse(label: str, since: str) -> Verdict:
+    return Verdict(f"the {label}, or a value that it reads, has changed {since}")
 
 
 def _doubt(code: Code, since: str, reason: str) -> Verdict:
-    digests = ",".join([*_list_confirmed(), code.identity.digest])
-    return Verdict(
-        f"the {code.label} may have changed {since}: {reason}; undo the change, or name a new folder; if you have not "
-        f"changed it, set the environment variable {_CONFIRMATION}={digests}",
-        is_doubtful=True,
-    )
+    return Verdict(f"the {code.label} may have changed {since}: {reason}", is_doubtful=True)
 
 
 def _list_confirmed() -> list[str]:

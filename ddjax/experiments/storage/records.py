@@ -15,7 +15,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.events import Activity
 from ddjax.backend.sharding import to_host
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.construction.experiment import Experiment, trace_users_code
 from ddjax.experiments.construction.inputs import device_groups, group_labels
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.descriptions import privacy
@@ -28,6 +28,7 @@ from ddjax.experiments.options.objects import object_digests, record_identities
 from ddjax.experiments.options.resolution import has_own_learning_rate
 from ddjax.experiments.options.settings import EARLIER_DEFAULTS, Settings
 from ddjax.experiments.storage.files import csv_text
+from ddjax.experiments.storage.trace_changes import TRACES
 from ddjax.mixing import MIXERS
 from ddjax.models import MODELS
 from ddjax.models.build import resolve_convolution
@@ -55,6 +56,7 @@ def build_config(experiment: Experiment) -> dict:
         "include": include_digests(settings.include),
         **({"objects": objects} if (objects := object_digests(settings.values())) else {}),
         **({"identities": identities} if (identities := record_identities(settings.values())) else {}),
+        **({TRACES: traces} if (traces := trace_users_code(experiment)) else {}),
         "data": metadata,
         "revision": REVISION,
         EARLIER_DEFAULTS: settings._has_earlier_defaults,

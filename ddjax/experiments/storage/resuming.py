@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.fingerprints import Fingerprint
 from ddjax.data.partitioning.partitions import index_file
+from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.errors import InputError, changed_parameters_message
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.execution import backend_metadata
@@ -26,13 +28,14 @@ from ddjax.experiments.migration.runs import (
 from ddjax.experiments.options.conditions import PRIVACY
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.fields import Role
-from ddjax.experiments.options.objects import bind_components, list_code, object_digests
+from ddjax.experiments.options.objects import bind_components, list_code, list_included_files, object_digests
 from ddjax.experiments.options.parameters import replace_settings, setting_fields
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage.code_changes import compare_code, read_record
+from ddjax.experiments.storage.code_changes import check_code, read_record
 from ddjax.experiments.storage.files import is_vacant
 from ddjax.experiments.storage.readings import changed_reading
+from ddjax.experiments.storage.trace_changes import TRACES, Record, compare_traces
 from ddjax.registry import BoundSpec, bound_objects
 from ddjax.schedules import SCHEDULES, build_schedule
 from ddjax.simulation import Evaluation, Snapshot, accounting
@@ -155,12 +158,13 @@ def _format_saved_version(config: Mapping[str, Any]) -> str:
     return f"ddjax {config.get('versions', {}).get('ddjax', 'of an unknown version')}"
 
 
-def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
+def check_resume(settings: Settings, config: Mapping[str, Any], defers_code: bool = False) -> None:
     """Raise `InputError` if `settings` differ from those of the saved run in a way that affects its results so far.
 
     The path of an input file may differ, because `check_data` compares the file's content instead.
 
-    `config` is the result of `saved_config`. The error message names the first setting that differs.
+    `config` is the result of `saved_config`. The error message names the first setting that differs. With
+    `defers_code`, the caller passes a run that has fingerprints to `check_resumed_code` once it is built.
     """
     saved = config["flags"]
     elsewhere = find_moved_files(settings, config)
@@ -176,16 +180,12 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
             raise InputError(f"cannot resume with --{name}={value}: the run {past}{hint}")
     saved_files = config.get("include", "")
     files = include_digests(settings.include)
-    if saved_files != files:
+    if re.sub(r":[^,:]*", "", saved_files) != re.sub(r":[^,:]*", "", files):
         raise InputError(
             f"cannot resume with the included files {files or 'none'}: the run had {saved_files or 'none'}"
         )
-    for code in list_code(settings.values()):
-        verdict = compare_code(code, read_record(code, config), "since the run began", tolerates_opaque=True)
-        if verdict.refusal:
-            raise InputError(f"cannot resume: {verdict.refusal}")
-        if verdict.warning:
-            warnings.warn(verdict.warning, stacklevel=1)
+    if not (defers_code and TRACES in config):
+        check_resumed_code(settings, config, {})
     if saved["rounds"] == settings.rounds:
         return
     for name in (name for name in PRIVACY if getattr(settings, name)):
@@ -199,6 +199,34 @@ def check_resume(settings: Settings, config: Mapping[str, Any]) -> None:
                 f"cannot resume with --rounds={settings.rounds}: the run had {saved['rounds']}, over which its "
                 f"{name} {getattr(settings, name)!r} is stretched"
             )
+
+
+def check_resumed_code(settings: Settings, config: Mapping[str, Any], traces: Record) -> None:
+    """Raise `InputError` if the user's code has changed since a run began; `traces` is today's record, or empty."""
+    comparison = compare_traces([(config[TRACES], traces)] if TRACES in config else [], [settings])
+    stored_files = config.get("include", "").split(",")
+    files = list_included_files(settings.include)
+    edited = [file for file in files if f"{file.name}:{file.identity.digest}" not in stored_files]
+    records = [(code, read_record(code, config)) for code in (*edited, *list_code(settings.values()))]
+    try:
+        for warning in check_code(records, comparison, "since the run began", tolerates_opaque=True):
+            warnings.warn(warning, stacklevel=1)
+    except InputError as error:
+        raise InputError(f"cannot resume: {error}") from None
+
+
+def ignore_rounding(metadata: Mapping[str, Any], saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Give a run's metadata the `saved` digests of those arrays that another processor has only rounded otherwise."""
+    frozen = dict(metadata.get("frozen", {}))
+    for model, digest in saved.get("frozen", {}).items():
+        stored = saved.get("frozen_values", {}).get(digest)
+        present = metadata.get("frozen_values", {}).get(frozen.get(model))
+        if stored and present and Fingerprint(*present).matches(stored):
+            frozen[model] = digest
+    data, graph = metadata["digest"].split(",")
+    if DEPENDS_ON_PROCESSOR in metadata["inputs"] and not metadata["files"]:  # then the settings determine the data
+        data = saved.get("digest", data).partition(",")[0]
+    return {**metadata, "frozen": frozen, "digest": f"{data},{graph}"}
 
 
 def find_moved_files(settings: Settings, config: Mapping[str, Any]) -> dict[str, str]:
@@ -246,8 +274,9 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
       InputError: the data or the graph have changed since the run began, or this version reads them differently.
     """
     saved = config.get("data", {})
+    metadata = ignore_rounding(metadata, saved)
     for former, path in zip(*map(auxiliary_files, (config["flags"], settings.values())), strict=True):
-        if saved["files"][former] != metadata["files"][path]:
+        if path in metadata["files"] and saved["files"].get(former) != metadata["files"][path]:
             same = Path(path).name == Path(former).name
             change = "has changed since the run began" if same else f"is not {former}, with which the run began"
             raise InputError(f"cannot resume: {path} {change}; bring the old file back")

@@ -32,7 +32,8 @@ from ddjax.experiments.storage.files import (
     write_atomically,
 )
 from ddjax.experiments.storage.mirror import Mirror
-from ddjax.experiments.storage.resuming import check_data, check_files, check_resume, saved_config
+from ddjax.experiments.storage.resuming import check_data, check_files, check_resume, check_resumed_code, saved_config
+from ddjax.experiments.storage.trace_changes import TRACES, Record
 from ddjax.experiments.trained.storage import Trained, remove_models, save_models
 from ddjax.phrases import format_count
 from ddjax.simulation import Checkpoints, Evaluation, Snapshot
@@ -59,11 +60,18 @@ class RunFolder:
         holds no run that matches `settings`.
     """
 
-    def __init__(self, settings: Settings, mirror: Mirror | None = None, warn: Callable[[str], None] = warnings.warn):
+    def __init__(
+        self,
+        settings: Settings,
+        mirror: Mirror | None = None,
+        warn: Callable[[str], None] = warnings.warn,
+        defers_code: bool = False,
+    ):
         if settings.resume and not settings.output_dir:
             raise InputError("--resume needs the --output_dir of the run to continue")
         self._settings = settings
         self._warn = warn
+        self._defers_code = defers_code  # until `check_code`
         self._mirror = mirror or Mirror()
         self._writes = jax.process_index() == 0
         self._lock: FolderLock | None = None
@@ -96,7 +104,7 @@ class RunFolder:
         lock = FolderLock(settings.output_dir, default, settings.resume, ", or continue with --resume")
         try:
             if settings.resume:
-                check_resume(settings, saved_config(lock.path))
+                check_resume(settings, saved_config(lock.path), self._defers_code)
         except InputError:
             lock.release()
             raise
@@ -134,6 +142,18 @@ class RunFolder:
         if not self._settings.resume:
             return ""
         return broadcast_from_first_process(lambda: check_data(self._settings, metadata, saved_config(self.path)))
+
+    def check_code(self, trace: Callable[[], Record]) -> None:
+        """Refuse to resume a run that has fingerprints with other code; all processes call `trace` for today's."""
+        if not self._settings.resume or TRACES not in (config := saved_config(self.path)):
+            return
+        traces = trace()
+
+        def check() -> str:
+            check_resumed_code(self._settings, config, traces)
+            return ""
+
+        broadcast_from_first_process(check)
 
     def list_corrections(self) -> list[str]:
         """Return a warning for each corrected fault that concerns the earlier rounds of a resumed run."""

@@ -15,6 +15,7 @@ from ddjax.experiments.options.objects import record_identities
 from ddjax.experiments.runner import Run
 from ddjax.experiments.storage import layout
 from ddjax.experiments.storage.mirror import Mirror
+from ddjax.experiments.storage.resuming import ignore_rounding
 from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.cells import Stopped
 from ddjax.experiments.sweeps.inventory import UNFINISHED
@@ -113,7 +114,7 @@ class BatchCheckpoints:
           TransientError: the checkpoint does not fit the run, as when the data have changed.
         """
         record = self.find(name)
-        if record and any(record["inputs"].get(key) != value for key, value in _identify_inputs(experiment).items()):
+        if record and not _has_inputs(experiment, record["inputs"]):
             raise self._make_error("was written with other data, which you can restore")
         if "progress" not in record:
             return None
@@ -171,7 +172,15 @@ class BatchCheckpoints:
 
 def _identify_inputs(experiment: Experiment) -> dict[str, Any]:
     facts = experiment.facts
-    return {"digest": facts["digest"], "files": sorted(facts["files"].values()), "frozen": facts.get("frozen", {})}
+    frozen = {key: facts.get(key, {}) for key in ("frozen", "frozen_values")}
+    return {"digest": facts["digest"], "files": sorted(facts["files"].values()), **frozen}
+
+
+def _has_inputs(experiment: Experiment, saved: Mapping[str, Any]) -> bool:
+    """Return whether an experiment has the inputs that `_identify_inputs` has described."""
+    facts = ignore_rounding(experiment.facts, saved)
+    has_files = {*facts["files"].values()} <= {*saved["files"]}
+    return has_files and all(facts[key] == saved.get(key) for key in ("digest", "frozen"))
 
 
 class CheckpointFolder(NamedTuple):

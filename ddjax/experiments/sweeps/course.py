@@ -109,6 +109,7 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
     warnings: list[str] = []
     for run, (estimate, speed) in pool.measure(firsts, reporter.say):
         store.check_data(estimate.files)
+        store.record_traces(run, estimate.traces)
         group = by_program[run.program]
         warnings += estimate.warnings
         if estimate.tuning:
@@ -296,7 +297,7 @@ def select(
     is_selected = Inventory(path, context.mirror).has_plan()
     if not is_selected:
         Store(path, [])  # raises an error if the folder cannot hold a sweep
-    elif missing := Store(trials_path, trials, context.mirror).count_unplanned():
+    elif missing := Store(trials_path, trials, context.mirror, is_sharded=context.shard.total > 1).count_unplanned():
         raise InputError(
             f"{str(path)!r} holds runs of selected settings on the test set, but {missing} of these trials were not "
             "run before them; name a new sweep_dir"
@@ -404,6 +405,8 @@ def execute(
     process = Settings(host_devices=command_line.values["host_devices"], precision=precision)
     with _open_pool(settings.scheduler, process, todo, store, reporter) as pool:
         pool.job = job or TrainingJob(settings)
+        with waiting_for("comparing your code with that of the stored runs"):
+            store.check_code(pool.trace)
         with waiting_for("loading the data and checking each program"):
             # Shards that divide the sweep must count the same batches, whenever they start.
             programs = group_programs(cells if todo and not is_divided else todo, store, pool, reporter)
@@ -452,10 +455,10 @@ def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Stor
     """Check the runs against the folder, and warn of faults in the results that earlier versions stored there."""
     with waiting_for("checking the settings and the stored runs"):
         check_runs(cells)
-        store = Store(path, cells, context.mirror, context.reporter.warn)
+        store = Store(path, cells, context.mirror, context.reporter.warn, is_sharded=context.shard.total > 1)
         division = store.inventory.read_division() if context.shard.total > 1 else None
         store.verify_runs(_select_shard(store.distinct, context.shard, division))
-        store.check_finished_runs()
+        store.check_files()
         corrections = describe_corrections(context.mirror.locate(path), store.read_configs().values())
     if store.has_earlier_defaults:
         context.reporter.say(defaults.NOTE)

@@ -3,7 +3,7 @@
 import functools
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +14,7 @@ from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity
 from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
-from ddjax.experiments.construction.experiment import Experiment, build_experiment
+from ddjax.experiments.construction.experiment import Experiment, build_experiment, trace_users_code
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.overview import data_lines, describe_default_rate
 from ddjax.experiments.sweeps.plan import SweepRun
@@ -52,6 +52,7 @@ class Estimate(NamedTuple):
       is_spread: whether the run uses all accelerators of its process.
       work: seconds of the run at a nominal speed. They follow from the settings and the kind of hardware alone, never
         from timings, free memory or execution strategies, so that all shards of a sweep agree on them.
+      traces: the fingerprints of the user's code; see `CodeTracer.record`.
     """
 
     operations: float
@@ -71,6 +72,7 @@ class Estimate(NamedTuple):
     width: int = 1
     is_spread: bool = False
     work: float = 0.0
+    traces: Mapping[str, Any] = {}
 
 
 def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None] = lambda text: None) -> Estimate:
@@ -129,6 +131,7 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         overhead=rounds * per_round + _EVALUATION * (rounds // experiment.settings.eval_every + _PREPARATION),
         is_spread=simulation.mesh.size > 1,
         work=arithmetic + latency + updating,
+        traces=trace_users_code(experiment),
     )
 
 

@@ -7,6 +7,7 @@ it moves it aside.
 """
 
 import contextlib
+import functools
 import io
 import json
 import os
@@ -32,10 +33,12 @@ from ddjax.experiments.options.settings import EARLIER_DEFAULTS
 from ddjax.experiments.storage import files, layout
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import Scalars
+from ddjax.experiments.storage.trace_changes import Record, trace_or_warn
 from ddjax.experiments.sweeps.batches import RunBatch, find_first_run
 from ddjax.experiments.sweeps.cells import Outcome, failed_outcome
 from ddjax.experiments.sweeps.inventory import DIVISION, INDEX, UNFINISHED, Division, Inventory
 from ddjax.experiments.sweeps.plan import SweepRun, hashed_run_name, split_copy
+from ddjax.experiments.sweeps.portable_names import adopt_planned_values, name_for_job_array
 from ddjax.experiments.sweeps.stored_code import StoredCode
 from ddjax.experiments.sweeps.tables import csv_text, read_configs, read_plan, read_tables
 from ddjax.phrases import format_count
@@ -52,10 +55,11 @@ class Store:
       cells: all runs of the sweep, whichever process executes them.
       mirror: the mirror to which the folder is attached, if the user has given a URL.
       warn: function that is told about damaged runs and about upgrades.
+      is_sharded: whether other tasks of a job array may open the folder at the same time.
 
     Attributes:
       cells: the given runs, each with the name under which the folder stores it. This name can differ from the given
-        one if an earlier version of ddjax began the sweep.
+        one in a job array, or if another version of ddjax or of the user's code began the sweep.
       distinct: the `cells` that have to be executed. A run with a further label gets a copy of the results.
       inventory: what the folder holds.
       has_unrecorded_shards: whether a release that recorded no division into shards began the sweep.
@@ -73,6 +77,7 @@ class Store:
         cells: Sequence[SweepRun],
         mirror: Mirror | None = None,
         warn: Callable[[str], None] = warnings.warn,
+        is_sharded: bool = False,
     ):
         self._warn = warn
         self.path = path
@@ -86,12 +91,14 @@ class Store:
         self._executed: list[str] = []
         self._digests: dict[str, str] = {}  # of the input files
         self._refresh(INDEX)
-        with self._mirror.guard(path, _fetch_configs(self._mirror, path, {run.name for run in cells})):
-            self._open(cells)
+        fresh = name_for_job_array(cells) if is_sharded else cells
+        with self._mirror.guard(path, _fetch_configs(self._mirror, path, {run.name for run in fresh})):
+            self._open(cells, fresh)
 
-    def _open(self, cells: Sequence[SweepRun]) -> None:
+    def _open(self, cells: Sequence[SweepRun], fresh: Sequence[SweepRun]) -> None:
+        """Match the `cells` with the stored runs; those that are new get the names that they have in `fresh`."""
         _check_folder(self.path)
-        saved = self._read_plan(cells)
+        saved = self._read_plan(fresh)
         plan = legacy.read_json(self.path / "sweep.json")
         self.has_unrecorded_shards = legacy.has_unrecorded_shards(plan)
         records = read_configs(self.path).values() if self._has_damaged_plan else filter(None, [plan])
@@ -101,11 +108,11 @@ class Store:
         if self.has_earlier_defaults:
             cells = [run._replace(settings=keep_earlier_defaults(run.settings)) for run in cells]
         self._code = StoredCode(plan, cells)
-        self._planned = {run.name for run in cells} if self._has_damaged_plan else {*saved}
-        saved = self._code.translate(saved)
+        self._planned = {run.name for run in fresh} if self._has_damaged_plan else {*saved}
+        saved = adopt_planned_values(self._code.translate(saved), cells)
         # The name that this version gives to a stored run → the name under which it is stored.
         names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}
-        renamed = [run._replace(name=names.get(run.name, run.name)) for run in cells]
+        renamed = [run._replace(name=names.get(run.name, new.name)) for run, new in zip(cells, fresh, strict=True)]
         self.cells, self._earlier = legacy.match_stored_runs(self.path, saved, renamed)
         stored = {planned.name: run for planned, run in zip(cells, self.cells, strict=True)}
         self._copies: list[tuple[SweepRun, SweepRun]] = []  # a run, and its copy for a further label
@@ -199,14 +206,31 @@ class Store:
 
     def check_finished_runs(self) -> None:
         """Raise `InputError` if a file or a user's code has changed since the finished runs used it."""
+        self.check_files()
+        self.check_code(lambda run: {})
+
+    def check_files(self) -> None:
+        """Raise `InputError` if a file has changed since the finished runs read it."""
         configs = self.read_configs()
         for run in self.cells:
             self._digests |= configs.get(run.name, {}).get("data", {}).get("files", {})
         present = [path for path in self._digests if as_url(path) or Path(path).expanduser().exists()]
         self.check_data({path: digest_path(find_local_copy(path)) for path in present})
+
+    def check_code(self, trace: Callable[[SweepRun], Record]) -> None:
+        """Raise `InputError` if a user's code has changed; `trace` returns its fingerprints in a run."""
+        warn = functools.cache(self._warn)
+
+        def try_trace(run: SweepRun) -> Record:
+            return trace_or_warn(functools.partial(trace, run), warn)
+
         since = f"since runs of {self._mirror.locate(self.path)!r} were executed"
-        for warning in self._code.check(self.cells, configs, self.inventory, since):
+        for warning in self._code.check(self.cells, self.read_configs, self.inventory, since, try_trace):
             self._warn(warning)
+
+    def record_traces(self, run: SweepRun, record: Record) -> None:
+        """Keep the fingerprints of a run for `create`."""
+        self._code.traces.add(run.name, record)
 
     def read_configs(self) -> dict[str, dict[str, Any]]:
         """Return name → `config.json` for the finished runs; at a URL, at least for those of `_fetch_configs`."""
@@ -272,6 +296,9 @@ class Store:
         self._refresh(INDEX)
         with self._mirror.guard(self.path, _fetch_configs(self._mirror, self.path, {run.name for run in self.cells})):
             self._check()
+            since = f"since another task began {self._mirror.locate(self.path)!r}"
+            for warning in self._code.check_newer_plan(legacy.read_json(self.path / "sweep.json"), self.cells, since):
+                self._warn(warning)
             if self._has_damaged_plan:
                 self.write_files({layout.name_damaged("sweep.json"): (self.path / "sweep.json").read_bytes()})
                 self._warn(f"sweep.json in {self._mirror.locate(self.path)!r} was damaged, and is written anew")

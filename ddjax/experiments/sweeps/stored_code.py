@@ -6,18 +6,19 @@ The stored runs are first matched with the planned ones as if no object had chan
 
 import collections
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ddjax.errors import InputError
 from ddjax.experiments.migration.objects import FORMULA, has_earlier_digest
 from ddjax.experiments.migration.sweeps import read_json
 from ddjax.experiments.options.fields import Deferred
-from ddjax.experiments.options.objects import Code, list_code
-from ddjax.experiments.storage.code_changes import compare_code, read_record
+from ddjax.experiments.options.objects import Code, list_code, list_included_files
+from ddjax.experiments.storage.code_changes import check_code, read_record
+from ddjax.experiments.storage.trace_changes import TRACES, Record
 from ddjax.experiments.sweep_runs import SweepRun
 from ddjax.experiments.sweeps.inventory import Inventory
+from ddjax.experiments.sweeps.stored_traces import StoredTraces
 
 _UNNAMED = re.compile(r"^formula [0-9a-f]{6}\b")  # the text of a function that has neither a name nor a source file
 
@@ -28,10 +29,14 @@ class StoredCode:
     Args:
       plan: content of `sweep.json`; empty if the sweep is new.
       runs: the runs that this process has planned.
+
+    Attributes:
+      traces: the fingerprints of the objects.
     """
 
     def __init__(self, plan: Mapping[str, Any], runs: Sequence[SweepRun]):
         self._plan = plan
+        self.traces = StoredTraces(plan)
         self._users = {code: run for run in runs for code in _list_run_code(run)}  # a run that uses each object
         self._successors = self._pair_digests()
         self._accepted: dict[Code, set[str]] = collections.defaultdict(set)
@@ -71,51 +76,68 @@ class StoredCode:
         return values
 
     def check(
-        self, runs: Sequence[SweepRun], configs: Mapping[str, Mapping[str, Any]], inventory: Inventory, since: str
+        self,
+        runs: Sequence[SweepRun],
+        read_configs: Callable[[], Mapping[str, Mapping[str, Any]]],
+        inventory: Inventory,
+        since: str,
+        trace: Callable[[SweepRun], Record],
     ) -> list[str]:
         """Compare the objects with those of the stored work, and return warnings.
 
         Args:
           runs: the planned runs, with their stored names.
-          configs: name → `config.json`, for finished runs.
+          read_configs: function that returns name → `config.json`, for finished runs.
           inventory: what the folder holds.
           since: as in `compare_code`.
+          trace: function that returns today's fingerprints for a run.
 
         Raises:
           InputError: an object has changed, or may have.
         """
-        warnings = []
-        compared = set()
-        for code, stored in self._list_records(runs, configs, inventory):
+        if not self._users:
+            return []
+        configs = read_configs()
+        batches = inventory.read_checkpoints(inventory.list_checkpoints())
+        checkpoints = {name: batch.record for batch in batches for name in batch.rounds}
+        records = {}
+        for code, stored in self._list_records(runs, configs, checkpoints, inventory):
             planned = self._find_planned(code)
             earlier = {planned["digest"], *planned.get("earlier", ())}
             is_known = stored["digest"] in earlier and "parts" in planned
             record = planned if is_known else stored
             self._accepted[code] |= earlier if is_known else {stored["digest"]}
-            if (code, record["digest"]) in compared:
-                continue
-            compared.add((code, record["digest"]))
-            verdict = compare_code(code, record, since)
-            if verdict.refusal:
-                raise InputError(verdict.refusal)
-            warnings.append(verdict.warning)
-        return [*filter(None, dict.fromkeys(warnings))]
+            records[code, record["digest"]] = code, record
+        begun = inventory.list_finished() | checkpoints.keys()
+        stored_runs = [run for run in runs if run.name in begun or run.name in self._plan.get("cells", ())]
+        self.traces.retrace(stored_runs, configs, trace)
+        return check_code(records.values(), self.traces.compare(stored_runs, begun, inventory.list_failed()), since)
+
+    def check_newer_plan(self, plan: Mapping[str, Any], runs: Sequence[SweepRun], since: str) -> list[str]:
+        """Do what `check` does, for the objects that another process has added to `sweep.json` in the meantime."""
+        compared = {record["label"] for record in self._plan.get("identities", ())}
+        added = {record["label"]: record for record in plan.get("identities", ()) if record["label"] not in compared}
+        records = [(code, added[code.label]) for code in self._users if code.label in added and code.kind != FORMULA]
+        differing = [(code, record) for code, record in records if code.identity.digest != record["digest"]]
+        return check_code(differing, self.traces.merge(plan, runs), since)
 
     def _list_records(
-        self, runs: Sequence[SweepRun], configs: Mapping[str, Mapping[str, Any]], inventory: Inventory
+        self,
+        runs: Sequence[SweepRun],
+        configs: Mapping[str, Mapping[str, Any]],
+        checkpoints: Mapping[str, Any],
+        inventory: Inventory,
     ) -> Iterator[tuple[Code, Mapping[str, Any]]]:
         """Yield each object with each record with which it must agree."""
-        if not self._users:
-            return
-        batches = inventory.read_checkpoints(inventory.list_checkpoints())
-        checkpoints = {name: batch.record for batch in batches for name in batch.rounds}
         finished = inventory.list_finished()
         failed = inventory.list_failed()
         repairable = {code for run in runs if run.name in failed for code in _list_run_code(run)}
         for run in runs:
             for code in _list_run_code(run):
                 planned = self._find_planned(code)
-                if code.kind == FORMULA:  # only the plan records formulas
+                has_begun = run.name in finished or run.name in checkpoints
+                # Only the plan records formulas, and tells included files of the same name apart.
+                if code.kind == FORMULA or (has_begun and planned["digest"] and not code.identity.parts):
                     yield code, planned
                 elif run.name in configs:
                     yield code, read_record(code, configs[run.name])
@@ -151,13 +173,17 @@ class StoredCode:
         for code in self._users:
             earlier = self._accepted[code] - {code.identity.digest, ""}
             records.append({"label": code.label, **code.identity.to_json(), "earlier": sorted(earlier)})
-        return {"identities": records} if records else {}
+        return {"identities": records, **self.traces.to_json()} if records else {}
 
 
-def read_present_digests(folder: Path) -> dict[str, str]:
-    """Return earlier digest → latest digest, for the objects with which the sweep in a folder was continued."""
-    records = read_json(folder / "sweep.json").get("identities", ())
-    return {digest: record["digest"] for record in records for digest in record["earlier"]}
+def read_present_code(folder: Path) -> tuple[dict[str, str], list[Record]]:
+    """Return label → digest for the objects with which a sweep was last continued, and the records of their traces.
+
+    All runs of the sweep have passed a comparison with these objects, whatever digests the runs have recorded.
+    """
+    plan = read_json(folder / "sweep.json")
+    digests = {record["label"]: record["digest"] for record in plan.get("identities", ())}
+    return digests, [*plan.get(TRACES, {}).values()]
 
 
 def mask_formula(value: Any) -> Any:
@@ -167,7 +193,8 @@ def mask_formula(value: Any) -> Any:
 
 def _list_run_code(run: SweepRun) -> list[Code]:
     formulas = {name: value for name, value in run.values.items() if isinstance(value, Deferred) and value.identity}
-    return list_code(vars(run.settings)) + [Code(FORMULA, name, value.identity) for name, value in formulas.items()]
+    objects = list_included_files(run.settings.include) + list_code(vars(run.settings))
+    return objects + [Code(FORMULA, name, value.identity) for name, value in formulas.items()]
 
 
 def _list_digests(values: Mapping[str, Any]) -> list[tuple[str, str]]:

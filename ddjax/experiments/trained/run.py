@@ -31,7 +31,7 @@ from ddjax.experiments.options.objects import ObjectNames, bind_registered, list
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
-from ddjax.experiments.storage.code_changes import compare_code, read_record
+from ddjax.experiments.storage.code_changes import compare_code, is_confirmed, offer_confirmation, read_record
 from ddjax.experiments.storage.files import csv_text
 from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.storage.resuming import saved_config
@@ -116,10 +116,14 @@ class TrainedRun:
         with INCLUDING:
             strange = {*include_digests(include).split(",")} - {*self._config["include"].split(","), *of_features, ""}
             self._objects = bound_objects(bind_registered(BoundSpec(self._flags["models"], objects), MODELS))
-        if strange and not (recorded and not self._config["include"]):  # a file may define a model that was an object
+        unconfirmed = [digest for text in sorted(strange) if not is_confirmed(digest := text.rpartition(":")[2])]
+        if unconfirmed and not (
+            recorded and not self._config["include"]
+        ):  # a file may define a model that was an object
             raise InputError(
                 f"{join_names([name.partition(':')[0] for name in sorted(strange)])} has changed since the run, or "
-                f"was not included in it; {str(self.path / 'models')!r} has the files of the run"
+                f"was not included in it; {str(self.path / 'models')!r} has the files of the run; "
+                f"{offer_confirmation(*unconfirmed)}"
             )
 
     @functools.cached_property

@@ -1,0 +1,277 @@
+"""Fingerprints of what a user's models, losses, metrics, optimizers and schedules compute in a run.
+
+Each object is traced alone, without the algorithm, the mesh and the kernels, so that its fingerprint depends neither on
+the hardware nor on ddjax's training code. Stored runs are compared with these fingerprints; after a change to what is
+traced or hashed, raise `_FORMAT`.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import inspect
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+
+from ddjax.backend.eager import abstract_key, mute_debugging
+from ddjax.backend.fingerprints import (
+    Fingerprint,
+    fingerprint_arrays,
+    fingerprint_function,
+    hash_text,
+    join_fingerprints,
+)
+from ddjax.backend.memo import compute_once
+from ddjax.backend.strategies import tracing_for
+from ddjax.experiments.construction import execution, factory
+from ddjax.experiments.construction.customization import Architecture
+from ddjax.experiments.construction.inputs import DeviceGroup
+from ddjax.experiments.construction.own_functions import LARGE_BATCH
+from ddjax.experiments.construction.own_task import describe_outputs
+from ddjax.experiments.options.extensions import list_included_components
+from ddjax.experiments.options.functions import FUNCTIONS, find_metrics, names_included_filter
+from ddjax.experiments.options.libraries import find_version
+from ddjax.experiments.options.measurements import MEASUREMENTS
+from ddjax.experiments.options.objects import WEIGHTS, list_code
+from ddjax.experiments.options.settings import Settings
+from ddjax.learning.optimizers import OPTIMIZERS, build_server_optimizer
+from ddjax.learning.parameter_trees import with_parameter_tree
+from ddjax.learning.pure_model import make_pure_model
+from ddjax.learning.tasks import OWN_TASK
+from ddjax.models import MODELS
+from ddjax.models.build import Constructor
+from ddjax.models.flax.examination import TRACED_BATCH, make_example
+from ddjax.models.flax.split import SplitModule, extract_params, make_abstract_module
+from ddjax.models.kernels.operations import allow_kernels
+from ddjax.models.parameters import drop_empty_entries
+from ddjax.models.views import OnView
+from ddjax.registry import Registry, bound_objects
+from ddjax.schedules import SCHEDULES, build_schedule
+from ddjax.types import Problem, PyTree
+
+_FORMAT = 1
+_STAND_IN = 0.375  # for hyperparameters, which are settings, and so are compared elsewhere
+
+
+class Use(NamedTuple):
+    """Use of a user's object in a run: the `setting` that names it, its `registry`, and its `name`."""
+
+    setting: str
+    registry: Registry
+    name: str
+
+    @property
+    def label(self) -> str:
+        """Name under which a folder records the object, as in `Code.label`."""
+        return f"{self.registry.kind} {self.name}"
+
+
+def list_traced_uses(settings: Settings) -> list[Use]:
+    """List where a run uses a user's objects of the kinds that have fingerprints, beginning with the models."""
+    uses = [
+        Use(setting, named.registry, named.entry.name)
+        for setting, value in vars(settings).items()
+        for named in bound_objects(value)
+        if named.registry in _TRACERS and named.registry is not FUNCTIONS
+    ]
+    if settings.loss_function:
+        uses.append(Use("loss_function", FUNCTIONS, str(settings.loss_function)))
+    uses += [Use("metrics", FUNCTIONS, name) for name in find_metrics(settings, MEASUREMENTS)]
+    return sorted(uses, key=lambda use: use.registry is not MODELS)
+
+
+def has_only_traced_components(settings: Settings) -> bool:
+    """Return whether all that the included files can contribute to a run is of a kind that has fingerprints."""
+    registries = {named.registry for named in list_included_components(settings.include)}
+    return registries <= _TRACERS.keys() and not names_included_filter(settings)
+
+
+@dataclasses.dataclass(frozen=True)
+class CodeTracer:
+    """Tracer of a user's objects for the shapes of one run; nothing is traced before `record` is read.
+
+    Attributes:
+      settings: resolved settings of the run.
+      shapes: shapes of its problem.
+      outputs: number of outputs of each model.
+      groups: its groups of devices.
+    """
+
+    settings: Settings
+    shapes: Problem
+    outputs: int
+    groups: list[DeviceGroup]
+
+    @functools.cached_property
+    def record(self) -> dict[str, Any]:
+        """What a folder stores; it is empty if the run has none of a user's objects.
+
+        `objects` maps each label to its `Fingerprint`, and lacks what cannot be traced. Two records are comparable if
+        they have the same `context` and the same `versions` of libraries.
+        """
+        uses = list_traced_uses(self.settings)
+        if not uses:
+            return {}
+        objects = {}
+        for label in dict.fromkeys(use.label for use in uses):
+            # An object that cannot be traced raises an error of any type, and is then compared by its bytecode.
+            with contextlib.suppress(Exception), self._hide_hardware():
+                parts = [part for use in uses if use.label == label for part in _TRACERS[use.registry](self, use)]
+                if parts:
+                    objects[label] = join_fingerprints(parts)
+        packages = {package for code in list_code(vars(self.settings)) for package in code.identity.versions}
+        packages = (packages | {"jax", "flax", "optax"}) - {"python", "ddjax"}
+        return {
+            "context": hash_text((_FORMAT, self._data_key, [(str(name), view) for name, view in self._models])),
+            "versions": {package: find_version(package) for package in sorted(packages)},
+            "objects": objects,
+        }
+
+    @contextlib.contextmanager
+    def _hide_hardware(self) -> Iterator[None]:
+        with (
+            execution.precision_scope(self.settings),
+            jax.default_matmul_precision("highest"),
+            jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())),
+            jax.disable_jit(False),
+            allow_kernels(False),
+            tracing_for("differentiation"),  # for which ddjax's layers are the same on all platforms
+            mute_debugging(),
+        ):
+            yield
+
+    @functools.cached_property
+    def _models(self) -> dict[Architecture, Constructor]:
+        with self._hide_hardware():
+            settings = dataclasses.replace(self.settings, convolution="native")
+            return factory.build_models(settings, self.shapes, self.outputs, self.groups)
+
+    @property
+    def _data_key(self) -> str:
+        """Text of what determines the arguments with which the objects are called."""
+        settings = self.settings
+        arrays = [(array.shape[1:], str(array.dtype)) for array in (self.shapes.x, self.shapes.y)]
+        options = settings.activation, settings.frozen, settings.adapters, bool(settings.loss_function)
+        return str([arrays, self.outputs, *map(str, options)])
+
+    def _trace_once(self, use: Use, key: Any, trace: Callable[..., Fingerprint], *arguments: Any) -> Fingerprint:
+        """Call `trace` once for all runs of a sweep that have this object, this `key` and the same kind of data."""
+        custom = self.groups[0].customization
+        objects = bound_objects(getattr(self.settings, use.setting))
+        digests = [named.digest for named in objects if named.entry.name == use.name]
+        context = digests, self._data_key, custom.interface, custom.loss and custom.loss.targets
+        return compute_once((CodeTracer, use.label, str(key), str(context)), lambda: trace(*arguments))
+
+    def _trace_model(self, use: Use) -> Iterator[Fingerprint]:
+        for (name, view), model in self._models.items():
+            # Other models, such as those of PyTorch, are computed by ddjax's code.
+            if str(name) == use.name and (model.behavior or hasattr(make_abstract_module(model), "_ddjax_starts")):
+                yield self._trace_once(use, view, _fingerprint_model, model, self.shapes.x.shape[1:])
+
+    def _trace_function(self, use: Use) -> Iterator[Fingerprint]:
+        custom = self.groups[0].customization
+        is_loss = use.setting == "loss_function"
+        score = dict(custom.scores)[OWN_TASK.metric if is_loss else use.name]
+        if score.is_numpy:
+            return
+        direction = None if is_loss else find_metrics(self.settings, MEASUREMENTS)[use.name].higher_is_better
+        size = LARGE_BATCH if score.is_joint else TRACED_BATCH
+        y = jax.ShapeDtypeStruct((size, *self.shapes.y.shape[1:]), self.shapes.y.dtype)
+        mask = jax.ShapeDtypeStruct((size,), bool)
+        function = _with_gradient(score.compute_values) if is_loss else score.compute_values
+        trace = functools.partial(fingerprint_function, function, note=direction)
+        for model in self._models.values():
+            modes = describe_outputs(model, self.shapes, self.outputs, bool(custom.loss))
+            for outputs in modes if is_loss else modes[:1]:
+                yield self._trace_once(use, (is_loss, outputs), trace, outputs.resize(size), y, mask)
+
+    def _trace_optimizer(self, use: Use) -> Iterator[Fingerprint]:
+        spec = getattr(self.settings, use.setting)
+        trees = dict(self.groups[0].customization.trees)
+        choice = OPTIMIZERS.parse(spec)
+        takes_decay = self.settings.weight_decay and "weight_decay" in inspect.signature(choice.entry.build).parameters
+        options = {"weight_decay": _STAND_IN} if takes_decay else {}
+
+        def trace(architecture: Architecture) -> Fingerprint:
+            if use.setting == "optimizer":
+                optimizer = choice.build(lambda count: _STAND_IN / (count + 1), **options)
+            else:
+                optimizer = build_server_optimizer(spec, _STAND_IN, _STAND_IN / 2, _STAND_IN / 4)
+            optimizer = with_parameter_tree(optimizer, trees.get((use.setting, architecture)))
+            return _fingerprint_optimizer(optimizer, self._models[architecture])
+
+        for architecture in self._models:
+            yield self._trace_once(use, (use.setting, spec, options, architecture), trace, architecture)
+
+    def _trace_schedule(self, use: Use) -> Iterator[Fingerprint]:
+        spec = getattr(self.settings, use.setting)
+        schedule = build_schedule(spec)
+        rounds = self.settings.rounds if schedule.stretches else 1  # with the others, a run can be extended
+        trace = functools.partial(fingerprint_function, schedule.step_sizes(_STAND_IN, rounds), note=schedule.power)
+        yield self._trace_once(use, (spec, rounds), trace, jax.ShapeDtypeStruct((), jnp.int32))
+
+    def _trace_weights(self, use: Use) -> Iterator[Fingerprint]:
+        for named in bound_objects(self.settings.weights):
+            if named.entry.name == use.name:
+                yield self._trace_once(use, (), fingerprint_arrays, named.entry.build())
+
+
+_TRACERS: dict[Registry, Callable[[CodeTracer, Use], Iterator[Fingerprint]]] = {
+    MODELS: CodeTracer._trace_model,
+    FUNCTIONS: CodeTracer._trace_function,
+    OPTIMIZERS: CodeTracer._trace_optimizer,
+    SCHEDULES: CodeTracer._trace_schedule,
+    WEIGHTS: CodeTracer._trace_weights,
+}
+
+
+def _fingerprint_model(model: Constructor, input_shape: tuple[int, ...]) -> Fingerprint:
+    """Trace the initialization, the training mode with its gradient, and the evaluation mode."""
+
+    def construct(rngs: nnx.Rngs) -> Any:
+        module = model(rngs)
+        return module.model if isinstance(module, OnView) else module
+
+    split = SplitModule(make_abstract_module(construct))
+
+    def train(params: PyTree, x: PyTree, key: jax.Array) -> PyTree:
+        outputs, effects = split.call(params, x, True, key)
+        if hasattr(effects.module, "at_each_token"):
+            outputs = outputs, effects.module.at_each_token(x)
+        return outputs, effects.statistics
+
+    def run(key: jax.Array, x: PyTree) -> PyTree:
+        module = construct(nnx.Rngs(key))
+        params = extract_params(module, constant=False)
+        starts = getattr(module, "_ddjax_starts", None)
+        return params, starts and starts(), _with_gradient(train)(params, x, key), split.call(params, x, False)[0]
+
+    layout = model.behavior.layout if model.behavior else input_shape
+    if model.interface:
+        x = model.interface.make_example(TRACED_BATCH, layout)
+    else:
+        x = make_example((TRACED_BATCH, *layout), model.takes_tokens)
+    return fingerprint_function(run, abstract_key(), x, note=[*map(jax.tree_util.keystr, split.statistics)])
+
+
+def _fingerprint_optimizer(optimizer: Any, model: Constructor) -> Fingerprint:
+    pure = make_pure_model(model, classifies=False)
+    params = drop_empty_entries(pure.trained(jax.eval_shape(pure.init, abstract_key())))
+
+    def step(gradient: PyTree, state: PyTree, params: PyTree) -> PyTree:
+        return optimizer.init(params), optimizer.update(gradient, state, params)
+
+    return fingerprint_function(step, params, jax.eval_shape(optimizer.init, params), params)
+
+
+def _with_gradient(function: Callable) -> Callable:
+    """Let a function also return a gradient for its first argument, which shows custom derivatives."""
+
+    def add_up(*arguments: Any) -> tuple[jax.Array, PyTree]:
+        results = function(*arguments)
+        return sum((jnp.sum(leaf, dtype=float) for leaf in jax.tree.leaves(results)), jnp.zeros(())), results
+
+    return jax.grad(add_up, has_aux=True, allow_int=True)

@@ -1,0 +1,91 @@
+"""Compares the fingerprints of a user's objects, as `CodeTracer.record` holds them, with those of stored work."""
+
+import itertools
+from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from typing import Any, NamedTuple
+
+from ddjax.backend.fingerprints import Fingerprint, hash_text
+from ddjax.errors import InputError
+from ddjax.experiments.construction.traces import has_only_traced_components, list_traced_uses
+from ddjax.experiments.options.objects import list_code, list_included_files
+from ddjax.experiments.options.settings import Settings
+
+TRACES = "traces"  # key of `config.json` and of `sweep.json`
+Record = Mapping[str, Any]
+
+
+class TraceComparison(NamedTuple):
+    """What the fingerprints say about a user's objects, by their labels.
+
+    Attributes:
+      equal: the objects that compute what they computed for the stored work.
+      changed: label → a digest of today's fingerprints, for the objects that compute something else.
+      unclear: the objects whose fingerprints differ, possibly only because of an upgrade.
+    """
+
+    equal: AbstractSet[str] = frozenset()
+    changed: Mapping[str, str] = {}
+    unclear: AbstractSet[str] = frozenset()
+
+
+def trace_or_warn(trace: Callable[[], Record], warn: Callable[[str], None]) -> Record:
+    """Call a function that builds and traces a stored run; finished work stays usable even if its data are gone."""
+    try:
+        return trace()
+    except InputError as error:
+        warn(f"your code is compared only by its source, because a stored run cannot be built: {error}")
+        return {}
+
+
+def compare_traces(pairs: Iterable[tuple[Record, Record]], runs: Iterable[Settings]) -> TraceComparison:
+    """Compare stored records with today's, for the objects of these `runs`; today's record of a run may be empty."""
+    runs = [*runs]
+    labels = {use.label for settings in runs for use in list_traced_uses(settings)}
+    equal = set[str]()
+    undecided = set[str]()
+    unclear = set[str]()
+    changed: dict[str, str] = {}
+    for stored, present in pairs:
+        for label in filter(labels.__contains__, stored["objects"]):
+            if label not in present.get("objects", ()):
+                undecided.add(label)
+                continue
+            fingerprint = Fingerprint(*present["objects"][label])
+            is_comparable = _are_comparable(stored, present)
+            if fingerprint.matches(stored["objects"][label]):
+                (equal if is_comparable and fingerprint.is_complete else undecided).add(label)
+            elif is_comparable:
+                changed[label] = hash_text((changed.get(label), fingerprint))
+            else:
+                unclear.add(label)
+    equal -= undecided | unclear | changed.keys()
+    if all(_decides_included_files(settings, equal | changed.keys()) for settings in runs):
+        equal |= {file.label for settings in runs for file in list_included_files(settings.include)}
+    return TraceComparison(equal, changed, unclear)
+
+
+def match_traces(name: str, first: Iterable[Record], second: Iterable[Record]) -> bool | None:
+    """Return whether the object with this name computes the same in two folders; `None` if that is unknown."""
+    matches = []
+    for a, b in itertools.product(first, second):
+        labels = [label for label in a["objects"].keys() & b["objects"].keys() if label.endswith(f" {name}")]
+        for label in labels if _are_comparable(a, b) else ():
+            fingerprint = Fingerprint(*a["objects"][label])
+            if fingerprint.is_complete:
+                matches.append(fingerprint.matches(b["objects"][label]))
+    return any(matches) if matches else None
+
+
+def _are_comparable(first: Record, second: Record) -> bool:
+    """Return whether the same code would have the same fingerprints in both records."""
+    packages = first["versions"].keys() & second["versions"].keys()
+    is_upgraded = any(first["versions"][package] != second["versions"][package] for package in packages)
+    return first["context"] == second["context"] and not is_upgraded
+
+
+def _decides_included_files(settings: Settings, decided: AbstractSet[str]) -> bool:
+    """Return whether a run takes nothing from its included files but objects whose labels are `decided`."""
+    passed = {code.label for code in list_code(vars(settings))}
+    included = {use.label for use in list_traced_uses(settings)} - passed
+    return bool(decided) and included <= decided and has_only_traced_components(settings)
