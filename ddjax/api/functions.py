@@ -225,7 +225,7 @@ def sweep(
     """
     import pandas as pd  # slow to import, and `train` needs neither
 
-    from ddjax.experiments.reports.sources import attach_sweep_files
+    from ddjax.experiments.reports.sources import attach_sweep_files, read_interrupted_results
     from ddjax.experiments.sweeps.context import open_sweep
     from ddjax.experiments.sweeps.course import run_sweep
 
@@ -253,12 +253,15 @@ def sweep(
                 run_sweep(request, context)
             except KeyboardInterrupt as interrupt:
                 is_ctrl_c = getattr(interrupt, "number", signal.SIGINT) == signal.SIGINT
-                if not (is_ctrl_c and (folder / "results.parquet").exists()):
+                has_begun = (folder / "results.parquet").exists() or any(folder.glob("cells/*"))
+                if not (is_ctrl_c and has_begun):
                     raise
                 warnings.warn("the sweep was interrupted; the table has only the finished runs", stacklevel=2)
-            if not (folder / "results.parquet").exists():  # other shards have trials left
-                return pd.DataFrame()
-            results = pd.read_parquet(folder / "results.parquet")
+                results = read_interrupted_results(folder)
+            else:
+                if not (folder / "results.parquet").exists():  # other shards have trials left
+                    return pd.DataFrame()
+                results = pd.read_parquet(folder / "results.parquet")
             return attach_sweep_files(results, folder, permanent=bool(folders) and not context.mirror.url)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 CHECKSUMS = "checksums.json"
+_TEXTS = (".csv", ".json", ".py")  # whose line ends git may convert
 
 
 def write_checksums(folder: Path) -> None:
@@ -34,14 +35,20 @@ def format_checksums(contents: Mapping[str, str | bytes]) -> str:
 
 
 def find_damage(
-    folder: Path, names: Collection[str] | None = None, sizes: Mapping[str, int | None] | None = None
+    folder: Path,
+    names: Collection[str] | None = None,
+    sizes: Mapping[str, int | None] | None = None,
+    optional: tuple[str, ...] = (),
 ) -> str:
     """Say which file of a folder differs from its record; empty if none does, or if the folder has no checksums.
+
+    A text may have other line ends than it was written with.
 
     Args:
       folder: the folder, or a copy of some of its files.
       names: the files whose contents are checked; by default, all.
       sizes: name → bytes, or `None` if unknown, for all files that the folder has; without them, only `names` count.
+      optional: beginnings of the names of files that may be missing.
     """
     try:
         content = json.loads((folder / CHECKSUMS).read_text("utf-8"))
@@ -55,16 +62,38 @@ def find_damage(
         records = {name: record for name, record in records.items() if name in names}
         sizes = list_sizes(folder)
     for name, (size, checksum) in records.items():
-        if name not in sizes:
-            return f"{name} is missing"
-        if sizes[name] not in (None, size):
-            return f"{name} has {sizes[name]:,} bytes instead of {size:,}"
         try:
-            if name in names and _describe_file(folder / name)["sha256"] != checksum:
-                return f"{name} does not match its checksum"
-        except FileNotFoundError:
-            return f"{name} is missing"
+            if damage := _find_file_damage(folder / name, sizes[name], size, checksum if name in names else ""):
+                return f"{name} {damage}"
+        except (KeyError, FileNotFoundError):
+            if not name.startswith(optional):
+                return f"{name} is missing"
     return ""
+
+
+def _find_file_damage(path: Path, size: int | None, recorded_size: int, checksum: str) -> str:
+    """Say how a file differs from its record; without a `checksum`, the file is not read."""
+    if size not in (None, recorded_size):
+        damage = f"has {size:,} bytes instead of {recorded_size:,}"
+    elif checksum and _describe_file(path)["sha256"] != checksum:
+        damage = "does not match its checksum"
+    else:
+        return ""
+    if path.suffix not in _TEXTS or size == 0:
+        return damage
+    if not checksum:  # the size of a text proves nothing
+        return ""
+    unix = path.read_bytes().replace(b"\r\n", b"\n")
+    variants = {hashlib.sha256(text).hexdigest() for text in (unix, unix.replace(b"\n", b"\r\n"))}
+    return "" if checksum in variants else damage
+
+
+def list_recorded_files(folder: Path) -> list[str]:
+    """List the names of the files for which a folder has checksums."""
+    try:
+        return [*json.loads((folder / CHECKSUMS).read_text("utf-8"))]
+    except (OSError, ValueError, TypeError):
+        return []
 
 
 def add_checksum(content: Mapping[str, Any]) -> dict[str, Any]:

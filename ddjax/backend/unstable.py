@@ -1,7 +1,7 @@
 """The interfaces of JAX that ddjax uses although JAX does not promise to keep them.
 
-These are `jax.core`, `jax.experimental`, `jax.extend` and `jax.interpreters`, and the classes of traced programs
-(jaxprs). Each interface is looked up when it is used, so its removal affects only the feature that needs it.
+These are `jax.core`, `jax.experimental`, `jax.extend`, `jax.interpreters` and `jax._src`, and the classes of traced
+programs (jaxprs). Each interface is looked up when it is used, so its removal affects only the feature that needs it.
 """
 
 import dataclasses
@@ -66,6 +66,10 @@ _PROCESSES = "a run in several processes"
 process_allgather = Interface("jax.experimental.multihost_utils:process_allgather", _PROCESSES)
 broadcast_one_to_all = Interface("jax.experimental.multihost_utils:broadcast_one_to_all", _PROCESSES)
 reset_cache = Interface("jax.experimental.compilation_cache.compilation_cache:reset_cache", _PROCESSES)
+
+_CACHE = "repairing the compilation cache"
+compress_executable = Interface("jax._src.compilation_cache:compress_executable", _CACHE)
+decompress_executable = Interface("jax._src.compilation_cache:decompress_executable", _CACHE)
 
 _KERNEL = "a kernel for CPUs"
 Primitive = Interface("jax.extend.core:Primitive", _KERNEL)

@@ -261,6 +261,8 @@ def data_lines(experiment: Experiment) -> list[str]:
         if examples["reference"]
         else "reference  none; disagreement is measured on the test inputs"
     )
+    if 0 < (sample := experiment.customization.disagreement_sample) < examples["reference"]:
+        lines[-1] += f"; disagreement is measured on {sample} of its examples"
     settings = experiment.settings
     withheld = examples["reference"] and reference["source"] == "the training data" and not settings.examples_per_device
     if (

@@ -23,6 +23,7 @@ Predict = Callable[[Any], jax.Array]
 _BLOCK = 32_768
 _CLASSES = 256  # a soft decision counts once per this many classes, and at least once
 _IMAGES = 64  # examples at a time in the CPU kernels, whose activations take up to a megabyte per example
+_VALUES = 2**23  # of the inputs that a CPU evaluates at a time
 _MANY = 64  # devices from which blocks of devices save more time than their compilation takes
 _SAMPLE = 8  # examples from which the memory of an evaluation is estimated
 
@@ -320,7 +321,8 @@ def map_examples(function: Callable, block: int, *examples: Any) -> PyTree:
 
 def _choose_block_size(function: Callable, devices: int, *examples: jax.Array) -> int:
     size = examples[0].shape[0]
-    block = min(size, max(16, _BLOCK // devices))
+    fitting = min(_BLOCK // devices, _VALUES // max(1, math.prod(examples[0].shape[1:])))
+    block = min(size, max(16, fitting))
     if (platform := sharding.mesh_platform()) != "cpu":
         sample = [jax.ShapeDtypeStruct((_SAMPLE, *example.shape[1:]), example.dtype) for example in examples]
         peak = peak_bytes(

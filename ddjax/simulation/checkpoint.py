@@ -347,7 +347,8 @@ def rebuild_checkpoint(
     new = {}
     for name, leaf in arrays.items():
         if (saved_shape := progress["shapes"].get(name)) is None:
-            if ".rows" in name or optional(name):  # up to commit de43cb1, no residuals of error feedback were stored
+            # Earlier releases stored neither the residuals of error feedback nor the rounding errors of sums.
+            if ".rows" in name or name in (".totals.loss_errors", ".totals.time_errors") or optional(name):
                 new[name] = (
                     leaf if isinstance(leaf, np.ndarray) else jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding)
                 )

@@ -20,6 +20,7 @@ from ddjax.types import Algorithm, Problem, working_dtype
 
 # Ending of the names of scores on a test set → the attribute of `Measures` with its main score.
 MAIN_SCORES = {"": "score", "_extra": "extra_score", "_private": "private_score"}
+_VECTOR = 16  # numbers in the widest vector register of a CPU
 
 
 class Measures(NamedTuple):
@@ -74,7 +75,8 @@ def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weigh
     with strategies.tracing_for("evaluation"):
         predict = partial(algorithm.predict, state)
         scorer = find_scorer(algorithm, problem)
-        return evaluate_devices(predict, problem, average and average(state), scored, weights, scorer)
+        sample = algorithm.extras.get("disagreement_sample", 0)
+        return evaluate_devices(predict, problem, average and average(state), scored, weights, scorer, sample)
 
 
 def evaluate_devices(
@@ -84,6 +86,7 @@ def evaluate_devices(
     scored: jax.Array | None = None,
     weights: jax.Array | None = None,
     scorer: Scorer | None = None,
+    sample: int = 0,
 ) -> Measures:
     """Evaluate the devices' predictions on the test set and the reference set, in blocks of devices and examples.
 
@@ -94,13 +97,17 @@ def evaluate_devices(
       scored: `[N]` bool, the devices to include in the metrics; `None` to include all.
       weights: `[T]` weights of the test examples for the `balanced_score`; `None` to skip that score.
       scorer: how predictions are scored; by default, with the metric of the problem's task.
+      sample: number of evenly spaced reference examples on which the disagreement is measured; 0 for all.
     """
     scorer = scorer or Scorer(infer_task(problem.y))
     devices = problem.private_counts.shape[0]
     blocks = divide_devices(
         predict, devices, problem.x_test, num_outputs=scorer.num_outputs, may_be_equal=average is not None
     )
-    measures = _evaluate_on_test_and_reference(scorer, blocks, problem, scored, weights)
+    references = problem.reference.shape[0]
+    if is_sampled := 0 < sample < references:
+        problem = problem._replace(reference=problem.reference[np.arange(sample) * references // sample])
+    measures = _evaluate_on_test_and_reference(scorer, blocks, problem, scored, weights, is_sampled)
     if average:
         measures = measures._replace(average_score=_score_average_model(scorer, average, problem))
     if problem.extra_test:
@@ -178,9 +185,14 @@ class _Moments(NamedTuple):
 
 
 def _evaluate_on_test_and_reference(
-    scorer: Scorer, blocks: DeviceBlocks, problem: Problem, scored: jax.Array | None, weights: jax.Array | None
+    scorer: Scorer,
+    blocks: DeviceBlocks,
+    problem: Problem,
+    scored: jax.Array | None,
+    weights: jax.Array | None,
+    is_sampled: bool,
 ) -> Measures:
-    """Compute the scores on the test set and the disagreement."""
+    """Compute the scores on the test set and the disagreement, for which the reference set may be a small sample."""
 
     def examine(x: jax.Array, rows: jax.Array, is_test: jax.Array, is_shared: jax.Array) -> Measures:
         y = problem.y_test[rows]
@@ -212,7 +224,7 @@ def _evaluate_on_test_and_reference(
     if scorer.has_joint_loss:
         sums = _sum_without_padding(examine, problem)
     else:
-        sums = _sum_over_examples(examine, problem, blocks.choose_example_block(problem.x_test))
+        sums = _sum_over_examples(examine, problem, blocks.choose_example_block(problem.x_test), is_sampled)
     measures = Measures(
         score=mask_unscored(sums.score / tests, scored),
         ensemble_score=sums.ensemble_score / tests,
@@ -261,16 +273,22 @@ def _add_local_scores(
     )
 
 
-def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block: int) -> Measures:
+def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block: int, packs: bool) -> Measures:
     """Add up `examine(x, rows, is_test, is_shared)` over the blocks of the test set and of the reference set.
 
     One loop covers both sets, so the models are compiled once. The masks `[B]` say which examples count for the scores
-    and for the disagreement, and `rows` are the examples' positions in the test set.
+    and for the disagreement, and `rows` are the examples' positions in the test set. If `packs` is true, the two sets
+    may share a block, and the blocks shrink until they have hardly any padding.
     """
     test, reference = problem.x_test, problem.reference
     tests = test.shape[0]
     references = reference.shape[0]
     first = math.ceil(tests / block) * block  # position at which the reference set begins
+    are_alike = (test.shape[1:], test.dtype) == (reference.shape[1:], reference.dtype)  # texts may differ in length
+    if packs and are_alike:
+        first = tests
+        count = math.ceil((tests + references) / block)
+        block = min(block, _VECTOR * math.ceil((tests + references) / count / _VECTOR))
 
     def examine_block(take: Callable[[jax.Array], jax.Array], start: jax.Array) -> Measures:
         places = start + jnp.arange(block)
@@ -289,11 +307,12 @@ def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block
         return reference[(places - first) % references]
 
     def take_either(places: jax.Array) -> jax.Array:
-        return jnp.where(places[0] < first, take_test(places), take_reference(places))
+        x = take_test(places)
+        return jnp.where(expand_like(places < first, x), x, take_reference(places))
 
     if not references:
         return add_up(take_test, 0, tests)
-    if (test.shape[1:], test.dtype) != (reference.shape[1:], reference.dtype):  # such as texts of another length
+    if not are_alike:
         return jax.tree.map(jnp.add, add_up(take_test, 0, tests), add_up(take_reference, first, first + references))
     return add_up(take_either, 0, first + references)
 

@@ -33,6 +33,14 @@ from ddjax.simulation.timing import Timing
 from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Info, Problem, Traffic
 
+_ACCURATE_STEPS = 1000  # up to which plain sums in float32 keep five digits
+
+
+def _add_with_error(large: jax.Array, small: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Return a sum, and the part of `small` that its rounding has lost, as in Kahan's summation."""
+    total = large + small
+    return total, small - (total - large)
+
 
 class Totals(NamedTuple):
     """Statistics that are accumulated over the rounds since the last evaluation.
@@ -45,6 +53,8 @@ class Totals(NamedTuple):
         at the last evaluation; `None` if the simulation has no `Timing`.
       trained: `[N]` number of rounds in which each device took optimizer steps; `None` if the simulation has no
         `Timing`.
+      loss_errors: `[2, N]` what rounding has cut off from the sums of the two losses.
+      time_errors: `[N, P]` what rounding has cut off from `times`; `None` if the simulation has no `Timing`.
     """
 
     info: Info
@@ -52,17 +62,30 @@ class Totals(NamedTuple):
     failed: jax.Array
     times: Any = None
     trained: Any = None
+    loss_errors: Any = None
+    time_errors: Any = None
 
     def after(self, info: Info, timing: Timing | None, message_bytes: Traffic) -> "Totals":
         """Return the totals after adding one more round, whose metrics are `info`."""
         watch = self.watch.follow(info)
         failed = ~jnp.isfinite(info.loss + info.distillation_loss) | watch.diverged
         totals = Totals(jax.tree.map(jnp.add, self.info, info), watch, failed)
+        if self.loss_errors is not None:
+            sums, added = (jnp.stack([part.loss, part.distillation_loss]) for part in (self.info, info))
+            (loss, distillation_loss), errors = _add_with_error(sums, added + self.loss_errors)
+            totals = totals._replace(
+                info=totals.info._replace(loss=loss, distillation_loss=distillation_loss),
+                loss_errors=jnp.where(self.info.steps > _ACCURATE_STEPS, errors, 0),
+            )
         if timing is None:
             return totals
-        times = timing.after(self.times, info, message_bytes)
-        trained = self.trained + (info.steps > 0)
-        return totals._replace(times=times, trained=trained)
+        totals = totals._replace(trained=self.trained + (info.steps > 0))
+        if self.time_errors is None:
+            return totals._replace(times=timing.after(self.times, info, message_bytes))
+        origin = jnp.where(self.trained.max() > _ACCURATE_STEPS, self.times.max(0), 0)
+        ends = timing.after(self.times - origin + self.time_errors, info, message_bytes)
+        times, errors = _add_with_error(origin, ends)
+        return totals._replace(times=times, time_errors=errors)
 
     def check(self, round: Any) -> None:
         """Raise `DivergedError` if a device had diverged after the last round, whose number is `round`."""
@@ -111,8 +134,11 @@ def _infer_totals_shapes(info: Info, timing: Timing | None) -> Totals:
     """Return the shapes of the `Totals` of a run, given the shapes of a round's `info`."""
     failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
     totals = Totals(info, DivergenceMonitor(info.loss, info.loss), failed)
+    if info.loss.dtype == info.distillation_loss.dtype == jnp.float32:
+        totals = totals._replace(loss_errors=jax.ShapeDtypeStruct((2, *info.loss.shape), jnp.float32))
     if timing:
-        totals = totals._replace(times=tree_shapes(timing.step), trained=info.steps)
+        times = tree_shapes(timing.step)
+        totals = totals._replace(times=times, trained=info.steps, time_errors=times)
     return totals
 
 

@@ -61,6 +61,7 @@ class Customization(NamedTuple):
       frozen: the frozen parameters of each architecture that has some.
       trees: the tree in which an optimizer gets the parameters, by the optimizer's setting and the architecture,
         wherever this tree differs from ddjax's own.
+      disagreement_sample: number of reference examples on which an evaluation measures the disagreement; 0 for all.
       models: the constructors that the run has built so far.
     """
 
@@ -78,6 +79,7 @@ class Customization(NamedTuple):
     has_full_batches: bool = False
     frozen: tuple[tuple[Architecture, FrozenParameters], ...] = ()
     trees: tuple[tuple[tuple[str, Architecture], ParameterTree], ...] = ()
+    disagreement_sample: int = 0
     models: ModelCache = ModelCache(None)
 
     @classmethod

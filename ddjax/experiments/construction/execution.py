@@ -16,6 +16,7 @@ import jaxlib
 
 from ddjax.backend import sharding, strategies, unstable
 from ddjax.backend.accelerators import cuda_compute_capability
+from ddjax.backend.compilation_cache import remove_truncated_entries
 from ddjax.backend.host import available_cores, cache_folder
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.settings import Settings
@@ -197,6 +198,8 @@ def _enable_compilation_cache() -> None:
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.03)  # below, reading takes as long
     if not jax.config.values["jax_compilation_cache_dir"] and (folder := cache_folder()):
         jax.config.update("jax_compilation_cache_dir", str(folder))
+    if (location := jax.config.values["jax_compilation_cache_dir"]) and "://" not in str(location):
+        remove_truncated_entries(Path(location))
 
 
 def _disable_compilation_cache() -> None:

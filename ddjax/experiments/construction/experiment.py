@@ -59,6 +59,8 @@ from ddjax.simulation.simulation import open_core
 from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Mixer, Problem
 
+_DISAGREEMENT_SAMPLE = 256  # reference examples
+
 
 class Experiment(NamedTuple):
     """An experiment that is ready to run.
@@ -250,6 +252,8 @@ def _build_resolved(
     entering("compiling")
     outputs = facts["outputs"]
     problem, groups = _customize_task(effective, problem, facts, groups)
+    if not (isinstance(effective, ObjectiveSettings) or settings._has_earlier_defaults):
+        groups = _customize_groups(groups, disagreement_sample=_DISAGREEMENT_SAMPLE)
     resolved = _with_default_views(resolved, problem, facts, groups)
     effective = resolved.settings
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)

@@ -425,6 +425,7 @@ def build_algorithm(
     if rule := SELECTIONS.parse(settings.client_selection).build():
         built = with_client_selection(built, rule, servers.drawn_fraction(settings))
     evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest}
+    evaluated["disagreement_sample"] = groups[0].customization.disagreement_sample
     if entry.averages or (_exchanges_parameters(resolved) and len(groups) == 1 and not settings.proxy):
         evaluated["average"] = functools.partial(_average_model, devices, senders.honest)
     return built._replace(extras={**built.extras, **evaluated})

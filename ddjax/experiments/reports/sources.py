@@ -24,7 +24,7 @@ from ddjax.experiments.storage.trace_changes import TRACES
 from ddjax.experiments.sweeps.inventory import Inventory
 from ddjax.experiments.sweeps.plan import BUILTIN_LISTED
 from ddjax.experiments.sweeps.stored_code import read_present_code
-from ddjax.experiments.sweeps.tables import csv_text, read_configs, read_plan, read_tables
+from ddjax.experiments.sweeps.tables import Results, csv_text, read_configs, read_plan, read_tables
 from ddjax.experiments.trained.run import TrainedRun
 
 DEFAULTS = "ddjax defaults"  # counts as an input, so that runs with different defaults share no curve
@@ -125,15 +125,26 @@ def _has_current_tables(folder: Path) -> bool:
     return has_runs and diverged <= {*failures["cell"]} and listed == failed
 
 
+def read_interrupted_results(folder: Path) -> pd.DataFrame:
+    """Return the results of the finished runs, even if a signal has kept the sweep from writing its tables."""
+    if (folder / "results.parquet").exists() and _has_current_tables(folder):
+        return pd.read_parquet(folder / "results.parquet")
+    return _read_tables(folder)[0].to_frame()
+
+
+def _read_tables(folder: Path) -> tuple[Results, pd.DataFrame, pd.DataFrame]:
+    return read_tables(
+        read_plan(folder), lambda name: folder / "cells" / name, lambda name: folder / "failed" / f"{name}.json"
+    )
+
+
 def _derive_tables(folder: Path) -> dict[str, str]:
     """Return the files of a sweep as `as_sweep_files` does, with tables that are made from its runs."""
     texts = {
         path.name: path.read_text("utf-8") for name in ("sweep.json", "selection.csv") for path in folder.glob(name)
     }
-    tables = read_tables(
-        read_plan(folder), lambda name: folder / "cells" / name, lambda name: folder / "failed" / f"{name}.json"
-    )
-    texts |= zip(("results.csv", "timings.csv", "failures.csv"), map(csv_text, tables), strict=True)
+    results, timings, failures = _read_tables(folder)
+    texts |= {"results.csv": results.to_csv(), "timings.csv": csv_text(timings), "failures.csv": csv_text(failures)}
     texts["configs"] = json.dumps(summarize_configs(str(folder), read_configs(folder)))
     return texts
 

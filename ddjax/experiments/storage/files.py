@@ -9,7 +9,7 @@ import socket
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, BinaryIO
 
 import filelock
 
@@ -173,6 +173,15 @@ def write_atomically(path: Path, content: str | bytes) -> None:
     """Write a file completely or not at all."""
     with atomic_output_path(path) as temporary, errors_with_filename(path):
         write_and_sync(temporary, content)
+
+
+@contextlib.contextmanager
+def open_atomically(path: Path) -> Iterator[BinaryIO]:
+    """Yield a file to write to, which replaces `path` if the `with` block raises no exception."""
+    with atomic_output_path(path) as temporary, errors_with_filename(path), temporary.open("wb") as file:
+        yield file
+        file.flush()
+        os.fsync(file.fileno())
 
 
 @contextlib.contextmanager

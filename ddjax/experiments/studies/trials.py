@@ -147,7 +147,8 @@ class Trials:
             totals = first.begin(states[0])
         first_error, scale = np.array([error, max(error, target)], working_dtype())
         totals = totals._replace(
-            watch=_Monitor(totals.watch, np.int32(0), first_error, scale, np.int32(0 if error < target else -1))
+            watch=_Monitor(totals.watch, np.int32(0), first_error, scale, np.int32(0 if error < target else -1)),
+            loss_errors=None,  # a study reports no training loss
         )
         self._progress = progress
         self._batch = Batch(runs, keys, observer)

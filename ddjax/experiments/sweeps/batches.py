@@ -34,6 +34,7 @@ class RunBatch(NamedTuple):
       is_spread: whether the batch uses all accelerators of its process.
       work: nominal seconds of the batch, by which shards divide a sweep (see `Estimate.work`).
       saved_key: the `key`, if the batch continues the checkpoint of an earlier division.
+      maps: memory maps that its programs need (see `Estimate.maps`).
     """
 
     runs: Sequence[SweepRun]
@@ -41,6 +42,7 @@ class RunBatch(NamedTuple):
     is_spread: bool = False
     work: float = 0.0
     saved_key: str = ""
+    maps: int = 0
 
     @property
     def name(self) -> str:
@@ -86,7 +88,9 @@ def restore_batch(batches: Sequence[RunBatch], saved: SavedBatch) -> list[RunBat
     """Take the runs of a checkpoint out of `batches`, and put them first, as the batch that continues it."""
     runs = {run.name: run for batch in batches for run in batch.runs}
     work = batches[0].work * saved.width / batches[0].width
-    restored = RunBatch([runs[name] for name in saved.rounds], saved.width, batches[0].is_spread, work, saved.key)
+    restored = batches[0]._replace(
+        runs=[runs[name] for name in saved.rounds], width=saved.width, work=work, saved_key=saved.key
+    )
     return [restored, *select_runs(batches, runs.keys() - saved.rounds.keys())]
 
 

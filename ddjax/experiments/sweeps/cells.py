@@ -5,6 +5,7 @@ import traceback
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from ddjax.backend.memory_maps import SHORTAGE, is_shortage
 from ddjax.backend.retries import is_transient
 from ddjax.errors import InputError
 from ddjax.experiments.construction.capacity import is_out_of_memory
@@ -73,6 +74,8 @@ class Outcome(NamedTuple):
 def failed_outcome(error: Exception) -> Outcome:
     """Make the outcome of a run that could not be executed because of an error."""
     reason = describe_failure(error)
+    if is_shortage(error):
+        return Outcome(f"postponed: {SHORTAGE}", reason=SHORTAGE, is_postponed=True, lacks_memory=True)
     if is_transient(error):
         return Outcome(f"postponed: {reason}", reason=reason, is_postponed=True)
     trace = "" if isinstance(error, InputError) else "".join(traceback.format_exception(error))

@@ -35,6 +35,7 @@ from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import check_tensorboard
 from ddjax.experiments.sweeps import estimates, plan
 from ddjax.experiments.sweeps.batches import RunBatch, find_first_run, restore_batch, select_runs
+from ddjax.experiments.sweeps.cells import Stopped
 from ddjax.experiments.sweeps.checkpoints import CheckpointFolder
 from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.context import Context
@@ -125,7 +126,10 @@ def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter
 
 def _make_program(batches: Sequence[RunBatch], estimate: estimates.Estimate, speed: float) -> Program:
     """Queue batches, given the estimate for one of their runs and the accelerator's peak FLOP/s."""
-    batches = [batch._replace(is_spread=estimate.is_spread, work=estimate.work * batch.width) for batch in batches]
+    batches = [
+        batch._replace(is_spread=estimate.is_spread, work=estimate.work * batch.width, maps=estimate.maps)
+        for batch in batches
+    ]
     width = max(batch.width for batch in batches)
     arithmetic, _ = estimates.estimate_time_components(estimate.operations, 0, speed)
     memory = math.inf if estimate.is_spread else width * estimate.memory
@@ -441,8 +445,11 @@ def execute(
                             display.expect_program([*program.cells], program.compiling)
                         pool.run(programs, store, display, should_stop)
             finally:
-                with waiting_for("writing the tables"):
-                    failures = store.collect(count_overhead)
+                try:
+                    with waiting_for("writing the tables"):
+                        failures = store.collect(count_overhead, interrupted)
+                except Stopped:  # the signal's exception follows
+                    reporter.say("the tables are too large to update now; the same command brings them up to date")
     store.check_ended([*todo, *(run for run in shard_runs if run.name in store.inventory.damaged)])
     if shard.is_joined:
         shard.wait_for_others(stage)

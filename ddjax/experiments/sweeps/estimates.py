@@ -24,6 +24,7 @@ from ddjax.simulation.simulation import open_core
 # These rough constants matter only in their ratios, because a sweep scales them by the times that it measures.
 _COMPILE, _EQUATION = 0.005, 5e-7  # seconds to compile and to run an equation of the traced round
 _FURTHER_EQUATIONS = 600  # of the initialization and the evaluation
+_BASIC_MAPS = 500  # on a CPU, each equation of the round adds less than one memory map
 _BANDWIDTH = 1e9  # bytes of state that a round on a CPU updates per second
 _EVALUATION, _PREPARATION = 0.002, 10  # seconds of an evaluation on the host; a run's preparation in such evaluations
 _ROUND, _SHARE = 3e-4, 0.25  # overhead of a round in seconds; fraction of peak FLOP/s that a round reaches
@@ -52,6 +53,7 @@ class Estimate(NamedTuple):
       is_spread: whether the run uses all accelerators of its process.
       work: seconds of the run at a nominal speed. They follow from the settings and the kind of hardware alone, never
         from timings, free memory or execution strategies, so that all shards of a sweep agree on them.
+      maps: memory maps that the run's compiled programs need, with a margin.
       traces: the fingerprints of the user's code; see `CodeTracer.record`.
     """
 
@@ -72,6 +74,7 @@ class Estimate(NamedTuple):
     width: int = 1
     is_spread: bool = False
     work: float = 0.0
+    maps: int = 0
     traces: Mapping[str, Any] = {}
 
 
@@ -131,6 +134,7 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         overhead=rounds * per_round + _EVALUATION * (rounds // experiment.settings.eval_every + _PREPARATION),
         is_spread=simulation.mesh.size > 1,
         work=arithmetic + latency + updating,
+        maps=_BASIC_MAPS + (0 if capacity else operation_count(program)),
         traces=trace_users_code(experiment),
     )
 

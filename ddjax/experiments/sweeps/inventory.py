@@ -4,7 +4,7 @@ import contextlib
 import fnmatch
 import functools
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -74,21 +74,25 @@ class Inventory:
         """Return the names of the finished runs, including those that have diverged."""
         return {name.removeprefix("cells/") for name in self._list_names("cells/*")} - self.damaged.keys()
 
-    def verify_runs(self, to_fetch: Collection[str] = ()) -> None:
-        """Update `damaged`. Of the files of models, which can be large, only the sizes are checked.
+    def verify_runs(self, to_fetch: Collection[str] = (), poll: Callable[[], None] = lambda: None) -> None:
+        """Update `damaged`. The files of models, which can be large, may be deleted; only their sizes are checked.
 
         At a URL, the runs `to_fetch` are downloaded; of the others, only what has been downloaded before is checked.
+        `poll` is called for each run, and may raise an exception.
         """
         units = self._list_names("cells/*")
-        sizes: Mapping[str, Mapping[str, int | None]]
+        sizes: dict[str, Mapping[str, int | None]] = {}
         if self._mirror.url:
-            sizes = self._mirror.list_sizes(self._path)
+            sizes |= self._mirror.list_sizes(self._path)
         else:
-            sizes = {unit: list_sizes(self._path / unit) for unit in units}
+            for unit in units:
+                poll()
+                sizes[unit] = list_sizes(self._path / unit)
         selected = {unit: self._select_files(unit, sizes[unit], Path(unit).name in to_fetch) for unit in units}
         self._mirror.fetch(self._path, [f"{unit}/{name}" for unit, names in selected.items() for name in names])
         self.damaged = {}
         for unit, names in selected.items():
+            poll()
             paths = [f"{unit}/{name}" for name in names]
             versions = [read_version(self._path / path) for path in paths]
             if self._verified.get(unit) == versions:
@@ -154,7 +158,7 @@ class Inventory:
 def _find_run_damage(folder: Path, names: Collection[str], sizes: Mapping[str, int | None]) -> str:
     """Say what is wrong with a finished run, as `find_damage` does; without checksums, try to read its files."""
     if CHECKSUMS in names:
-        return find_damage(folder, names, sizes)
+        return find_damage(folder, names, sizes, optional=("models/",))
     if missing := [name for name in ("config.json", "metrics.csv", layout.SUMMARY) if name not in sizes]:
         return f"{missing[0]} is missing"
     if "config.json" in names and not read_json(folder / "config.json"):

@@ -10,9 +10,11 @@ import contextlib
 import functools
 import io
 import json
+import math
 import os
 import re
 import shutil
+import time
 import uuid
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -35,15 +37,16 @@ from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.storage.trace_changes import Record, trace_or_warn
 from ddjax.experiments.sweeps.batches import RunBatch, find_first_run
-from ddjax.experiments.sweeps.cells import Outcome, failed_outcome
+from ddjax.experiments.sweeps.cells import Outcome, Stopped, failed_outcome
 from ddjax.experiments.sweeps.inventory import DIVISION, INDEX, UNFINISHED, Division, Inventory
 from ddjax.experiments.sweeps.plan import SweepRun, hashed_run_name, split_copy
 from ddjax.experiments.sweeps.portable_names import adopt_planned_values, name_for_job_array
 from ddjax.experiments.sweeps.stored_code import StoredCode
-from ddjax.experiments.sweeps.tables import csv_text, read_configs, read_plan, read_tables
+from ddjax.experiments.sweeps.tables import Poll, Results, csv_text, read_configs, read_plan, read_tables
 from ddjax.phrases import format_count
 
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
+_GRACE = 3.0  # seconds for which the last update of the tables may delay a signal
 _RESULTS = rf"{INDEX}|timings\.csv|cells/[^/]+/[^/]+"  # what tables are made from, which leaves out the models
 
 
@@ -149,10 +152,10 @@ class Store:
         self._finished = finished
         return True
 
-    def verify_runs(self, to_fetch: Sequence[SweepRun] = ()) -> None:
+    def verify_runs(self, to_fetch: Sequence[SweepRun] = (), poll: Poll = lambda: None) -> None:
         """Look for damaged runs, and warn of each; see `Inventory.verify_runs`."""
         reported = {*self.inventory.damaged}
-        self.inventory.verify_runs({run.name for run in to_fetch})
+        self.inventory.verify_runs({run.name for run in to_fetch}, poll)
         self._finished = self.inventory.list_finished()
         for name, damage in self.inventory.damaged.items():
             if name not in reported:
@@ -165,9 +168,9 @@ class Store:
             if self.inventory.damaged.pop(run.name, ""):
                 self._mirror.set_aside(self.path, f"cells/{run.name}")
 
-    def _read_tables(self) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]:
+    def _read_tables(self, poll: Poll = lambda: None) -> tuple[Results, pd.DataFrame, pd.DataFrame]:
         intact = {name: values for name, values in read_plan(self.path).items() if name not in self.inventory.damaged}
-        return read_tables(intact, self._folder, self._failure)
+        return read_tables(intact, self._folder, self._failure, poll)
 
     @contextlib.contextmanager
     def reading_runs(self, pattern: str = _RESULTS) -> Iterator[None]:
@@ -270,7 +273,7 @@ class Store:
         """Return the table of `results.csv` for the runs that are stored now; another process may be replacing it."""
         with self.reading_runs():
             results = self._read_tables()[0]
-        return pd.read_csv(io.StringIO(csv_text(results)))
+        return pd.read_csv(io.StringIO(results.to_csv()))
 
     def release_checkpoints(self, batch: RunBatch) -> None:
         """Delete the checkpoints of a batch if all its runs are stored; at a URL, only once they are there too."""
@@ -401,42 +404,54 @@ class Store:
             reason = f"{str(self.path)!r} has no result of {missing[0]}"
         raise TransientError(f"the same command continues {format_count(len(missing), 'unfinished run')}: {reason}")
 
-    def update_tables(self) -> None:
-        """Write the tables while runs are active; if storage fails, leave them to a later call."""
-        with contextlib.suppress(TransientError):
-            self._collect(lambda: 0.0, patient=False)
+    def update_tables(self, interrupted: Callable[[], bool] = lambda: False) -> None:
+        """Write the tables while runs are active; if storage fails or a signal arrives, leave them to a later call."""
+        with contextlib.suppress(TransientError, Stopped):
+            self._collect(lambda: 0.0, _make_poll(interrupted, 0), patient=False)
 
-    def collect(self, overhead: Callable[[], float] = lambda: 0.0) -> pd.DataFrame:
+    def collect(
+        self, overhead: Callable[[], float] = lambda: 0.0, interrupted: Callable[[], bool] = lambda: False
+    ) -> pd.DataFrame:
         """Write the sweep's tables of results, timings and failures from all stored runs, and return the failures.
 
         If another process has stored a run in the meantime, write the tables again, so that the last process leaves
         them complete. `overhead` returns the seconds that this process has spent outside of runs, which `timings.csv`
         divides among the runs that the process has executed.
+
+        Raises:
+          Stopped: the tables are still incomplete a few seconds after `interrupted` has returned true.
         """
-        failures = self._collect(overhead, patient=True)
+        failures = self._collect(overhead, _make_poll(interrupted, _GRACE), patient=True)
         assert failures is not None
         return failures
 
-    def _collect(self, overhead: Callable[[], float], patient: bool) -> pd.DataFrame | None:
+    def _collect(self, overhead: Callable[[], float], poll: Poll, patient: bool) -> pd.DataFrame | None:
         if not self._refresh(_RESULTS, patient):
             return None
-        self.verify_runs()
+        self.verify_runs(poll=poll)
         if self._copy_shared_runs() and not self._refresh(_RESULTS, patient):
             return None
         self._remove_checkpoints()
         while True:
-            self.verify_runs()
+            self.verify_runs(poll=poll)
             before = self._list_ended()
             with self.reading_runs():
-                results, timings, failures = self._read_tables()
+                results, timings, failures = self._read_tables(poll)
                 shares = self._read_overheads()
             shares |= dict.fromkeys(self._executed, overhead() / max(len(self._executed), 1))
             timings["seconds_overhead"] = timings["cell"].map(shares).astype(float).round(5)
-            tables = {"results.csv": results, "failures.csv": failures, "timings.csv": timings}
-            texts = {name: csv_text(table) for name, table in tables.items()}
-            self.write_files({**texts, "results.parquet": results.to_parquet(index=False)})
+            self._write_results(results, poll)
+            self.write_files({"failures.csv": csv_text(failures), "timings.csv": csv_text(timings)})
             if not self._refresh(_RESULTS, patient) or before == self._list_ended():
                 return failures
+
+    def _write_results(self, results: Results, poll: Poll) -> None:
+        writers = {"results.csv": results.write_csv, "results.parquet": results.write_parquet}
+        self.path.mkdir(parents=True, exist_ok=True)
+        with contextlib.ExitStack() as stack:  # so that an interruption leaves both files as they were
+            for name, write in writers.items():
+                write(stack.enter_context(files.open_atomically(self.path / name)), poll)
+        self._mirror.push(self.path, [*writers])
 
     def _copy_shared_runs(self) -> bool:
         """Copy the outcomes of runs for their further labels, and return whether there were any."""
@@ -490,6 +505,20 @@ class Store:
 
     def _failure(self, name: str) -> Path:
         return self.path / "failed" / f"{name}.json"
+
+
+def _make_poll(interrupted: Callable[[], bool], grace: float) -> Poll:
+    """Make a function that raises `Stopped` once `interrupted` has been true for `grace` seconds."""
+    deadline = math.inf
+
+    def poll() -> None:
+        nonlocal deadline
+        if interrupted():
+            deadline = min(deadline, time.monotonic() + grace)
+        if time.monotonic() >= deadline:
+            raise Stopped
+
+    return poll
 
 
 def _check_folder(path: Path) -> None:

@@ -1,13 +1,16 @@
 """Tables of a sweep, made from the folders of its runs."""
 
 import csv
+import io
+import itertools
 import json
 import math
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
+import numpy as np
 import pandas as pd
 
 from ddjax.backend.checksums import find_damage, read_checked_json
@@ -21,6 +24,62 @@ _TIMES = ["cell", "seconds_compile", "seconds_train", "us_per_device_step"]
 _TIMES += ["seconds_prepare", "seconds_evaluate", "seconds_overhead", "runs_at_once"]
 _REMEDY = "the command of the sweep repeats that run"
 _TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean", object: "Float64"}
+
+
+_CHUNK = 20_000  # rows that are formatted at a time
+_END = "\x03"  # marks the end of a row, because a setting may contain a line break
+Poll = Callable[[], None]  # is called often during long work, and raises an exception to end it
+
+
+class Results(NamedTuple):
+    """The table of a sweep's results, without the repetition of a run's settings in each of its rows.
+
+    Attributes:
+      runs: a row per run, with its name, its status and its settings.
+      metrics: a row per evaluation.
+      owners: for each evaluation, the position of its run.
+    """
+
+    runs: pd.DataFrame
+    metrics: pd.DataFrame
+    owners: np.ndarray
+
+    def to_frame(self, rows: slice = slice(None)) -> pd.DataFrame:
+        """Return these rows of the whole table."""
+        parts = self.runs.take(self.owners[rows]), self.metrics[rows]
+        return pd.concat([part.reset_index(drop=True) for part in parts], axis=1)
+
+    def to_csv(self) -> str:
+        """Return what `csv_text` makes of the whole table."""
+        buffer = io.BytesIO()
+        self.write_csv(buffer)
+        return buffer.getvalue().decode()
+
+    def write_csv(self, file: BinaryIO, poll: Poll = lambda: None) -> None:
+        """Write the text of `to_csv`; the settings of each run are formatted once."""
+        file.write(csv_text(self.to_frame(slice(0))).encode())
+        for rows in self._divide_rows(poll):
+            positions, places = np.unique(self.owners[rows], return_inverse=True)
+            runs = self.runs.take(positions)
+            marked = pd.concat([runs, pd.Series(_END, runs.index, name=_END)], axis=1)
+            _, *settings = csv_text(marked).split(f",{_END}\n")
+            columns = [[settings[place] for place in places.tolist()]]
+            columns += [_format_numbers(column.to_numpy()) for _, column in self.metrics[rows].items()]
+            file.write("".join(",".join(row) + "\n" for row in zip(*columns, strict=True)).encode())
+
+    def write_parquet(self, file: BinaryIO, poll: Poll = lambda: None) -> None:
+        """Write the whole table in the Parquet format."""
+        from pyarrow import Table, parquet  # slow to import
+
+        schema = Table.from_pandas(self.to_frame(slice(1)), preserve_index=False).schema
+        with parquet.ParquetWriter(file, schema) as writer:
+            for rows in self._divide_rows(poll):
+                writer.write_table(Table.from_pandas(self.to_frame(rows), schema, preserve_index=False))
+
+    def _divide_rows(self, poll: Poll) -> Iterator[slice]:
+        for start in range(0, len(self.owners), _CHUNK):
+            poll()
+            yield slice(start, start + _CHUNK)
 
 
 def read_plan(folder: Path) -> dict[str, dict[str, Any]]:
@@ -42,8 +101,11 @@ def read_plan(folder: Path) -> dict[str, dict[str, Any]]:
 
 
 def read_tables(
-    plan: Mapping[str, dict[str, Any]], folder_of: Callable[[str], Path], failure_of: Callable[[str], Path]
-) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]:
+    plan: Mapping[str, dict[str, Any]],
+    folder_of: Callable[[str], Path],
+    failure_of: Callable[[str], Path],
+    poll: Poll = lambda: None,
+) -> tuple[Results, pd.DataFrame, pd.DataFrame]:
     """Read the folders of the runs in `plan`, and return three tables: results, timings and failures.
 
     The rows follow the order of `plan`.
@@ -52,16 +114,17 @@ def read_tables(
       plan: run name → settings, for all runs of the sweep, including any that another process has added.
       folder_of: maps the name of a run to its folder.
       failure_of: maps the name of a run to the file that says why the run failed.
+      poll: is called for each run.
 
     Raises:
       InputError: a file is damaged.
     """
     runs: list[dict[str, Any]] = []
-    rows: list[dict[str, float]] = []
-    lengths: list[int] = []
+    metrics: list[dict[str, np.ndarray]] = []
     timings: list[dict[str, Any]] = []
     failures: list[dict[str, Any]] = []
     for name, settings in plan.items():
+        poll()
         folder = folder_of(name)
         if not folder.is_dir():
             if (reason := _read_reason(failure_of(name))) is not None:
@@ -75,24 +138,33 @@ def read_tables(
             raise InputError(f"{str(folder)!r} is damaged ({error}); {_REMEDY}") from None
         status = {"cell": name, "status": run.status}
         runs.append(status | settings)
-        rows += run.rows
-        lengths.append(len(run.rows))
+        metrics.append(run.columns)
         timings.append(run.timing | {"cell": name})
         if run.status != "done":
             failures.append(status | settings | {"reason": run.reason})
     flags = _build_typed_table(runs)
-    metrics = pd.DataFrame(rows).drop(columns=_CLOCK, errors="ignore")
-    results = pd.concat([flags.take(flags.index.repeat(lengths)).reset_index(drop=True), metrics], axis=1)
+    lengths = np.array([len(columns["seconds_train"]) for columns in metrics], int)
+    results = Results(flags, _join_metrics(metrics, lengths), np.arange(len(runs)).repeat(lengths))
     varied = [name for name in flags.columns[2:] if len({run.get(name) for run in plan.values()} - {None}) > 1]
     times = pd.concat([pd.DataFrame(timings, columns=_TIMES), flags[varied]], axis=1)
     return results, times, _build_typed_table(failures, "reason")
 
 
+def _join_metrics(runs: Sequence[dict[str, np.ndarray]], lengths: np.ndarray) -> pd.DataFrame:
+    """Move the columns of all runs into one table; where a run lacks a column, it has NaN."""
+    joined = {}
+    for name in dict.fromkeys(name for columns in runs for name in columns if name not in _CLOCK):
+        pairs = zip(runs, lengths, strict=True)
+        parts = [columns.pop(name) if name in columns else np.full(length, np.nan) for columns, length in pairs]
+        joined[name] = np.concatenate(parts)
+    return pd.DataFrame(joined, copy=False)
+
+
 class StoredRun(NamedTuple):
-    """What the tables show of a finished run: its `rows` of metrics, its `timing`, and the `reason` for its end."""
+    """What the tables show of a finished run: its `columns` of metrics, its `timing`, and the `reason` for its end."""
 
     status: str
-    rows: list[dict[str, float]]
+    columns: dict[str, np.ndarray]
     timing: dict[str, Any]
     reason: str
 
@@ -102,12 +174,12 @@ def read_run(folder: Path) -> StoredRun:
     name = "metrics.csv"
     try:
         with (folder / name).open(encoding="utf-8", newline="") as file:
-            rows = [{column: _parse_number(text) for column, text in row.items()} for row in csv.DictReader(file)]
-        seconds = float(rows[-1]["seconds_train"])
+            columns = _parse_columns(filter(None, csv.reader(file)))
+        seconds = float(columns["seconds_train"][-1])
         name = "summary.json"
         summary = json.loads((folder / name).read_text("utf-8"))
         is_done = summary["status"] == "done"
-        lacks_rows = is_done and rows[-1]["round"] != summary["rounds"]
+        lacks_rows = is_done and columns["round"][-1] != summary["rounds"]
         rate = is_done and summary["device_steps_per_second"]
         timing = {column: summary.get(column) for column in _TIMES}
         timing |= {"seconds_train": seconds, "us_per_device_step": 1e6 / rate if rate else None}
@@ -120,7 +192,7 @@ def read_run(folder: Path) -> StoredRun:
         raise ValueError("metrics.csv lacks rows")
     if damage := find_damage(folder, ["metrics.csv", "summary.json"]):
         raise ValueError(damage)
-    return StoredRun(summary["status"], rows, timing, reason)
+    return StoredRun(summary["status"], columns, timing, reason)
 
 
 def _read_reason(path: Path) -> str | None:
@@ -185,6 +257,21 @@ def _build_typed_table(rows: list[dict[str, Any]], *names: str) -> pd.DataFrame:
     )
 
 
-def _parse_number(text: str) -> float:
-    """Parse a number without the rounding errors that pandas' CSV parser may introduce; an empty text becomes NaN."""
-    return int(text) if text.isdecimal() else float(text or "nan")
+def _parse_columns(rows: Iterator[list[str]]) -> dict[str, np.ndarray]:
+    """Parse a header and rows of numbers; raise `ValueError` if the rows differ in length."""
+    parts: dict[str, list[np.ndarray]] = {name: [] for name in next(rows, ())}
+    while chunk := [*itertools.islice(rows, _CHUNK)]:
+        for arrays, texts in zip(parts.values(), zip(*chunk, strict=True), strict=True):
+            arrays.append(_parse_numbers(texts))
+    return {name: np.concatenate(arrays) for name, arrays in parts.items()}
+
+
+def _parse_numbers(texts: Sequence[str]) -> np.ndarray:
+    """Parse numbers without the rounding errors that pandas' CSV parser may introduce; an empty text becomes NaN."""
+    if all(map(str.isdecimal, texts)):
+        return np.array([*map(int, texts)])
+    return np.array([float(text or "nan") for text in texts])
+
+
+def _format_numbers(numbers: np.ndarray) -> list[str]:
+    return ["" if text == "nan" else text for text in map(repr, numbers.tolist())]

@@ -16,7 +16,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
 from ddjax.backend import sharding
-from ddjax.backend.checksums import find_damage
+from ddjax.backend.checksums import find_damage, list_recorded_files
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import device_groups
@@ -224,8 +224,11 @@ def load_models(folder: Path) -> list[Trained]:
     """Read the models of a run, in the order of the devices.
 
     Raises:
-      InputError: a model file is damaged.
+      InputError: a model file is damaged or has been deleted.
     """
+    for name in list_recorded_files(folder):
+        if name.endswith(".safetensors") and not (folder / name).exists():
+            raise InputError(f"the run's {name} has been deleted; move its folder away, and its sweep will repeat it")
     models = []
     for path in (folder / _FOLDER).glob("*.safetensors"):
         if damage := find_damage(folder, [f"{_FOLDER}/{path.name}"]):

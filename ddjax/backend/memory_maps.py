@@ -1,0 +1,23 @@
+"""The memory maps of this process, which Linux limits; on a CPU, each compiled kernel takes a few."""
+
+import math
+from pathlib import Path
+
+_LIMIT = Path("/proc/sys/vm/max_map_count")
+_MAPS = Path("/proc/self/maps")
+_FEW = 250  # which the smallest run needs
+SHORTAGE = "this process has too few memory maps left; lower --host_devices, or have vm.max_map_count raised"
+
+
+def count_spare_maps() -> float:
+    """Return how many more maps this process may have; infinitely many on a system that reports no limit."""
+    try:
+        with _MAPS.open("rb") as file:  # line by line, because a large buffer would need a map itself
+            return int(_LIMIT.read_text()) - sum(1 for _ in file)
+    except (OSError, ValueError):
+        return math.inf
+
+
+def is_shortage(error: BaseException) -> bool:
+    """Return whether XLA or Python could not allocate something while hardly any maps were left."""
+    return isinstance(error, RuntimeError | MemoryError | OSError) and count_spare_maps() < _FEW
