@@ -384,8 +384,9 @@ class Algorithm(NamedTuple):
           `state.devices`. It is for states that have no field `devices`.
         - `passes`: how often a device goes through its local steps in a round, if not once. A deadline needs this
           number before the round.
-        - ddjax itself sets `average` (the averaged model), `population` (the devices' learners) and `scored` (a mask of
-          the devices to evaluate), and uses them for evaluation (see `simulation.metrics` and `simulation.personal`).
+        - ddjax itself sets `average` (the averaged model), `population` (the devices' learners), `scored` (a mask of
+          the devices to evaluate) and `disagreement_sample` (a number of reference examples), and uses them for
+          evaluation (see `simulation.metrics` and `simulation.personal`).
     """
 
     init: Callable[[jax.Array, Problem], Any]

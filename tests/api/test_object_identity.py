@@ -6,6 +6,7 @@ import pickle
 import sys
 import threading
 import types
+from functools import partial
 
 import jax
 import numpy as np
@@ -204,3 +205,8 @@ def test_public_functions_can_be_sent_to_a_process_pool():
         if callable(function := getattr(ddjax, name)) and not isinstance(function, types.ModuleType):
             assert repickle(function) is function
     assert repickle(ddjax.convergence) is ddjax.convergence
+
+
+def test_partials_differ_in_their_keywords():
+    first, same, changed = (identify(partial(optax.sgd, momentum=momentum)) for momentum in (0.5, 0.5, 0.9))
+    assert first == same != changed

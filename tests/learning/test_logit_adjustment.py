@@ -10,6 +10,7 @@ from small import CLASSES, DIMENSIONS, RATE, jit, make_learners, rounds, small_p
 
 import ddjax
 from ddjax.errors import InputError
+from ddjax.learning import losses
 from ddjax.learning.objective import MIN_CLASS_FREQUENCY
 from ddjax.learning.tasks import REGRESSION
 from ddjax.models import build_model
@@ -37,7 +38,8 @@ def test_a_step_is_that_of_the_formula():
 
 
 @pytest.mark.parametrize(
-    ("classes", "divergence", "least"), [(2, None, 0.15), (150, None, 0.002), (2, ddjax.learning.losses.kl, 0.001)]
+    ("classes", "divergence", "least"),
+    [(2, None, 0.15), (150, None, 0.002), (2, losses.kl, 0.001), (2, losses.cross_entropy, 0.001)],
 )
 def test_a_missing_class_is_not_free_in_distillation(classes, divergence, least):
     """With equal logits and a single class on the device, the loss is `log(1 + (K − 1) π_min)`."""
@@ -48,7 +50,8 @@ def test_a_missing_class_is_not_free_in_distillation(classes, divergence, least)
     x = np.ones((1, 1))
     batch = x, np.zeros(1, int), None, np.eye(classes)[0]
     loss = jit(learner.objective)(params, batch, x, np.full((1, classes), 1 / classes))
-    np.testing.assert_allclose(loss, np.log1p((classes - 1) * least), atol=1e-6)
+    entropy = np.log(classes) if divergence is losses.cross_entropy else 0
+    np.testing.assert_allclose(loss, np.log1p((classes - 1) * least) + entropy, atol=1e-6)
 
 
 def test_equal_shares_adjust_nothing():

@@ -19,7 +19,7 @@ from ddjax.simulation.metrics import evaluate_devices, score_local_test_sets
 @pytest.mark.parametrize("rounds", [0, 3], ids=["equal models", "different models"])
 def test_one_pass_over_blocks_gives_the_metrics_of_numpy(rounds, monkeypatch):
     monkeypatch.setattr(blocks, "_BLOCK", 64 * 32)  # neither set is a multiple of the block
-    run = build(algorithm="dsgd", models="linear", devices=67, reference_size=50, eval_examples=70)
+    run = build(algorithm="dsgd", models="linear", devices=67, reference_size=512, eval_examples=70)
     simulation, problem, key = run.simulation, run.problem, jax.random.key(0)
     state, _ = simulation.advance(key, simulation.init(key), simulation.zeros(), rounds)
     test, shared = (np.asarray(run.algorithm.predict(state, x[:])) for x in (problem.x_test, problem.reference))
@@ -28,7 +28,14 @@ def test_one_pass_over_blocks_gives_the_metrics_of_numpy(rounds, monkeypatch):
     np.testing.assert_allclose(measures.score, correct.mean(1), 1e-6)
     np.testing.assert_allclose(measures.balanced_score, np.mean([correct[:, y == c].mean(1) for c in set(y)], 0), 1e-5)
     np.testing.assert_allclose(measures.ensemble_score, (test.mean(0).argmax(-1) == y).mean(), 1e-6)
-    np.testing.assert_allclose(measures.disagreement, shared.var(0).sum(-1).mean(), 1e-4, 1e-10)
+    np.testing.assert_allclose(measures.disagreement, shared[:, ::2].var(0).sum(-1).mean(), 1e-4, 1e-10)
+    if not rounds:
+        return
+    (devices,) = state.devices  # with equal biases, the models still differ
+    params = jax.tree.map(lambda leaf: leaf if leaf.ndim > 2 else 0 * leaf, devices.params)
+    state = state._replace(devices=(devices._replace(params=params),))
+    correct = np.asarray(run.algorithm.predict(state, problem.x_test[:])).argmax(-1) == y
+    np.testing.assert_allclose(simulation.measure(state).score, correct.mean(1), 1e-6)
 
 
 def draw_devices(population):
@@ -92,3 +99,11 @@ def test_the_work_on_local_test_sets_is_proportional_to_the_devices():
             return sum(matmul_flops(jax.make_jaxpr(score)(population.shapes, examples)))
 
     assert count_flops(6400) == 10 * count_flops(640) > 0
+
+
+def test_a_shared_model_is_scored_on_the_local_test_set_of_each_device():
+    metrics = {"labels": lambda logits, y: y.sum()}
+    run = build(algorithm="fedavg", models="linear", devices=3, private_test=0.2, metrics=metrics)
+    measures = run.simulation.measure(run.simulation.init(jax.random.key(0)))
+    _, y, holders = map(np.asarray, run.problem.private_test)
+    np.testing.assert_array_equal(measures.own_scores["labels_private"], np.bincount(holders, y))

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from small import random_timing
 
+from ddjax.experiments import build
 from ddjax.networks import as_network, build_topology
 from ddjax.networks.relays import find_relay_paths
 from ddjax.simulation import Evaluation
@@ -189,3 +190,17 @@ def test_messages_on_a_tree_wait_for_one_another(product):
     # The last device to send the mean on ends with its upload; device 3 ends when the mean arrives.
     times = timing.after(np.zeros((4, 1)), info, sizes)
     np.testing.assert_allclose(times[:, 0], [1 + 3.9 + 1, 1 + 5.2 + 1, 1 + 6.5 + 1, 1 + 7.8], rtol=1e-6)
+
+
+def test_sums_of_a_million_equal_rounds_lose_nothing_to_rounding():
+    simulation = build(algorithm="fedavg", models="linear", devices=2, clock="phones").simulation
+    zeros = simulation.zeros()
+    info = jax.tree.map(lambda leaf: leaf + 1, zeros.info)._replace(loss=np.float32([0.1, 0.7]))
+
+    @jax.jit
+    def add_up(rounds, info, timing):
+        return jax.lax.fori_loop(0, rounds, lambda _, sums: sums.after(info, timing, simulation.message_bytes), zeros)
+
+    single, total = (add_up(rounds, info, simulation.timing) for rounds in (1, 10**6))
+    np.testing.assert_allclose(total.times, 1e6 * single.times, 1e-6)
+    np.testing.assert_allclose(total.info.loss, [1e5, 7e5], 1e-6)

@@ -9,6 +9,8 @@ import contextlib
 import dataclasses
 import functools
 import inspect
+import re
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -75,7 +77,7 @@ def list_traced_uses(settings: Settings) -> list[Use]:
         Use(setting, named.registry, named.entry.name)
         for setting, value in vars(settings).items()
         for named in bound_objects(value)
-        if named.registry in _TRACERS and named.registry is not FUNCTIONS
+        if named.registry in _TRACERS.keys() - {FUNCTIONS} and named.entry.name in re.split("[:+]", value)
     ]
     if settings.loss_function:
         uses.append(Use("loss_function", FUNCTIONS, str(settings.loss_function)))
@@ -117,11 +119,15 @@ class CodeTracer:
             return {}
         objects = {}
         for label in dict.fromkeys(use.label for use in uses):
-            # An object that cannot be traced raises an error of any type, and is then compared by its bytecode.
-            with contextlib.suppress(Exception), self._hide_hardware():
-                parts = [part for use in uses if use.label == label for part in _TRACERS[use.registry](self, use)]
-                if parts:
-                    objects[label] = join_fingerprints(parts)
+            try:
+                with self._hide_hardware():
+                    parts = [part for use in uses if use.label == label for part in _TRACERS[use.registry](self, use)]
+            except Exception as error:  # of any type, from the user's code
+                reason = " ".join(f"{type(error).__name__}: {error}".split())[:200]
+                warnings.warn(f"ddjax can compare the {label} only by its source; tracing gave {reason}", stacklevel=1)
+                continue
+            if parts:
+                objects[label] = join_fingerprints(parts)
         packages = {package for code in list_code(vars(self.settings)) for package in code.identity.versions}
         packages = (packages | {"jax", "flax", "optax"}) - {"python", "ddjax"}
         return {

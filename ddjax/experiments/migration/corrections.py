@@ -253,6 +253,14 @@ _CORRECTIONS[5] = [
         "training, not in float32",
     ),
 ]
+_CORRECTIONS[6] = [
+    (
+        lambda runs: any(
+            min(run["eval_every"], run["rounds"]) > 10**5 for run in runs if run["precision"] != "float64"
+        ),
+        "with so many rounds between evaluations, rounding distorted the training loss and the simulated time",
+    ),
+]
 
 
 def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> list[str]:
