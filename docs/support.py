@@ -1,13 +1,13 @@
 """The table of reference/support.md, which says what each algorithm supports.
 
 Each algorithm of the registry is built and checked with the settings of each column, so the table shows what a run
-accepts. Nothing is trained. The data, and what each algorithm needs, come from `tests/tiny_runs.py`.
+accepts. Nothing is trained. The data, and what each algorithm needs, come from `tests/testlib/tiny_runs.py`.
 """
 
 import functools
 
 import jax
-from tiny_runs import BASE, NEEDS
+from testlib.tiny_runs import BASE, NEEDS
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

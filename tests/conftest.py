@@ -27,7 +27,7 @@ import hypothesis
 import jax
 import numpy as np
 import pytest
-from small import small_problem
+from testlib.small import small_problem
 
 from ddjax import registry
 from ddjax.backend import host

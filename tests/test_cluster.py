@@ -12,8 +12,8 @@ from pathlib import Path
 import fsspec
 import pandas as pd
 import pytest
-from commands import rows
-from manual import ROOT, blocks, file_name
+from testlib.commands import rows
+from testlib.manual import ROOT, blocks, file_name
 
 import ddjax
 from ddjax.backend.remote import Remote

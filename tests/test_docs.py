@@ -7,8 +7,8 @@ import runpy
 from pathlib import Path
 
 import pytest
-from commands import cells
-from manual import ROOT, blocks
+from testlib.commands import cells
+from testlib.manual import ROOT, blocks
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from commands import call, sweep
+from testlib.commands import call, sweep
 
 import ddjax
 from ddjax.experiments import Settings, build

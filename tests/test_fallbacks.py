@@ -6,7 +6,7 @@ from unittest import mock
 import jax
 import numpy as np
 import pytest
-from tiny_runs import base_settings
+from testlib.tiny_runs import base_settings
 
 import ddjax
 from ddjax.backend import fallbacks, strategies, unstable

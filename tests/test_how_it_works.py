@@ -7,9 +7,9 @@ import re
 import jax
 import numpy as np
 import optax
-from loops import Drawn
-from manual import ROOT, blocks, steps
-from small import BATCH, REFERENCE_BATCH, close
+from testlib.loops import Drawn
+from testlib.manual import ROOT, blocks, steps
+from testlib.small import BATCH, REFERENCE_BATCH, close
 
 import ddjax
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from commands import cells, settings
-from manual import (
+from testlib.commands import cells, settings
+from testlib.manual import (
     MANUAL,
     NOT_RUN,
     ROOT,

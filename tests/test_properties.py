@@ -15,10 +15,10 @@ from pathlib import Path
 import jax
 import numpy as np
 import pytest
-from commands import call
 from hypothesis import given
 from hypothesis import settings as profile
 from hypothesis import strategies as st
+from testlib.commands import call
 
 from ddjax import data
 from ddjax.cli.flags import parse_command_line

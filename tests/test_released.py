@@ -15,7 +15,7 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
-from public_surface import COMMANDS, flags, parameters, written
+from testlib.public_surface import COMMANDS, flags, parameters, written
 
 import ddjax
 from ddjax.cli import sweep

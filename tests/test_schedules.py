@@ -4,7 +4,7 @@ import dataclasses
 
 import numpy as np
 import pytest
-from commands import FAST, call, rows
+from testlib.commands import FAST, call, rows
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import nnx
-from small import compressor, normalized
+from testlib.small import compressor, normalized
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

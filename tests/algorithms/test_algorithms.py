@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from loops import Drawn, distillation_round, dsgd_round, joined, logits, sgd_step, softmax, step_on
-from small import (
+from testlib.loops import Drawn, distillation_round, dsgd_round, joined, logits, sgd_step, softmax, step_on
+from testlib.small import (
     CLASSES,
     DEVICES,
     STEP,

@@ -9,8 +9,8 @@ import numpy as np
 import optax
 import pandas as pd
 import pytest
-from loops import _places, drawn_batches, joined, sgd_step, step_on
-from small import (
+from testlib.loops import _places, drawn_batches, joined, sgd_step, step_on
+from testlib.small import (
     CLASSES,
     DEVICES,
     RATE,

@@ -6,8 +6,8 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
-from loops import Drawn, follow, joined, logits, softmax, step_on, with_bias
-from small import (
+from testlib.loops import Drawn, follow, joined, logits, softmax, step_on, with_bias
+from testlib.small import (
     CLASSES,
     DEVICES,
     DIMENSIONS,
@@ -20,7 +20,7 @@ from small import (
     rounds,
     small_problem,
 )
-from tiny_runs import base_settings
+from testlib.tiny_runs import base_settings
 
 import ddjax
 from ddjax.errors import InputError

@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from loops import Drawn, softmax, with_bias
-from small import BATCH, CLASSES, DEVICES, DIMENSIONS, RATE, close, jit, rounds, small_problem
+from testlib.loops import Drawn, softmax, with_bias
+from testlib.small import BATCH, CLASSES, DEVICES, DIMENSIONS, RATE, close, jit, rounds, small_problem
 
 import ddjax
 from ddjax.errors import InputError

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import nnx
-from tiny_runs import base_settings
+from testlib.tiny_runs import base_settings
 
 import ddjax
 from ddjax.experiments import build

@@ -3,8 +3,8 @@
 import jax
 import numpy as np
 import pytest
-from loops import Drawn, follow, joined, logits, softmax, step_on
-from small import CLASSES, close, jit, make_learners, one_round, small_problem
+from testlib.loops import Drawn, follow, joined, logits, softmax, step_on
+from testlib.small import CLASSES, close, jit, make_learners, one_round, small_problem
 
 import ddjax
 from ddjax.algorithms.def_kt import draw_pairs

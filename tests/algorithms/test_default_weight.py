@@ -5,7 +5,7 @@ import numpy as np
 import optax
 import pytest
 from scipy.special import softmax, xlogy
-from tiny_runs import base_settings
+from testlib.tiny_runs import base_settings
 
 import ddjax
 from ddjax.experiments import Settings, build

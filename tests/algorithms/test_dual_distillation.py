@@ -10,7 +10,7 @@ import pytest
 from jax.flatten_util import ravel_pytree
 from scipy.special import softmax
 from sklearn.linear_model import LogisticRegression, Ridge
-from small import DEVICES, close, compressor, jit, make_learners, matrix_of, rounds, small_problem
+from testlib.small import DEVICES, close, compressor, jit, make_learners, matrix_of, rounds, small_problem
 
 import ddjax
 from ddjax.data.synthetic import synthetic_regression

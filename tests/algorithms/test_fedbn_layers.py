@@ -3,7 +3,7 @@
 import optax
 import pytest
 from flax import nnx
-from small import CLASSES, DIMENSIONS, small_problem
+from testlib.small import CLASSES, DIMENSIONS, small_problem
 
 import ddjax
 

@@ -16,9 +16,9 @@ import networkx as nx
 import numpy as np
 import optax
 import pytest
-from loops import Drawn, joined, step_on
-from pooled import distance, regression
-from small import CLASSES, DEVICES, DIMENSIONS, RATE, close, compressor, make_learners, rounds, small_problem
+from testlib.loops import Drawn, joined, step_on
+from testlib.pooled import distance, regression
+from testlib.small import CLASSES, DEVICES, DIMENSIONS, RATE, close, compressor, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

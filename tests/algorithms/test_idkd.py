@@ -3,9 +3,9 @@
 import jax
 import numpy as np
 import pytest
-from loops import follow, joined, logits, softmax
 from sklearn.metrics import roc_curve
-from small import BATCH, CLASSES, DEVICES, close, jit, make_learners, rounds, small_problem
+from testlib.loops import follow, joined, logits, softmax
+from testlib.small import BATCH, CLASSES, DEVICES, close, jit, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.algorithms.idkd import roc_threshold

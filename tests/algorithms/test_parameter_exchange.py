@@ -4,8 +4,8 @@ import jax
 import numpy as np
 import optax
 import pytest
-from loops import Drawn, joined, logits, sgd_step, softmax
-from small import (
+from testlib.loops import Drawn, joined, logits, sgd_step, softmax
+from testlib.small import (
     BATCH,
     CLASSES,
     DEVICES,

@@ -4,8 +4,8 @@ import jax
 import numpy as np
 import optax
 import pytest
-from loops import Drawn, drawn_batches, joined, step_on
-from small import (
+from testlib.loops import Drawn, drawn_batches, joined, step_on
+from testlib.small import (
     CLASSES,
     DEVICES,
     DIMENSIONS,

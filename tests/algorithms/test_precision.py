@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 from flax import nnx
-from tiny_runs import NEEDS, base_settings
+from testlib.tiny_runs import NEEDS, base_settings
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import build

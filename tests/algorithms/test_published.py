@@ -10,8 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from loops import Drawn, fedavg_round, joined, logits, softmax, step_on, with_bias
-from small import (
+from testlib.loops import Drawn, fedavg_round, joined, logits, softmax, step_on, with_bias
+from testlib.small import (
     BATCH,
     CLASSES,
     DEVICES,

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from small import CLASSES, DEVICES, DIMENSIONS, compressor, make_distillation, make_learners, small_problem
+from testlib.small import CLASSES, DEVICES, DIMENSIONS, compressor, make_distillation, make_learners, small_problem
 
 import ddjax
 from ddjax.errors import InputError

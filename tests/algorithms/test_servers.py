@@ -15,8 +15,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from loops import Drawn, joined, step_on, with_bias
-from small import CLASSES, DEVICES, DIMENSIONS, RATE, close, jit, make_learners, rounds, small_problem
+from testlib.loops import Drawn, joined, step_on, with_bias
+from testlib.small import CLASSES, DEVICES, DIMENSIONS, RATE, close, jit, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.backend.placement import as_flat_examples

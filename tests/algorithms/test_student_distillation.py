@@ -6,8 +6,8 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
-from loops import Drawn, joined, step_on, with_bias
-from small import CLASSES, DEVICES, DIMENSIONS, close, compressor, make_learners, rounds, small_problem
+from testlib.loops import Drawn, joined, step_on, with_bias
+from testlib.small import CLASSES, DEVICES, DIMENSIONS, close, compressor, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.algorithms.per_architecture import average_per_architecture

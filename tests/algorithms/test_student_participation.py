@@ -4,8 +4,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from loops import Drawn, joined, step_on, with_bias
-from small import jit, make_learners, small_problem
+from testlib.loops import Drawn, joined, step_on, with_bias
+from testlib.small import jit, make_learners, small_problem
 
 import ddjax
 from ddjax.experiments import Settings, build

@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from loops import drawn_batches, joined, logits, softmax, step_on
-from small import (
+from testlib.loops import drawn_batches, joined, logits, softmax, step_on
+from testlib.small import (
     BATCH,
     CLASSES,
     DEVICES,

@@ -8,9 +8,9 @@ import jax
 import numpy as np
 import pandas as pd
 import pytest
-from samples import sample
 from sklearn.linear_model import LogisticRegression
-from tiny_runs import base_settings, distinct_algorithms
+from testlib.samples import sample
+from testlib.tiny_runs import base_settings, distinct_algorithms
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

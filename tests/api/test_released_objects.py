@@ -10,7 +10,7 @@ import numpy as np
 import optax
 import pandas as pd
 import pytest
-from released_files import copied, unpacked
+from testlib.released_files import copied, unpacked
 
 import ddjax
 from ddjax.experiments.migration.code_digests import fingerprint_contents

@@ -10,11 +10,11 @@ import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
-from released_files import unpacked
-from samples import sample
 from sklearn.datasets import dump_svmlight_file
 from sklearn.linear_model import Lasso
-from tiny_runs import NEEDS, distinct_algorithms
+from testlib.released_files import unpacked
+from testlib.samples import sample
+from testlib.tiny_runs import NEEDS, distinct_algorithms
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, Variant, build_fedavg

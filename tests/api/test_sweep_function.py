@@ -5,8 +5,8 @@ import os
 import numpy as np
 import pandas as pd
 import pytest
-from commands import sweep as call
 from flax import nnx
+from testlib.commands import sweep as call
 
 import ddjax
 

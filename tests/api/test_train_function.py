@@ -11,8 +11,8 @@ import numpy as np
 import optax
 import pandas as pd
 import pytest
-from commands import FAST, call, rows, summary
 from flax import nnx
+from testlib.commands import FAST, call, rows, summary
 
 import ddjax
 from ddjax.api.keywords import SweepKeywords, TrainKeywords

@@ -5,9 +5,9 @@ import functools
 
 import jax
 import pytest
-from samples import sample, shuffle
-from tiny_runs import base_settings, distinct_algorithms
-from variations import CHECKED, FIELDS, find_difference, is_used, try_build, vary
+from testlib.samples import sample, shuffle
+from testlib.tiny_runs import base_settings, distinct_algorithms
+from testlib.variations import CHECKED, FIELDS, find_difference, is_used, try_build, vary
 
 from ddjax import InputError
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS

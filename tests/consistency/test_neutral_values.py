@@ -5,9 +5,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from samples import sample
-from tiny_runs import BASE, base_settings, distinct_algorithms
-from variations import CHECKED, find_difference, is_used, try_build, vary
+from testlib.samples import sample
+from testlib.tiny_runs import BASE, base_settings, distinct_algorithms
+from testlib.variations import CHECKED, find_difference, is_used, try_build, vary
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, Variant, Weights, build_fedavg

@@ -2,9 +2,9 @@
 
 import pandas as pd
 import pytest
-from samples import sample
-from tiny_runs import base_settings
-from variations import CHECKED, find_difference, is_used, try_build, vary
+from testlib.samples import sample
+from testlib.tiny_runs import base_settings
+from testlib.variations import CHECKED, find_difference, is_used, try_build, vary
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

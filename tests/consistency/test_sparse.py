@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 import scipy.sparse
-from samples import sample
-from tiny_runs import base_settings
-from variations import CHECKED, VARIATIONS, is_used, try_build, vary
+from testlib.samples import sample
+from testlib.tiny_runs import base_settings
+from testlib.variations import CHECKED, VARIATIONS, is_used, try_build, vary
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

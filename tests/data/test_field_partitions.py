@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from commands import FAST, call, one_line, rows, sweep
+from testlib.commands import FAST, call, one_line, rows, sweep
 
 from ddjax.data import Dataset, apply_partition, prepare_problem
 from ddjax.errors import InputError

@@ -6,7 +6,7 @@ import pickle
 import numpy as np
 import pandas as pd
 import pytest
-from commands import posix_only
+from testlib.commands import posix_only
 
 from ddjax.data import load_dataset
 from ddjax.data.readers.files import find_files

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 import soundfile
 from PIL import Image
-from released_files import copied, unpacked
+from testlib.released_files import copied, unpacked
 
 import ddjax
 from ddjax import InputError, load_dataset

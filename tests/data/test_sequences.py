@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from commands import call
+from testlib.commands import call
 
 import ddjax
 from ddjax.errors import InputError

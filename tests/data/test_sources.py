@@ -8,8 +8,8 @@ import re
 
 import numpy as np
 import pytest
-from commands import posix_only
 from PIL import Image
+from testlib.commands import posix_only
 
 import ddjax
 from ddjax.data import load_dataset

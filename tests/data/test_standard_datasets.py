@@ -14,10 +14,10 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 import pytest
-from commands import FAST, call, one_line, summary
 from huggingface_hub import constants
 from PIL import Image
 from pyarrow import parquet
+from testlib.commands import FAST, call, one_line, summary
 
 import ddjax
 from ddjax.data import digest_dataset, find_dataset

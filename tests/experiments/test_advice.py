@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pandas as pd
 import pytest
-from commands import cells, settings
+from testlib.commands import cells, settings
 
 from ddjax.cli import advise as advice
 from ddjax.experiments.sweeps import frontier, plan, recommendation

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from commands import FAST, call, rows, settings, summary
+from testlib.commands import FAST, call, rows, settings, summary
 
 from ddjax.data.partitioning.local_tests import hold_out_local_tests
 from ddjax.experiments import build

@@ -8,7 +8,7 @@ import types
 import jax
 import numpy as np
 import pytest
-from commands import call, rows, sweep
+from testlib.commands import call, rows, sweep
 
 from ddjax.backend import host
 from ddjax.errors import InputError

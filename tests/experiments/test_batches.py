@@ -8,10 +8,10 @@ import jax
 import numpy as np
 import pandas as pd
 import pytest
-from commands import cells, one_line
-from commands import sweep as call
-from tiny_runs import base_settings
-from variations import find_difference
+from testlib.commands import cells, one_line
+from testlib.commands import sweep as call
+from testlib.tiny_runs import base_settings
+from testlib.variations import find_difference
 
 import ddjax
 from ddjax.backend.memo import Identity, Memo, share_results

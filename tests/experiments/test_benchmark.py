@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 import jax
 import numpy as np
 import pytest
-from commands import benchmark as call
-from commands import one_line
-from small import jit
+from testlib.commands import benchmark as call
+from testlib.commands import one_line
+from testlib.small import jit
 
 from ddjax.experiments.benchmarks import jobs, workloads
 from ddjax.experiments.benchmarks.settings import BenchmarkSettings, expand_cases

@@ -6,8 +6,8 @@ import os
 
 import jax
 import pytest
-from commands import benchmark as call
-from commands import one_line
+from testlib.commands import benchmark as call
+from testlib.commands import one_line
 
 from ddjax.backend import sharding
 from ddjax.cli import benchmark

@@ -9,8 +9,8 @@ import fsspec
 import numpy as np
 import pandas as pd
 import pytest
-from commands import FAST, call, one_line, posix_only, rows, sweep
-from test_sweep_checkpoints import signal_at
+from testlib.commands import FAST, call, one_line, posix_only, rows, sweep
+from testlib.interruptions import signal_at
 
 import ddjax
 from ddjax.backend import remote, retries

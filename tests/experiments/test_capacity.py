@@ -6,7 +6,7 @@ import weakref
 
 import jax
 import pytest
-from tiny_runs import base_settings
+from testlib.tiny_runs import base_settings
 
 import ddjax
 from ddjax.backend import host

@@ -6,8 +6,8 @@ import warnings
 import numpy as np
 import pandas as pd
 import pytest
-from commands import sweep as call
-from released_files import remove_checksums
+from testlib.commands import sweep as call
+from testlib.released_files import remove_checksums
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import jax
 import numpy as np
 import pytest
-from commands import FAST, call, settings, summary
+from testlib.commands import FAST, call, settings, summary
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.waits import observe_waits, waiting_for

@@ -9,7 +9,7 @@ from functools import partial
 import jax
 import numpy as np
 import pytest
-from commands import cells, one_line
+from testlib.commands import cells, one_line
 
 from ddjax.cli import convergence
 from ddjax.experiments.studies import job

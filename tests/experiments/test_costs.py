@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from released_files import copied
+from testlib.released_files import copied
 
 from ddjax.cli import plots
 from ddjax.errors import InputError

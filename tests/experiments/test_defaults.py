@@ -4,7 +4,7 @@ import numpy as np
 import optax
 import pandas as pd
 import pytest
-from released_files import unpacked
+from testlib.released_files import unpacked
 
 import ddjax
 from ddjax.experiments import build

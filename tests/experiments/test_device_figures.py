@@ -7,9 +7,9 @@ import shutil
 import numpy as np
 import pandas as pd
 import pytest
-from commands import FAST, call, settings
 from matplotlib.markers import MarkerStyle
-from test_report import make_sweep, summed_up
+from testlib.commands import FAST, call, settings
+from testlib.made_up_sweep import make_sweep, summed_up
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.cli import plots

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from commands import FAST, call, rows
+from testlib.commands import FAST, call, rows
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build

@@ -4,7 +4,7 @@ import csv
 
 import numpy as np
 import pytest
-from commands import FAST, call, one_line, rows, settings
+from testlib.commands import FAST, call, one_line, rows, settings
 
 import ddjax
 from ddjax.errors import InputError

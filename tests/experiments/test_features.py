@@ -6,9 +6,9 @@ import shutil
 
 import numpy as np
 import pytest
-from commands import call, one_line
 from flax import nnx
 from PIL import Image
+from testlib.commands import call, one_line
 
 import ddjax
 from ddjax.cli import features

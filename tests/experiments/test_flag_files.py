@@ -4,7 +4,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from commands import cells
+from testlib.commands import cells
 
 from ddjax.cli import train
 from ddjax.cli.flags import parse_command_line

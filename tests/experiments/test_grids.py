@@ -5,8 +5,8 @@ from functools import partial
 import networkx as nx
 import optax
 import pytest
-from commands import cells, one_line, sweep
 from sklearn.model_selection import ParameterGrid
+from testlib.commands import cells, one_line, sweep
 
 import ddjax
 from ddjax.api.translation import read_keywords

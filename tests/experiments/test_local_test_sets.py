@@ -5,7 +5,7 @@ import csv
 import jax
 import numpy as np
 import pytest
-from commands import FAST, call, cells, rows, settings, summary, sweep
+from testlib.commands import FAST, call, cells, rows, settings, summary, sweep
 
 import ddjax
 from ddjax.errors import InputError

@@ -11,7 +11,7 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
-from released_files import remove_checksums
+from testlib.released_files import remove_checksums
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

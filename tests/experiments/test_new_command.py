@@ -6,7 +6,7 @@ import runpy
 from pathlib import Path
 
 import pytest
-from commands import cells, one_line
+from testlib.commands import cells, one_line
 
 from ddjax.cli import new
 from ddjax.experiments.options.extensions import include_files

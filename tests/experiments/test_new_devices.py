@@ -3,8 +3,8 @@
 import jax
 import numpy as np
 import pytest
-from commands import FAST, settings
-from loops import joined, softmax, with_bias
+from testlib.commands import FAST, settings
+from testlib.loops import joined, softmax, with_bias
 
 import ddjax
 from ddjax.errors import InputError

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from commands import FAST, call, summary
+from testlib.commands import FAST, call, summary
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

@@ -19,10 +19,10 @@ from pathlib import Path
 import fsspec
 import pandas as pd
 import pytest
-from commands import call as train
-from commands import posix_only, rows, sweep
-from flaky_bucket import Bucket, FlakyFileSystem
-from test_sweep_checkpoints import signal_at
+from testlib.commands import call as train
+from testlib.commands import posix_only, rows, sweep
+from testlib.flaky_bucket import Bucket, FlakyFileSystem
+from testlib.interruptions import signal_at
 
 import ddjax
 from ddjax.backend import remote, retries

@@ -7,9 +7,9 @@ import subprocess
 import numpy as np
 import pandas as pd
 import pytest
-from commands import one_line
 from scipy import stats
-from test_report import CURVES, accuracy, call, make_sweep
+from testlib.commands import one_line
+from testlib.made_up_sweep import CURVES, accuracy, call, make_sweep
 
 import ddjax
 from ddjax.errors import InputError

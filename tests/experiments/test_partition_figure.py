@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from commands import FAST, call, one_line
+from testlib.commands import FAST, call, one_line
 
 from ddjax.cli import plots
 from ddjax.data.partitioning.partitions import describe_partition

@@ -5,10 +5,10 @@ import json
 
 import pandas as pd
 import pytest
-from commands import call, sweep
-from released_files import copied
-from tiny_runs import base_settings
-from variations import find_difference
+from testlib.commands import call, sweep
+from testlib.released_files import copied
+from testlib.tiny_runs import base_settings
+from testlib.variations import find_difference
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

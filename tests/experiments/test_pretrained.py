@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from commands import call, one_line
 from PIL import Image
+from testlib.commands import call, one_line
 
 import ddjax
 from ddjax.cli import features, predict

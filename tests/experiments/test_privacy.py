@@ -5,7 +5,7 @@ import sys
 import numpy as np
 import pandas
 import pytest
-from commands import FAST, call, cells, summary
+from testlib.commands import FAST, call, cells, summary
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build

@@ -4,7 +4,7 @@ import csv
 
 import numpy as np
 import pytest
-from commands import FAST, call, settings, summary
+from testlib.commands import FAST, call, settings, summary
 
 from ddjax.cli import plots
 from ddjax.errors import InputError

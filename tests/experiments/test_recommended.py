@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from commands import cells
+from testlib.commands import cells
 
 from ddjax.experiments import Settings, build
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant

@@ -7,8 +7,8 @@ import numpy as np
 import optax
 import pandas as pd
 import pytest
-from commands import sweep as call
-from released_files import copied, unpacked
+from testlib.commands import sweep as call
+from testlib.released_files import copied, unpacked
 
 import ddjax
 from ddjax.experiments.reports import curves, read

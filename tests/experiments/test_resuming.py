@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from commands import FAST, call, files, one_line, rows, settings, summary
-from released_files import copied, unpacked
+from testlib.commands import FAST, call, files, one_line, rows, settings, summary
+from testlib.released_files import copied, unpacked
 
 from ddjax import load_run
 from ddjax.data.dataset import draw_test_split

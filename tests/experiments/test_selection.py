@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import numpy as np
 import pandas as pd
 import pytest
-from commands import cells as planned
-from commands import sweep as call
+from testlib.commands import cells as planned
+from testlib.commands import sweep as call
 
 from ddjax import data
 from ddjax.data.problem import prepare_problem

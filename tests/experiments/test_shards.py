@@ -11,9 +11,9 @@ from unittest import mock
 import jax
 import pandas as pd
 import pytest
-from commands import cells, one_line
-from commands import sweep as call
 from jax.experimental import multihost_utils
+from testlib.commands import cells, one_line
+from testlib.commands import sweep as call
 
 import ddjax
 from ddjax.cli import status

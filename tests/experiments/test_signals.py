@@ -7,12 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from commands import call, posix_only, rows, until_stopped
+from testlib.commands import call, posix_only, rows, until_stopped
 
 from ddjax.errors import InputError
 from ddjax.experiments.storage.files import FolderLock
 
-TRAIN = Path(__file__).parents[1] / "undrawn.py"
+TRAIN = Path(__file__).parents[1] / "testlib/undrawn.py"
 # Not digits: scikit-learn takes a second to import.
 SMALL = ["--devices=4", "--models=linear", "--host_devices=1", "--dataset=synthetic_classification"]
 LONG = [*SMALL, "--optimizer=adam", "--consensus=tracking", "--rounds=200", "--eval_every=20", "--checkpoint_every=20"]

@@ -6,7 +6,7 @@ import sys
 
 import numpy as np
 import pytest
-from commands import call, rows, summary
+from testlib.commands import call, rows, summary
 
 from ddjax.experiments.figures import run_figures
 

@@ -1,26 +1,25 @@
 """A run of a sweep is an ordinary run: it has checkpoints, all accelerators, models and callbacks."""
 
 import json
-import os
 import re
 import shutil
 import signal
 import sys
-import time
 from pathlib import Path
 
 import jax
 import numpy as np
 import pandas as pd
 import pytest
-from commands import call as train
-from commands import posix_only, rows
-from commands import sweep as call
+from testlib.commands import call as train
+from testlib.commands import posix_only, rows
+from testlib.commands import sweep as call
+from testlib.interruptions import signal_at
 
 import ddjax
 from ddjax.cli import status
 from ddjax.errors import InputError
-from ddjax.experiments.sweeps import checkpoints, pool
+from ddjax.experiments.sweeps import checkpoints
 from ddjax.simulation import Checkpoints, batch, checkpoint, runner
 
 pytestmark = pytest.mark.slow
@@ -35,21 +34,6 @@ BATCHES = [*TINY, "--learning_rate=0.1,1e9,0.3,0.02,0.05", "--message_loss=0.3",
 def _pausing_after_each_round(monkeypatch):
     for module in (runner, batch):
         monkeypatch.setattr(module, "adapt_pace", lambda rounds, seconds: 1)
-
-
-def signal_at(patch, round, number=signal.SIGTERM):
-    """Send a signal to this process when a run has reported this round, and hold the run until the sweep knows."""
-    hear = pool.Pool._hear_here
-
-    def hear_and_signal(self, name, report):
-        if report.round == round and not (report.row or report.resumes or self.closed):
-            os.kill(os.getpid(), number)
-            deadline = time.monotonic() + 60
-            while not self.closed and time.monotonic() < deadline:
-                time.sleep(0.01)
-        hear(self, name, report)
-
-    patch.setattr(pool.Pool, "_hear_here", hear_and_signal)
 
 
 def read_results(folder):

@@ -2,8 +2,8 @@
 
 import jax
 import pytest
-from commands import settings
-from small import close, compressor
+from testlib.commands import settings
+from testlib.small import close, compressor
 
 import ddjax
 from ddjax.errors import InputError

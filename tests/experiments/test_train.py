@@ -8,8 +8,8 @@ import shutil
 import numpy as np
 import pandas as pd
 import pytest
-from commands import FAST, call, files, rows, settings, summary, sweep
-from released_files import remove_checksums
+from testlib.commands import FAST, call, files, rows, settings, summary, sweep
+from testlib.released_files import remove_checksums
 
 from ddjax.cli import train
 from ddjax.errors import InputError

@@ -6,7 +6,7 @@ import shutil
 import numpy as np
 import pandas as pd
 import pytest
-from commands import FAST, call, summary
+from testlib.commands import FAST, call, summary
 
 import ddjax
 from ddjax.cli import predict

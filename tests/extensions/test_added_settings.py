@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from commands import call, cells, one_line, rows, sweep
+from testlib.commands import call, cells, one_line, rows, sweep
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from pooled import distance, regression
+from testlib.pooled import distance, regression
 
 import ddjax
 from ddjax.experiments.options.extensions import include_files

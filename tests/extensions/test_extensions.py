@@ -10,8 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 import pandas as pd
 import pytest
-from commands import FAST, call, one_line, rows, sweep
-from small import DEVICES, matrix_of, one_round
+from testlib.commands import FAST, call, one_line, rows, sweep
+from testlib.small import DEVICES, matrix_of, one_round
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, AlgorithmEntry

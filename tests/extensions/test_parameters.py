@@ -12,7 +12,7 @@ from pathlib import Path
 import jax
 import numpy as np
 import pytest
-from commands import call, cells, one_line
+from testlib.commands import call, cells, one_line
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

@@ -10,7 +10,7 @@ import optax
 import pytest
 from flax import nnx
 from scipy.stats import binom, norm
-from small import BATCH, CLASSES, DEVICES, DIMENSIONS, make_learners, rounds, small_problem
+from testlib.small import BATCH, CLASSES, DEVICES, DIMENSIONS, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.errors import InputError

@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from loops import Drawn, joined, step_on
-from small import CLASSES, DEVICES, DIMENSIONS, RATE, close, make_learners, normalized, small_problem
+from testlib.loops import Drawn, joined, step_on
+from testlib.small import CLASSES, DEVICES, DIMENSIONS, RATE, close, make_learners, normalized, small_problem
 
 import ddjax
 from ddjax.learning import Population, round_keys

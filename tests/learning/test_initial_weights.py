@@ -7,9 +7,9 @@ import numpy as np
 import optax
 import pandas as pd
 import pytest
-from commands import FAST, call, one_line
 from safetensors.numpy import save_file
-from small import CLASSES, DIMENSIONS, make_learners, small_problem
+from testlib.commands import FAST, call, one_line
+from testlib.small import CLASSES, DIMENSIONS, make_learners, small_problem
 
 import ddjax
 from ddjax import InputError

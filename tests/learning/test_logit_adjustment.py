@@ -4,9 +4,9 @@ import jax
 import numpy as np
 import optax
 import pytest
-from commands import call
-from loops import follow, joined, logits, softmax
-from small import CLASSES, DIMENSIONS, RATE, jit, make_learners, rounds, small_problem
+from testlib.commands import call
+from testlib.loops import follow, joined, logits, softmax
+from testlib.small import CLASSES, DIMENSIONS, RATE, jit, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.errors import InputError

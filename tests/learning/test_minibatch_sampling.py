@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from small import CLASSES, DEVICES, close, make_learners, small_problem
+from testlib.small import CLASSES, DEVICES, close, make_learners, small_problem
 
 import ddjax
 from ddjax.backend import sharding

@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from small import jit
+from testlib.small import jit
 
 import ddjax
 from ddjax.errors import InputError

@@ -5,8 +5,8 @@ import dataclasses
 import jax
 import numpy as np
 import pytest
-from loops import Drawn, joined, sgd_step
-from small import close, make_distillation, make_learners, rounds, small_problem
+from testlib.loops import Drawn, joined, sgd_step
+from testlib.small import close, make_distillation, make_learners, rounds, small_problem
 
 from ddjax.learning import with_proxy
 from ddjax.learning.proxy import get_proxies

@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from commands import FAST, call, one_line
-from small import make_learners, small_problem
+from testlib.commands import FAST, call, one_line
+from testlib.small import make_learners, small_problem
 
 import ddjax
 from ddjax import InputError

@@ -8,9 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from commands import call, one_line, rows, settings, summary, sweep
-from loops import Drawn, with_bias
-from small import BATCH, REFERENCE_BATCH, STEP, compressor, make_distillation, rounds
+from testlib.commands import call, one_line, rows, settings, summary, sweep
+from testlib.loops import Drawn, with_bias
+from testlib.small import BATCH, REFERENCE_BATCH, STEP, compressor, make_distillation, rounds
 
 import ddjax
 from ddjax.experiments import build

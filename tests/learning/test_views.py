@@ -4,7 +4,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from commands import call, rows, settings
+from testlib.commands import call, rows, settings
 
 import ddjax
 from ddjax.data import Dataset

@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import linen
-from small import compressor
-from tiny_runs import base_settings
+from testlib.small import compressor
+from testlib.tiny_runs import base_settings
 
 from ddjax.errors import InputError
 from ddjax.experiments import build

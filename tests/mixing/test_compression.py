@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from small import compressor
+from testlib.small import compressor
 
 from ddjax.errors import InputError
 from ddjax.experiments import build

@@ -5,9 +5,9 @@ import jax.numpy as jnp
 import numpy as np
 import pandas as pd
 import pytest
-from commands import FAST, call, summary
 from scipy.optimize import minimize
-from small import compressor, jit, matrix_of, one_round
+from testlib.commands import FAST, call, summary
+from testlib.small import compressor, jit, matrix_of, one_round
 
 import ddjax
 from ddjax.errors import InputError

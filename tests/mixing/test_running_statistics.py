@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import nnx
-from samples import sample
-from small import compressor, normalized, one_round
+from testlib.samples import sample
+from testlib.small import compressor, normalized, one_round
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import networkx
 import numpy as np
 import pytest
-from small import compressor, jit, make_learners, rounds, small_problem
+from testlib.small import compressor, jit, make_learners, rounds, small_problem
 
 import ddjax
 from ddjax.networks import build_topology

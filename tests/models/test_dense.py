@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from small import close
+from testlib.small import close
 
 from ddjax.models.dense import kernel_matmul
 

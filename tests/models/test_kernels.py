@@ -11,9 +11,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from commands import posix_only
 from flax import nnx
 from jax import lax
+from testlib.commands import posix_only
 
 import ddjax
 from ddjax.backend import host

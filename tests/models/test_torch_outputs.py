@@ -6,10 +6,10 @@ import jax
 import numpy as np
 import optax
 import pytest
-import tiny_runs
-from samples import sample
 from sklearn.datasets import load_digits
-from tiny_runs import BASE, base_settings
+from testlib import tiny_runs
+from testlib.samples import sample
+from testlib.tiny_runs import BASE, base_settings
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

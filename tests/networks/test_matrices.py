@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from commands import settings
-from small import CLASSES, close, compressor, jit, make_learners, one_round, small_problem
+from testlib.commands import settings
+from testlib.small import CLASSES, close, compressor, jit, make_learners, one_round, small_problem
 
 import ddjax
 from ddjax.errors import InputError

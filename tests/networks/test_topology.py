@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import networkx as nx
 import numpy as np
 import pytest
-from commands import posix_only
-from small import SPECS
+from testlib.commands import posix_only
+from testlib.small import SPECS
 
 from ddjax.errors import InputError
 from ddjax.networks import as_network, build_graph, build_topology, check_network, mixing_matrix

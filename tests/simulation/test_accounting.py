@@ -5,7 +5,7 @@ import random
 
 import numpy as np
 import pytest
-from small import make_learners, small_problem
+from testlib.small import make_learners, small_problem
 
 import ddjax
 from ddjax.errors import InputError

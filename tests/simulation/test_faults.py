@@ -9,9 +9,9 @@ import numpy as np
 import optax
 import pytest
 import scipy.stats
-from loops import Drawn, dsgd_round, joined, logits, softmax, step_on
-from small import DEVICES, close, jit, make_distillation, make_learners, matrix_of, normalized, small_problem
 from test_testing import VALUES, algorithm
+from testlib.loops import Drawn, dsgd_round, joined, logits, softmax, step_on
+from testlib.small import DEVICES, close, jit, make_distillation, make_learners, matrix_of, normalized, small_problem
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS

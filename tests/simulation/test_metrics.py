@@ -5,7 +5,7 @@ from functools import partial
 import jax
 import numpy as np
 import pytest
-from small import CLASSES, DIMENSIONS, make_learners, small_problem
+from testlib.small import CLASSES, DIMENSIONS, make_learners, small_problem
 
 from ddjax.backend.footprint import matmul_flops
 from ddjax.backend.sharding import make_device_mesh

@@ -3,8 +3,8 @@
 import jax
 import numpy as np
 import pytest
-from loops import drawn_batches, joined, step_on
-from small import DEVICES, close, make_learners, small_problem
+from testlib.loops import drawn_batches, joined, step_on
+from testlib.small import DEVICES, close, make_learners, small_problem
 
 import ddjax
 from ddjax.errors import InputError

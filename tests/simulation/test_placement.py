@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from small import image_problem, make_learners, small_problem
+from testlib.small import image_problem, make_learners, small_problem
 
 import ddjax
 from ddjax.backend import sharding
@@ -124,7 +124,7 @@ import ddjax
 from ddjax.backend import sharding
 from ddjax.networks import as_network, build_topology
 from ddjax.types import Problem
-from small import make_learners
+from testlib.small import make_learners
 
 devices, held, features = 8, 500, 64
 rng = np.random.default_rng(0)

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from commands import call, rows
+from testlib.commands import call, rows
 
 ROOT = Path(__file__).parents[2]
 
@@ -22,7 +22,7 @@ from ddjax.models import build_model
 from ddjax.networks import Faulty
 from ddjax.simulation import blocks
 from jax.sharding import Mesh
-from small import compressor, random_timing, small_problem
+from testlib.small import compressor, random_timing, small_problem
 
 problem = small_problem(devices=7, product=sys.argv[1], reference_known=0.5, private_test=0.2)
 
@@ -113,7 +113,12 @@ def port():
 
 def run_two_processes(command, port, caches):
     """The output of both processes; a test calls this twice, because the second run finds a filled cache."""
-    command = [ROOT / "tests/undrawn.py", *command, f"--coordinator_address=localhost:{port}", "--num_processes=2"]
+    command = [
+        ROOT / "tests/testlib/undrawn.py",
+        *command,
+        f"--coordinator_address=localhost:{port}",
+        "--num_processes=2",
+    ]
     variables = {"JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0"}
     two = [
         run([*command, f"--process_id={number}"], JAX_COMPILATION_CACHE_DIR=str(cache), **variables)

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from small import CLASSES, DIMENSIONS, compressor, jit, make_distillation, make_learners, small_problem
+from testlib.small import CLASSES, DIMENSIONS, compressor, jit, make_distillation, make_learners, small_problem
 
 import ddjax
 from ddjax.backend import sharding

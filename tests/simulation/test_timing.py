@@ -8,7 +8,7 @@ from collections import defaultdict
 import jax
 import numpy as np
 import pytest
-from small import random_timing
+from testlib.small import random_timing
 
 from ddjax.experiments import build
 from ddjax.networks import as_network, build_topology

@@ -12,8 +12,8 @@ import scipy.linalg
 import scipy.optimize
 import scipy.sparse.linalg
 from jax.flatten_util import ravel_pytree
-from pooled import DEVICES, linear_learners, regression
-from small import jit, make_distillation, make_learners, matrix_of
+from testlib.pooled import DEVICES, linear_learners, regression
+from testlib.small import jit, make_distillation, make_learners, matrix_of
 
 import ddjax
 from ddjax.data.synthetic import synthetic_regression

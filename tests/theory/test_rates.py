@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 import pytest
-from small import SPECS
+from testlib.small import SPECS
 
 from ddjax.errors import InputError
 from ddjax.networks import TOPOLOGIES, build_topology

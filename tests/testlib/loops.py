@@ -9,9 +9,9 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 import numpy as np
-from small import BATCH, CLASSES, RATE, REFERENCE_BATCH, WEIGHT
 
 from ddjax.learning import draw_without_replacement, round_keys
+from testlib.small import BATCH, CLASSES, RATE, REFERENCE_BATCH, WEIGHT
 
 _keys, _draw = (
     jax.jit(round_keys),

@@ -13,8 +13,6 @@ import optax
 import pytest
 from jax.extend.core import Jaxpr, Literal, jaxprs_in_params
 from jax.interpreters import partial_eval
-from refusals import check_refusal
-from tiny_runs import FILES, SMALL_MODEL, base_settings, draw_images
 
 from ddjax import InputError
 from ddjax.algorithms import ALGORITHMS
@@ -23,6 +21,8 @@ from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.parameters import list_shipped_fields
 from ddjax.experiments.options.resolution import check_settings
 from ddjax.models import by_name
+from testlib.refusals import check_refusal
+from testlib.tiny_runs import FILES, SMALL_MODEL, base_settings, draw_images
 
 FIELDS = list_shipped_fields(Settings)
 

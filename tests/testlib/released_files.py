@@ -14,7 +14,7 @@ def unpacked(commit):
     """The folder with the files of a released commit; a test only reads them there."""
     folder = Path(tempfile.mkdtemp(prefix=f"ddjax-{commit}-"))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    with tarfile.open(Path(__file__).parent / "released" / f"{commit}.tar.xz") as archive:
+    with tarfile.open(Path(__file__).parents[1] / "released" / f"{commit}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder
 

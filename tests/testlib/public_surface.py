@@ -1,6 +1,6 @@
 """List the public surface of a checkout: what users' programs and stored files rely on.
 
-    python tests/public_surface.py CHECKOUT STORED     # writes STORED/surface.json
+    python tests/testlib/public_surface.py CHECKOUT STORED     # writes STORED/surface.json
 
 `STORED` holds a run `train/distillation` and a sweep `sweeps/systems` that this checkout wrote. The list has documented
 functions and classes with their parameters, the names in registries, the flags of every command with their defaults,

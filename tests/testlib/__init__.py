@@ -1,0 +1,1 @@
+"""Helpers that several test files share, and the scripts that record a release."""
