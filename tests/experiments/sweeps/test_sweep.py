@@ -29,7 +29,7 @@ from ddjax.experiments.storage import files as files_module
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.sweeps import estimates, tables
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 TINY = ["--devices=4", "--models=linear", "--rounds=4", "--eval_every=2"]
 # Two programs of two sizes, four seeds.
 SMALL = ["--algorithm=local,dsgd", "--devices=4,6", "--zip=algorithm,devices", "--seeds=4", *TINY[1:]]

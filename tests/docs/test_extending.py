@@ -12,7 +12,7 @@ from testlib.commands import call, sweep
 import ddjax
 from ddjax.experiments import Settings, build
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 SKELETONS = {
     name: (code, command)
     for name, code, command in re.findall(

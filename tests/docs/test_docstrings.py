@@ -14,7 +14,7 @@ import ddjax
 from ddjax import Group, Population, Simulation, theory
 from ddjax.learning import LossTerm
 
-REFERENCE = Path(__file__).parents[1] / "docs/reference"
+REFERENCE = Path(__file__).parents[2] / "docs/reference"
 PACKAGES = ["ddjax"] + [
     f"ddjax.{name}"
     for name in (

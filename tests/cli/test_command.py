@@ -12,7 +12,7 @@ from ddjax import __version__, commands
 from ddjax.cli.help_texts import MAIN
 from ddjax_command import main
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture

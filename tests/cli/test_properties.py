@@ -1,6 +1,6 @@
 """Any input ends in a run that says what it understood, or in exit code 2 with one line; checked by Hypothesis.
 
-`pytest tests/test_properties.py -n 0 --hypothesis-profile=full` tries some ten thousand inputs. The
+`pytest tests/cli/test_properties.py -n 0 --hypothesis-profile=full` tries some ten thousand inputs. The
 usual profile tries a few hundred, always the same ones.
 """
 
