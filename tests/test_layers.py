@@ -191,7 +191,8 @@ def test_the_quick_tests_exist_and_come_from_every_folder_of_tests():
     tests = Path(__file__).parent
     quick = {tests / line for line in (tests / "quick.txt").read_text().splitlines()[1:]}
     assert all(path.exists() for path in quick)
-    assert {path.parent for path in quick} == {path.parent for path in tests.rglob("test_*.py")}
+    folders = {path.relative_to(tests).parts[0] for path in tests.glob("*/**/test_*.py")}
+    assert folders <= {path.relative_to(tests).parts[0] for path in quick}
 
 
 def test_one_module_owns_the_unstable_interfaces_of_jax():

@@ -1,7 +1,7 @@
 """Record the numbers of a set of short runs, to show that a change of structure changes none of them.
 
     python tests/testlib/record_numbers.py CHECKOUT OUTPUT                 # records
-    python tests/testlib/record_numbers.py CHECKOUT OUTPUT --against=OTHER # also compares; exit code 1 if a table differs
+    python tests/testlib/record_numbers.py CHECKOUT OUTPUT --against=OTHER # also exits with 1 if a table differs
 
 Each run is a separate process. The script keeps `metrics.csv`, `links.csv`, `results.csv` and `convergence.csv`,
 without the columns that depend on the clock, and `results.csv` also without the columns of settings.

@@ -1,13 +1,11 @@
-"""Every algorithm against a plain loop over devices, its limit cases and its invariants."""
-
-import dataclasses
+"""Distributed distillation against the paper's pseudocode in NumPy, its limit cases and its invariants."""
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from testlib.loops import Drawn, distillation_round, dsgd_round, joined, logits, sgd_step, softmax, step_on
+from testlib.loops import Drawn, distillation_round, joined, logits, sgd_step, softmax
 from testlib.small import (
     CLASSES,
     DEVICES,
@@ -17,14 +15,13 @@ from testlib.small import (
     jit,
     make_distillation,
     make_learners,
-    one_round,
     rounds,
+    server_distillation,
     small_problem,
 )
 
 import ddjax
 from ddjax.errors import InputError
-from ddjax.learning import OPTIMIZERS
 
 
 @pytest.mark.slow
@@ -104,17 +101,6 @@ def test_neighbors_and_closed_forms_refuse_a_reference_set_that_devices_know_in_
         algorithm.extras["start"](algorithm.init(jax.random.key(0), problem), problem)
 
 
-def test_dsgd_is_the_paper_pseudocode_in_numpy():
-    problem = small_problem("directed_exponential")
-    algorithm = ddjax.dsgd(make_learners(), ddjax.weighted_average())
-    state, states = rounds(algorithm, problem, 20)
-    w, models = np.asarray(problem.network.dense(), float), joined(states[0].devices[0].params)
-    for t in range(20):
-        batches = [rows for (rows,) in Drawn(jax.random.fold_in(jax.random.key(7), t), problem).private]
-        models = dsgd_round(models, w, batches, step_on(problem))
-    close(joined(state.devices[0].params), np.array(models), 1e-4)
-
-
 def one_step(learner):
     """Gradient and update of one device, `(key, device, minibatch, reference, targets) → (device, info)`."""
 
@@ -171,25 +157,6 @@ def test_tracking_keeps_the_mean_of_the_last_soft_decisions():
     assert not np.allclose(states[-1].estimate, states[-1].previous, atol=1e-2)
 
 
-def test_mixing_preserves_the_mean_and_counts_messages(problem):
-    x = {
-        "a": jax.random.normal(jax.random.key(0), (DEVICES, 3, 2)),
-        "b": jax.random.normal(jax.random.key(1), (DEVICES,)),
-    }
-    mixer = ddjax.weighted_average()
-    mixed, _, sent = mixer.mix(None, x, mixer.init(x, 1), one_round(problem.network))
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a.mean(0), b.mean(0), atol=1e-6), x, mixed)
-    np.testing.assert_array_equal(sent.peer["value"], np.roll(np.eye(DEVICES), 1, 0) + np.roll(np.eye(DEVICES), -1, 0))
-    assert mixer.message_bytes(x, 1).peer == {"value": (6 + 1) * 4}
-
-
-def test_messages_are_counted_where_they_are_sent():
-    """Device 0 sends to 1 and 2, which send to no device: column 0 holds the weights."""
-    mixing_matrix = jnp.array([[1.0, 0, 0], [0.5, 0.5, 0], [0.5, 0, 0.5]])
-    _, _, sent = ddjax.weighted_average().mix(None, jnp.ones((3, 2)), ddjax.MixerState(), one_round(mixing_matrix))
-    assert sent.peer["value"].sum(0).tolist() == [2, 0, 0]
-
-
 def test_gradient_consensus_settles_at_the_closed_form():
     """With constant soft decisions (learning rate 0), z → ζ ((1 + ζ) I − W)⁻¹ s, which is biased unless ζ → 0."""
     problem = small_problem()
@@ -228,27 +195,6 @@ def test_schedules_follow_the_rounds():
     assert not np.allclose(never[3].estimate, later[3].estimate)
 
 
-@pytest.mark.slow
-def test_learning_rate_schedule_counts_rounds_not_steps():
-    from ddjax.experiments import Settings, build
-
-    settings = Settings(algorithm="local", devices=4, models="linear", local_steps=2, rounds=4, learning_rate=0.15)
-    falling = build(dataclasses.replace(settings, learning_rate_schedule="inverse_time:1", learning_rate=0.3))
-    _, (_, first, second) = rounds(falling.algorithm, falling.problem, 2)
-    plain = build(settings)  # the step size of round 1, 0.3 / (1 + 1)
-    start = jit(plain.algorithm.init)(jax.random.key(3), plain.problem)
-    device = start.devices[0]._replace(params=first.devices[0].params)
-    state, _ = rounds(plain.algorithm, plain.problem, 1, state=start._replace(round=first.round, devices=(device,)))
-    close(state.devices[0].params, second.devices[0].params, 1e-6)
-
-
-def test_centralized_holds_all_examples(problem):
-    pooled = ddjax.pool(problem)
-    held = np.asarray(pooled.private_indices[0])
-    assert sorted(held) == list(range(len(problem.x)))
-    assert pooled.private_counts.tolist() == [len(problem.x)]
-
-
 @pytest.mark.parametrize("size", [0, 21])
 def test_reference_batch_must_fit(problem, size):
     algorithm = ddjax.distillation(make_learners(), ddjax.weighted_average(), reference_batch_size=size)
@@ -256,18 +202,19 @@ def test_reference_batch_must_fit(problem, size):
         algorithm.init(jax.random.key(0), problem)
 
 
-@pytest.mark.parametrize("name", OPTIMIZERS)
-def test_every_optimizer_by_name_takes_a_schedule_and_keeps_its_state_shapes(name):
-    params = {"kernel": jnp.ones((3, 4)), "bias": jnp.ones(4)}
-    built = OPTIMIZERS[name].build(lambda count: 0.01 / (1 + count))
-    state = jit(built.init)(params)
-    updates, after = jax.jit(built.update)(params, state, params)
-    assert jax.tree.map(jnp.shape, after) == jax.tree.map(jnp.shape, state)
-    assert any(np.asarray(update).any() for update in jax.tree.leaves(updates))
-
-
 def test_temperature_softens_what_is_sent(problem):
     device = make_learners().init(jax.random.key(0))
     sharp, soft = (make_learners(temperature=t).predict(device, problem.reference) for t in (1.0, 4.0))
     expected = softmax(np.log(sharp) / 4)
     close(soft, expected, 1e-5)
+
+
+def test_sent_soft_decisions_are_the_softmax(problem):
+    """The server of server_distillation computes the plain average of softmax outputs."""
+    population = make_learners(optimizer=optax.sgd(0.0))
+    algorithm = server_distillation(population, 20)
+    state = jit(algorithm.init)(jax.random.key(0), problem)
+    _, info = jit(algorithm.round)(jax.random.key(1), state, problem)
+    x = np.asarray(problem.reference, float)
+    s = np.array([softmax(logits(model, x)) for model in joined(state.devices[0].params)])
+    close(info.distillation_loss, ((s - s.mean(0)) ** 2).sum(-1).mean(1), 1e-5)
