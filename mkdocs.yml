@@ -28,6 +28,7 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # the names of headings that links use on GitHub too
   - pymdownx.highlight
   - pymdownx.superfences
+  - pymdownx.snippets: { check_paths: true }
 plugins:
   - search
   - mkdocs-jupyter:
@@ -96,6 +97,7 @@ extra:
 nav:
   - Overview: index.md
   - Getting started: getting_started.md
+  - Examples: examples.md
   - Flax tutorial: flax.md
   - Federated learning tutorial: federated_tutorial.md
   - Guides:

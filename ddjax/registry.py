@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
-from ddjax.deprecated.calls import assign_entry, call_entry
+from ddjax.deprecated.calls import assign_entry, call_entry, read_own_signature
 from ddjax.errors import InputError, check_number, unknown_name_error
 
 Parser = Callable[[str], Any]
@@ -202,7 +202,7 @@ class ConfiguredEntry(Entry):
     @functools.cached_property
     def declared(self) -> dict[str, Parameter]:
         """The `parameters` with their defaults. A copy of an entry keeps those that its function takes."""
-        arguments = inspect.signature(self.build, follow_wrapped=False).parameters if self.parameters else {}
+        arguments = read_own_signature(self.build).parameters if self.parameters else {}
         defaults = {name: None if item.default is item.empty else item.default for name, item in arguments.items()}
         defaults |= {name: item.default for name, item in self.parameters.items() if item.default is not _NO_DEFAULT}
         return {

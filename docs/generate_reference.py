@@ -18,6 +18,7 @@ from ddjax.cli.predict import PredictSettings
 from ddjax.cli.report import ReportSettings
 from ddjax.experiments import Settings
 from ddjax.experiments.benchmarks.settings import BenchmarkSettings
+from ddjax.experiments.options.flag_files import PUBLISHED, bundled_flag_files
 from ddjax.experiments.options.parameters import list_shipped_fields
 from ddjax.experiments.options.resolution import used_by
 from ddjax.experiments.studies.settings import StudySettings
@@ -114,6 +115,25 @@ def support_page():
     )
 
 
+def format_flag_file(name):
+    """Return the table row of a packaged flag file, from the comment with which it begins."""
+    comment = re.match(r"(#.*\n)+", (PUBLISHED / f"{name}.flags").read_text("utf-8"))[0]
+    text = " ".join(line.lstrip("# ") for line in comment.splitlines())
+    command = re.search(r"\bddjax (sweep|convergence|benchmark|advise)\b", text)
+    summary = re.split(r"(?<! al)\. ", re.sub(r"^ddjax [^:]*: ", "", text))[0].rstrip(".")
+    first, _, rest = summary.partition(" ")
+    is_variant = first in bundled_flag_files()
+    summary = f"A variant of `{first}` {rest}" if is_variant else summary[0].upper() + summary[1:]
+    return f"| `{name}` | `{command[1] if command else 'train'}` | {escape_markdown(summary)} |\n"
+
+
+def gallery_page():
+    """Return the page of the examples, whose last table lists the packaged flag files."""
+    head = "| flag file | command | experiment |\n|---|---|---|\n"
+    text = (DOCS / "examples.md").read_text("utf-8").partition(head)[0]
+    return text + head + "".join(map(format_flag_file, bundled_flag_files()))
+
+
 def help_file():
     """Return the JSON from which each command answers `--help` without importing JAX."""
     texts = {}
@@ -129,5 +149,6 @@ PAGES = {"settings": settings_page, "hooks": hooks_page, "support": support_page
 if __name__ == "__main__":
     sys.path.append(str(DOCS.parent / "tests"))  # for support.py
     (DOCS.parent / "ddjax/cli/help.json").write_text(help_file())
+    (DOCS / "examples.md").write_text(gallery_page(), "utf-8")
     for name, make_page in PAGES.items():
         (DOCS / f"reference/{name}.md").write_text(f"{make_page()}\n{NOTICE}\n", "utf-8")

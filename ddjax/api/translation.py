@@ -11,7 +11,7 @@ from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import Field, builtin_fields, stored_name
+from ddjax.experiments.options.fields import USUAL_ELSEWHERE, Field, builtin_fields, stored_name
 from ddjax.experiments.options.grids import Grid, blaming
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
 from ddjax.experiments.options.parameters import list_parameter_fields, offer_parameters, setting_fields
@@ -21,9 +21,6 @@ from ddjax.experiments.studies.settings import StudySettings
 from ddjax.experiments.sweeps.plan import LISTED, SweepSettings, sweep_fields
 from ddjax.registry import as_spec, bound_objects
 
-# Keywords of other tools, for the hint of an error.
-_USUAL_ELSEWHERE = {"lr": "learning_rate", "epochs": "local_epochs", "clients": "devices", "num_clients": "devices"}
-_USUAL_ELSEWHERE |= {"server_lr": "server_learning_rate", "step_size": "learning_rate"}
 # A whole command within a message, which keeps its flags; or a flag, whose value ends before punctuation.
 _FLAG = re.compile(
     r"\b(?:ddjax [a-z]+|dask worker(?: \S+)?|srun)(?: --\S+)+"
@@ -141,6 +138,6 @@ def _check_name(keyword: str, accepted: Mapping[str, Field]) -> None:
             raise InputError(f"{keyword} is a keyword of ddjax.{function} only")
     flags = [field.flag for field in accepted.values()]
     of_users = {name: setting for entry in ALGORITHMS.additions() for name, setting in entry.settings.items()}
-    similar = difflib.get_close_matches((_USUAL_ELSEWHERE | of_users).get(keyword, keyword), flags, n=1)
+    similar = difflib.get_close_matches((USUAL_ELSEWHERE | of_users).get(keyword, keyword), flags, n=1)
     hint = f"did you mean {similar[0]!r}?" if similar else "help(ddjax.train) lists the keywords"
     raise InputError(f"unknown keyword {keyword!r}; {hint}")

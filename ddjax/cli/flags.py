@@ -16,7 +16,7 @@ from ddjax.cli.help_texts import full_help, help_on, main_help
 from ddjax.commands import command_invocation
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Field, Sweep
+from ddjax.experiments.options.fields import ESTABLISHED_NAMES, USUAL_ELSEWHERE, Field, Sweep
 from ddjax.experiments.options.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
 from ddjax.experiments.options.grids import collect_grids, list_assignments
 from ddjax.experiments.options.parameters import setting_fields as fields_of
@@ -34,7 +34,10 @@ _SWEEP_HINTS = (
 
 
 def _reword_flag_error(message: str, fields: Mapping[str, Field]) -> str:
-    """Make absl's error message plainer if a value has the wrong type, or if a sweep's flag is used elsewhere."""
+    """Make absl's error message plainer if a value has the wrong type, or a flag belongs to another command or tool."""
+    unknown = re.match(r"Unknown command line flag '(\w+)'", message)
+    if unknown and (usual := USUAL_ELSEWHERE.get(unknown[1])) in fields:
+        return f"{unknown[0]}. Did you mean --{usual}?"
     for pattern, replacement in (
         ("invalid literal for int.*", "must be a whole number"),
         ("could not convert string to float.*", "must be a number"),

@@ -11,6 +11,7 @@ from ddjax.experiments.options.resolution import used_by
 
 MAIN = (  # settings that most runs need, in any command
     *("algorithm", "rounds", "seed", "dataset", "target_column", "partition", "dirichlet_alpha", "devices", "models"),
+    *("optimizer", "recommended"),
     *("topology", "learning_rate", "batch_size", "local_steps", "output_dir", "eval_every", "seeds", "sweep_dir"),
     *("megabytes_per_day", "days", "work", "target", "output", "target_error"),
 )

@@ -6,6 +6,7 @@ import operator
 import sys
 import warnings
 from collections.abc import Callable
+from types import FunctionType
 from typing import Any, TypeVar, cast
 
 from ddjax.deprecated.fields import FORMER
@@ -94,9 +95,20 @@ def renamed_parameters(**names: str) -> Callable[[Decorated], Decorated]:
             return function(*args, **kwargs)
 
         vars(accept)["renamed_parameters"] = names
+        vars(accept)["__signature__"] = inspect.signature(function)  # registries do not follow `__wrapped__`
         return cast(Decorated, accept)
 
     return decorate
+
+
+def read_own_signature(function: Callable) -> inspect.Signature:
+    """Return a function's signature, and not one that a user's `functools.wraps` has copied from another function."""
+    inherited = getattr(getattr(function, "__wrapped__", None), "__signature__", None)
+    if inherited and isinstance(function, FunctionType) and vars(function).get("__signature__") is inherited:
+        bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+        bare.__kwdefaults__ = function.__kwdefaults__
+        return inspect.signature(bare)
+    return inspect.signature(function, follow_wrapped=False)
 
 
 def with_legacy_fields(**names: str) -> Callable[[Decorated], Decorated]:

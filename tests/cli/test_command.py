@@ -123,3 +123,9 @@ def test_messages_name_commands_as_the_user_types_them(monkeypatch, start, plots
 def test_a_recorded_command_can_be_typed_again(monkeypatch, words, line):
     monkeypatch.setattr(sys, "argv", words)
     assert commands.current_command_line() == line
+
+
+def test_the_flag_of_another_tool_gets_a_suggestion(call):
+    code, _, errors = call("ddjax", "train", "--lr=0.1")
+    assert code == 2
+    assert "Did you mean --learning_rate?" in errors

@@ -39,7 +39,8 @@ def content(page):
 def headings(page):
     """The names by which links find the headings of a page."""
     lines = re.findall(r"^#+ (.+)$", content(page), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", line.lower()).replace(" ", "-") for line in lines}
+    objects = re.findall(r"^::: (\S+)$", content(page), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", line.lower()).replace(" ", "-") for line in lines} | {*objects}
 
 
 @pytest.mark.parametrize("page", PAGES + NOTEBOOKS, ids=lambda page: str(page.relative_to(ROOT)))
@@ -74,6 +75,13 @@ def test_a_generated_page_is_up_to_date(name):
 def test_the_stored_help_is_up_to_date():
     text = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["help_file"]()
     assert (ROOT / "ddjax/cli/help.json").read_text() == text, "run docs/generate_reference.py"
+
+
+def test_the_gallery_has_every_example_and_every_flag_file():
+    text = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["gallery_page"]()
+    assert (ROOT / "docs/examples.md").read_text() == text, "run docs/generate_reference.py"
+    for script in ROOT.glob("examples/*.py"):
+        assert f'--8<-- "examples/{script.name}"' in text
 
 
 def test_the_tutorial_is_short():

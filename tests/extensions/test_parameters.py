@@ -1,6 +1,7 @@
 """Parameters belong to their entry: what one algorithm calls `k` or `delta` means nothing to another one."""
 
 import dataclasses
+import functools
 import json
 import pickle
 import subprocess
@@ -18,10 +19,11 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.api.translation import read_keywords
+from ddjax.deprecated.calls import renamed_parameters
 from ddjax.experiments import Settings, add_setting, build
 from ddjax.experiments.options import resolution
 from ddjax.mixing import MIXERS, MixerEntry
-from ddjax.registry import Parameter
+from ddjax.registry import Entry, Parameter
 
 SMALL = {"models": "linear", "devices": 4, "rounds": 2, "learning_rate": 0.1}
 # On ½ ‖θ − θ*‖², a gradient step of size η multiplies the distance by 1 − η.
@@ -260,3 +262,14 @@ def test_in_a_sweep_a_users_setting_reaches_only_the_entries_that_take_it():
     values = [tuple(map(run.values.get, settings.values())) for run in runs]
     assert values == [(0.9, 0.0, None), (0.1, 3.0, 4.0), (0.2, 3.0, 4.0)]
     assert cells("--algorithm=student_distillation", "--decay=0.1")[0].settings.decay == 0.1
+
+
+def test_a_parameter_is_found_behind_renamed_parameters_and_in_a_wrapper_around_them():
+    @renamed_parameters(learners="population")
+    def shipped(population, pull=0.25): ...
+
+    @functools.wraps(shipped)
+    def wrapper(population, *, pull=0.5): ...
+
+    entries = [Entry("mine", function, parameters={"pull": Parameter("A number.")}) for function in (shipped, wrapper)]
+    assert [entry.declared["pull"].default for entry in entries] == [0.25, 0.5]

@@ -19,6 +19,7 @@ NOT_RUN = {
     r"^dask |--scheduler=HOST": "needs a cluster; test_dask.py starts one",
     r"--flagfile=counts.flags": "is a batch job, which test_cluster.py runs",
     r"^ddjax status gs:": "needs the bucket of a batch job, with which test_cluster.py runs it",
+    r"^python examples/": "is an example, which test_examples.py runs",
     r"^python device_sweep.py": "is a user's script, which test_manual.py runs separately",
     r"^(ddjax|python) \S+ --flagfile=\w+( |$)": "is an experiment on real data; test_docs.py checks its settings",
 }
@@ -34,7 +35,7 @@ SMALL = {
 # A script of the manual → the flags that are added to its command.
 SMALL_SCRIPTS = {"sweep_devices.py": ["--devices=4", "--steps=4", "--seeds=2"]}
 MOST_DEVICES = 200
-# A figure that needs several values of a list → one that does not; `experiments/test_report.py` draws the former.
+# A figure that needs several values of a list → one that does not; `test_report.py` draws the former.
 SMALL_FIGURES = {"accuracy_vs_devices": "accuracy_vs_bytes"}
 # Names that need a download, and the generated files that stand in for them.
 STAND_INS = {"femnist:200": "writers.npz", "sentence-transformers/all-MiniLM-L6-v2": "./encoder"}
@@ -72,6 +73,8 @@ def steps(page):
     """The steps of a page, in order. A block of the language `text` without a file name only shows output."""
     for language, block in re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL):
         assert language in ("bash", "python", "py", "text"), f"{page.name} has a block of the language {language!r}"
+        if block.startswith("--8<--"):  # a file of `examples/`
+            continue
         if file_name(block):
             yield Step("file", block)
         elif language == "bash":

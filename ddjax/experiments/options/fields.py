@@ -12,6 +12,10 @@ from typing import Any
 from ddjax.errors import InputError, check_number
 from ddjax.registry import Registry, as_spec
 
+# The names that other tools give to settings, for the hint of an error.
+USUAL_ELSEWHERE = {"lr": "learning_rate", "epochs": "local_epochs", "clients": "devices", "num_clients": "devices"}
+USUAL_ELSEWHERE |= {"server_lr": "server_learning_rate", "step_size": "learning_rate"}
+
 
 class Role(enum.Enum):
     """Aspect of a run that a setting affects, such as its data, its compiled program or its output files."""

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import Field, stored_name
+from ddjax.experiments.options.fields import USUAL_ELSEWHERE, Field, stored_name
 
 LABEL = "grid_label"  # the column that holds the label of a run's grid
 _WORD = re.compile(r"""(?:(?<==)"[^"]*"|(?<==)'[^']*'|,\s+(?![\w-]+=)|\S)+""")
@@ -83,7 +83,7 @@ def take_label(settings: dict[str, Any], accepted: Collection[str], listed: Coll
     label = None if "label" in listed else settings.pop("label", None)
     for name in settings:
         if name not in accepted:
-            similar = difflib.get_close_matches(str(name), ["label", *accepted], n=1)
+            similar = difflib.get_close_matches(USUAL_ELSEWHERE.get(name, str(name)), ["label", *accepted], n=1)
             raise InputError(f"unknown setting {name!r}" + "".join(f"; did you mean {match!r}?" for match in similar))
         if name not in listed or name == "seed":
             raise InputError(f"{name} is the same for the whole sweep; give it outside of the grids")
