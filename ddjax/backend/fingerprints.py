@@ -68,8 +68,9 @@ def fingerprint_arrays(arrays: Mapping[str, Any]) -> Fingerprint:
 
 
 def join_fingerprints(fingerprints: Iterable[Fingerprint]) -> Fingerprint:
-    """Combine fingerprints into one that changes with each of them."""
-    digests, projections, completeness = zip(*fingerprints, strict=True)
+    """Combine fingerprints into one that changes with each of them; repetitions do not count."""
+    distinct = {str(fingerprint): fingerprint for fingerprint in fingerprints}
+    digests, projections, completeness = zip(*distinct.values(), strict=True)
     return Fingerprint(hash_text(digests), [value for part in projections for value in part], all(completeness))
 
 

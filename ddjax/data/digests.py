@@ -54,8 +54,10 @@ def digest_arrays(arrays: Iterable[np.ndarray]) -> str:
     return checksum.hexdigest()
 
 
-def digest_path(path: str | Path) -> str:
+def digest_path(path: str | Path, *, skip_hidden: bool = False) -> str:
     """Compute the digest of the content of a file, or of the names and contents of all files in a folder.
+
+    With `skip_hidden`, files and subfolders whose names begin with a dot, such as `.DS_Store`, do not count.
 
     Returns:
       16 hexadecimal digits (BLAKE2b).
@@ -72,6 +74,8 @@ def digest_path(path: str | Path) -> str:
     root = Path(path).expanduser()
     checksum = hashlib.blake2b(digest_size=8)
     for file in sorted(entry for entry in root.rglob("*") if entry.is_file()) if root.is_dir() else [root]:
+        if skip_hidden and any(part.startswith(".") for part in file.relative_to(root).parts):
+            continue
         checksum.update(str(file.relative_to(root)).encode())
         with file.open("rb") as content:
             checksum.update(hashlib.file_digest(content, "blake2b").digest())

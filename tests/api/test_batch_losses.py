@@ -188,7 +188,7 @@ def test_distillation_of_named_logits_does_not_depend_on_the_length_of_the_paddi
     assert_close(short.models[0](TEXTS), softmax(Tagger().apply(short.variables(0), TEXTS)["logits"], -1))
     said = " ".join(capsys.readouterr().out.split())
     assert "sows balance" in said
-    assert "accuracy counts all positions" in said
+    assert "so it counts padding" in said
 
 
 def test_the_soft_decisions_of_each_position_have_the_temperature():

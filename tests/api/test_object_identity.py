@@ -178,10 +178,8 @@ def test_an_identity_looks_into_the_objects_of_libraries(make):
 )
 def test_a_stored_sweep_never_takes_hidden_code_for_unchanged(tmp_path, values, message):
     def sweep(value):
-        def net(rngs):
-            return value and mlp(rngs)
-
-        ddjax.sweep(algorithm="local", models=net, dataset=(X, Y), devices=2, rounds=1, output_dir=tmp_path)
+        untraced = {"size": ddjax.Metric(lambda outputs, y: value and len(y), numpy=True)}
+        ddjax.sweep(algorithm="local", metrics=untraced, dataset=(X, Y), devices=2, rounds=1, output_dir=tmp_path)
 
     sweep(values[0])
     with pytest.raises(ddjax.InputError, match=message):

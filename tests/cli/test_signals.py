@@ -89,7 +89,9 @@ def test_a_signal_before_the_first_round_ends_the_process(tmp_path, start):
     "number", [n for n in signal.Signals if n.name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGINT")]
 )
 def test_each_signal_has_its_exit_code(tmp_path, monkeypatch, capsys, number):
-    monkeypatch.setattr("ddjax.experiments.training.build", lambda *arguments, **others: signal.raise_signal(number))
+    monkeypatch.setattr(
+        "ddjax.experiments.training.build_experiment", lambda *arguments, **others: signal.raise_signal(number)
+    )
     former = signal.signal(number, signal.default_int_handler)  # these tests may run under nohup
     try:
         assert call(*SMALL, f"--output_dir={tmp_path / 'run'}") == 128 + number

@@ -165,7 +165,7 @@ def test_sounds_of_unequal_length(tmp_path):
     expected = load_dataset((np.stack([sound[:700] for sound in sounds]), np.arange(50) % 3), sample_rate=4000)
     for dataset in (load_dataset(tmp_path / "a.parquet"), load_dataset(tmp_path / "lists.parquet", sample_rate=4000)):
         assert digest_dataset(dataset) == digest_dataset(expected)
-        assert any("1 of 50 training clips are longer than 0.17 s and are cut" in note for note in dataset.notes)
+        assert any("1 of 50 clips are longer than 0.17 s and are cut" in note for note in dataset.notes)
 
 
 def test_texts_of_a_split_with_labels(tmp_path):

@@ -17,6 +17,7 @@ from PIL import Image
 from ddjax.backend.memo import Memo, share_results
 from ddjax.data import load_dataset
 from ddjax.data.preprocessing.audio import log_mel
+from ddjax.data.readers.tfds.records import read_records
 from ddjax.errors import InputError
 from ddjax.experiments import build
 
@@ -271,3 +272,9 @@ def test_other_sources_serve_as_reference_set_and_extra_test(folder, tmp_path):
     problem = build(**settings, reference_dataset="tfds:hidden:test", data_dir=folder, reference_size=12).problem
     in_order(np.asarray(problem.reference), np.asarray(problem.x_test))
     in_order(*(np.c_[np.asarray(x)[:, 0, 0], y] for x, y in (problem.extra_test, (problem.x_test, problem.y_test))))
+
+
+def test_parquet_that_lacks_examples_is_read_with_a_warning(tmp_path):
+    tfds.core.file_adapters.ParquetFileAdapter.write_examples(tmp_path / "shard", [(0, b"x")] * 140)
+    with pytest.warns(UserWarning, match="lack examples"):
+        assert len([*read_records(tmp_path / "shard", 240, "parquet")]) == 140

@@ -227,9 +227,9 @@ def test_a_changed_file_is_another_run_and_another_sweep(tmp_path, capsys):
     assert sweep(*flags, f"--sweep_dir={tmp_path / 'sweep'}") == 0
     path.write_text("x = 2\n")
     assert call(*flags, "--checkpoint_every=3", "--rounds=9", f"--output_dir={out}", "--resume") == 2
-    assert "cannot resume with the included files mine.py" in capsys.readouterr().err
+    assert "cannot resume: the included file mine.py has changed" in capsys.readouterr().err
     assert sweep(*flags, f"--sweep_dir={tmp_path / 'sweep'}") == 2
-    assert "holds another sweep" in capsys.readouterr().err
+    assert "the included file mine.py has changed" in capsys.readouterr().err
 
 
 def test_consensus_takes_no_further_forms():

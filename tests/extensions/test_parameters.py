@@ -16,14 +16,14 @@ import pytest
 from testlib.commands import call, cells, one_line
 
 import ddjax
-from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.api.translation import read_keywords
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.experiments import Settings, add_setting, build
 from ddjax.experiments.options import resolution
 from ddjax.mixing import MIXERS, MixerEntry
-from ddjax.registry import Entry, Parameter
+from ddjax.registry import Parameter
 
 SMALL = {"models": "linear", "devices": 4, "rounds": 2, "learning_rate": 0.1}
 # On ½ ‖θ − θ*‖², a gradient step of size η multiplies the distance by 1 − η.
@@ -271,5 +271,7 @@ def test_a_parameter_is_found_behind_renamed_parameters_and_in_a_wrapper_around_
     @functools.wraps(shipped)
     def wrapper(population, *, pull=0.5): ...
 
-    entries = [Entry("mine", function, parameters={"pull": Parameter("A number.")}) for function in (shipped, wrapper)]
+    entries = [
+        AlgorithmEntry("mine", function, parameters={"pull": Parameter("A number.")}) for function in (shipped, wrapper)
+    ]
     assert [entry.declared["pull"].default for entry in entries] == [0.25, 0.5]

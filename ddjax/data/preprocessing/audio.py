@@ -150,7 +150,5 @@ def equalize_lengths(
     length = int(np.quantile([len(clip) for clip in train], _CUT, method="higher"))
     notes: tuple[str, ...] = ()
     if long_clips := sum(len(clip) > length for clip in train):
-        notes = (
-            f"{long_clips:,} of {len(train):,} training clips are longer than {length / sample_rate:.2f} s and are cut",
-        )
+        notes = (f"{long_clips:,} of {len(train):,} clips are longer than {length / sample_rate:.2f} s and are cut",)
     return pad_audio(train, length), pad_audio(test, length), notes

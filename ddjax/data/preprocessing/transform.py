@@ -144,7 +144,8 @@ class Preprocessing(NamedTuple):
 
     def fit_images(self, x: Any, path: str) -> tuple[Any, tuple[str, ...]]:
         """Give arrays of images the size and the channels of the training images; also return a note if they change."""
-        shape, actual = tuple(self.inputs["shape"]), x.shape[1:]
+        shape = tuple(self.inputs["shape"])
+        actual = x.shape[1:]
         is_resized = "resized" in self.inputs
         if is_resized and channels_first(x.shape) and actual != shape:
             return self.fit_images(np.moveaxis(x, 1, -1), path)
@@ -259,6 +260,10 @@ class Preprocessing(NamedTuple):
                 raise InputError(f"{table.path} holds images or audio, but the models learned from texts")
         if names := names or self.inputs.get("names", []):
             used = self._find_columns(table, names)
+        elif self.inputs["tokens"] and "+" in options.input_key and options.input_key not in table.names:
+            used = self._find_columns(table, options.input_key.split("+"))  # texts that the reader of TFDS has joined
+            texts = [" ".join(parts) for parts in zip(*map(table.texts, used), strict=True)]
+            return Examples(table.path, np.array(texts, np.dtypes.StringDType())), used
         else:
             roles = assign_roles(table, options := options._replace(unlabeled=True))
             table.check_columns(used := (roles.input,) if roles.input else roles.remaining)

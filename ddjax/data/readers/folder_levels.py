@@ -81,7 +81,8 @@ def are_owner_names(names: Collection[str]) -> bool:
 
 def _holds_owners(folders: Collection[Folder], upper: int, lower: int) -> bool:
     """Return whether the `upper` level holds owners; their subfolders recur, unlike those of a class."""
-    upper_names, lower_names = list_names(folders, upper), list_names(folders, lower)
+    upper_names = list_names(folders, upper)
+    lower_names = list_names(folders, lower)
     if are_owner_names(upper_names):
         return True
     if are_owner_names(lower_names) or (_are_numbered(lower_names) and not _are_numbered(upper_names)):

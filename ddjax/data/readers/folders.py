@@ -33,14 +33,14 @@ class _Listing(NamedTuple):
       root: the folder to which the files are relative.
       medium: a key of `MEDIA`.
       files: the files of this medium.
-      others: all other files that are not hidden.
+      other_files: all other files that are not hidden.
     """
 
     path: str
     root: Path
     medium: str
     files: list[Parts]
-    others: list[Parts]
+    other_files: list[Parts]
 
 
 def read_folder(options: ReadOptions, path: str) -> Dataset:
@@ -63,7 +63,7 @@ def open_folder(options: ReadOptions, path: str) -> Splits:
         return open_tables(options, path)
     if options.new and options.unlabeled:
         return _open_unlabelled(options, listing, listing.files)
-    tables = [parts for parts in listing.others if is_table_name(parts)]
+    tables = [parts for parts in listing.other_files if is_table_name(parts)]
     names_column = options.input_key or (options.target_column and parse_position(options.target_column) is None)
     splits, level = _divide_files(options, listing)
     if tables and (level is None or names_column) and not options.unlabeled:
@@ -88,8 +88,8 @@ def _list_folder(path: str) -> _Listing:
             f"{join_names(['/'.join(parts) for parts in everything], 3)}"
         )
     files = [parts for parts in everything if media[parts] == medium]
-    others = [parts for parts in everything if media[parts] != medium]
-    return _Listing(path, root if root.is_dir() else root.parent, medium, files, others)
+    other_files = [parts for parts in everything if media[parts] != medium]
+    return _Listing(path, root if root.is_dir() else root.parent, medium, files, other_files)
 
 
 def _divide_files(options: ReadOptions, listing: _Listing) -> tuple[dict[str, list[Parts]], int | None]:
@@ -135,7 +135,7 @@ def _describe_level(folders: Collection[Folder], level: int) -> str:
 
 def _open_unlabelled(options: ReadOptions, listing: _Listing, files: Sequence[Parts]) -> Splits:
     readers = {"train": partial(_make_table, options, listing, listing.path, files, None, ())}
-    notes = skipped_notes(["/".join(parts) for parts in listing.others])
+    notes = skipped_notes(["/".join(parts) for parts in listing.other_files])
     return Splits(listing.path, readers, notes, options={"input_key": MEDIA[listing.medium], "ignore_columns": ""})
 
 
@@ -152,7 +152,7 @@ def _open_classes(
     owner_levels = _choose_owner_levels(options, training, varying, level)
     notes = [] if options.new else _describe_layout(listing, training, level, varying, owner_levels)
     readers = {}
-    skipped = {*listing.files, *listing.others}
+    skipped = {*listing.files, *listing.other_files}
     for split, files in splits.items():
         own_level = level if split == "train" else _find_test_level([parts[:-1] for parts in files], classes)
         if own_level is None:

@@ -42,10 +42,10 @@ def open_named_files(table: Table, path: Path, options: ReadOptions) -> Table:
       InputError: a file is missing.
     """
     roles = options.ignore_columns, options.target_column, options.owner_key
-    taken = {name for names in roles for name in parse_column_names(names, table.names)}
+    reserved = {name for names in roles for name in parse_column_names(names, table.names)}
     chosen = match_ignoring_case(options.input_key, table.names)
     for name in table.names:
-        if name in taken or chosen not in ("", name) or not is_string(table.data[name].type):
+        if name in reserved or chosen not in ("", name) or not is_string(table.data[name].type):
             continue
         sample = [*map(_clean_name, table.data[name].drop_null()[:_SAMPLE].to_pylist())]
         if not sample or 2 * len({*sample}) <= len(sample):

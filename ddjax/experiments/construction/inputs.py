@@ -464,7 +464,8 @@ def file_digests(settings: Settings) -> dict[str, str]:
         if (entry := data.find_dataset(spec)).form:
             paths += [spec, *filter(None, [entry.beside(Path(spec).expanduser())])]
     arrays = {named.entry.name for named in bound_objects(settings.weights)}  # which are compared as objects
-    return {str(path): digest_shared_path(path) for path in paths if str(path) not in arrays}
+    skip_hidden = not settings._has_earlier_defaults  # the stored digests of ddjax 0.5 cover hidden files
+    return {str(path): digest_shared_path(path, skip_hidden) for path in paths if str(path) not in arrays}
 
 
 def auxiliary_files(flags: Mapping[str, Any]) -> list[str]:

@@ -11,7 +11,7 @@ import functools
 import inspect
 import re
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -34,7 +34,7 @@ from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.experiments.construction.own_functions import LARGE_BATCH
 from ddjax.experiments.construction.own_task import describe_outputs
 from ddjax.experiments.options.extensions import list_included_components
-from ddjax.experiments.options.functions import FUNCTIONS, find_metrics, names_included_filter
+from ddjax.experiments.options.functions import FUNCTIONS, find_metrics, list_filter_names
 from ddjax.experiments.options.libraries import find_version
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.objects import WEIGHTS, list_code
@@ -54,7 +54,7 @@ from ddjax.registry import Registry, bound_objects
 from ddjax.schedules import SCHEDULES, build_schedule
 from ddjax.types import Problem, PyTree
 
-_FORMAT = 1
+_FORMAT = {"ddjax fingerprints": "1"}
 _STAND_IN = 0.375  # for hyperparameters, which are settings, and so are compared elsewhere
 
 
@@ -82,13 +82,33 @@ def list_traced_uses(settings: Settings) -> list[Use]:
     if settings.loss_function:
         uses.append(Use("loss_function", FUNCTIONS, str(settings.loss_function)))
     uses += [Use("metrics", FUNCTIONS, name) for name in find_metrics(settings, MEASUREMENTS)]
+    uses += [Use("frozen", FUNCTIONS, name) for name in list_filter_names(settings)]
     return sorted(uses, key=lambda use: use.registry is not MODELS)
 
 
-def has_only_traced_components(settings: Settings) -> bool:
-    """Return whether all that the included files can contribute to a run is of a kind that has fingerprints."""
-    registries = {named.registry for named in list_included_components(settings.include)}
-    return registries <= _TRACERS.keys() and not names_included_filter(settings)
+def has_only_traced_components(include: Iterable[str]) -> bool:
+    """Return whether these included files register only components of the kinds that have fingerprints."""
+    return {named.registry for named in list_included_components(include)} <= _TRACERS.keys()
+
+
+def list_versions(packages: Iterable[str]) -> dict[str, str]:
+    """Return name → version for these installed packages, and for the format of the fingerprints."""
+    return {package: find_version(package) for package in sorted(packages) if package not in _FORMAT} | _FORMAT
+
+
+@contextlib.contextmanager
+def hide_hardware(settings: Settings) -> Iterator[None]:
+    """Let the `with` block trace the same programs on every machine, with the dtypes of these settings."""
+    with (
+        execution.precision_scope(settings),
+        jax.default_matmul_precision("highest"),
+        jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())),
+        jax.disable_jit(False),
+        allow_kernels(False),
+        tracing_for("differentiation"),  # for which ddjax's layers are the same on all platforms
+        mute_debugging(),
+    ):
+        yield
 
 
 @dataclasses.dataclass(frozen=True)
@@ -120,7 +140,7 @@ class CodeTracer:
         objects = {}
         for label in dict.fromkeys(use.label for use in uses):
             try:
-                with self._hide_hardware():
+                with hide_hardware(self.settings):
                     parts = [part for use in uses if use.label == label for part in _TRACERS[use.registry](self, use)]
             except Exception as error:  # of any type, from the user's code
                 reason = " ".join(f"{type(error).__name__}: {error}".split())[:200]
@@ -131,27 +151,14 @@ class CodeTracer:
         packages = {package for code in list_code(vars(self.settings)) for package in code.identity.versions}
         packages = (packages | {"jax", "flax", "optax"}) - {"python", "ddjax"}
         return {
-            "context": hash_text((_FORMAT, self._data_key, [(str(name), view) for name, view in self._models])),
-            "versions": {package: find_version(package) for package in sorted(packages)},
+            "context": hash_text((self._data_key, [(str(name), view) for name, view in self._models])),
+            "versions": list_versions(packages),
             "objects": objects,
         }
 
-    @contextlib.contextmanager
-    def _hide_hardware(self) -> Iterator[None]:
-        with (
-            execution.precision_scope(self.settings),
-            jax.default_matmul_precision("highest"),
-            jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())),
-            jax.disable_jit(False),
-            allow_kernels(False),
-            tracing_for("differentiation"),  # for which ddjax's layers are the same on all platforms
-            mute_debugging(),
-        ):
-            yield
-
     @functools.cached_property
     def _models(self) -> dict[Architecture, Constructor]:
-        with self._hide_hardware():
+        with hide_hardware(self.settings):
             settings = dataclasses.replace(self.settings, convolution="native")
             return factory.build_models(settings, self.shapes, self.outputs, self.groups)
 
@@ -175,16 +182,19 @@ class CodeTracer:
         for (name, view), model in self._models.items():
             # Other models, such as those of PyTorch, are computed by ddjax's code.
             if str(name) == use.name and (model.behavior or hasattr(make_abstract_module(model), "_ddjax_starts")):
-                yield self._trace_once(use, view, _fingerprint_model, model, self.shapes.x.shape[1:])
+                yield self._trace_once(use, view, fingerprint_model, model, self.shapes.x.shape[1:])
 
     def _trace_function(self, use: Use) -> Iterator[Fingerprint]:
         custom = self.groups[0].customization
+        if use.setting == "frozen":  # a filter counts by the parameters that it selects
+            yield Fingerprint(hash_text([sorted(parameters.arrays) for _, parameters in custom.frozen]))
+            return
         is_loss = use.setting == "loss_function"
         score = dict(custom.scores)[OWN_TASK.metric if is_loss else use.name]
         if score.is_numpy:
             return
         direction = None if is_loss else find_metrics(self.settings, MEASUREMENTS)[use.name].higher_is_better
-        size = LARGE_BATCH if score.is_joint else TRACED_BATCH
+        size = LARGE_BATCH if score.is_joint and score.has_separable_outputs else TRACED_BATCH
         y = jax.ShapeDtypeStruct((size, *self.shapes.y.shape[1:]), self.shapes.y.dtype)
         mask = jax.ShapeDtypeStruct((size,), bool)
         function = _with_gradient(score.compute_values) if is_loss else score.compute_values
@@ -234,7 +244,7 @@ _TRACERS: dict[Registry, Callable[[CodeTracer, Use], Iterator[Fingerprint]]] = {
 }
 
 
-def _fingerprint_model(model: Constructor, input_shape: tuple[int, ...]) -> Fingerprint:
+def fingerprint_model(model: Constructor, input_shape: tuple[int, ...]) -> Fingerprint:
     """Trace the initialization, the training mode with its gradient, and the evaluation mode."""
 
     def construct(rngs: nnx.Rngs) -> Any:

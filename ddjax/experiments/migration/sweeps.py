@@ -17,6 +17,17 @@ from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_na
 
 # A stored run without these settings needs no translation.
 _ADDED_AFTER_294D11F4 = {"loss_function", "frozen", "polyak_limit", "position_mask", "max_length", "image_size"}
+# Settings that readers of tables, folders or TFDS have gained in 0.6, and that their stored runs list as unused.
+_READERS_GAINED = {
+    "sample_rate",
+    "target_column",
+    "ignore_columns",
+    "input_key",
+    "encoding",
+    "comment",
+    "task",
+    "data_dir",
+}
 UNRECORDED_SHARDS = "unrecorded_shards"  # key of `sweep.json` that keeps the result of `has_unrecorded_shards`
 FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
 
@@ -159,7 +170,7 @@ def _list_differences(stored: Mapping[str, Any], run: SweepRun) -> set[str]:
     planned: Mapping[str, Any] = run.values
     keys = {*stored, *planned} - {LABEL, "target_accuracy"}
     differing = {key for key in keys if not _is_same_value(stored.get(key), planned.get(key))}
-    new_keys = differing - stored.keys()
+    new_keys = {key for key in differing if key not in stored or (key in _READERS_GAINED and stored[key] is None)}
     if not new_keys:  # which saves the slow listing of the run's fields
         return differing
     fields = run.fields

@@ -84,9 +84,10 @@ def find_frozen_filters(settings: Any) -> dict[str, Predicate]:
     return filters
 
 
-def names_included_filter(settings: Any) -> bool:
-    """Return whether the setting `frozen` names a filter of an included file."""
-    return any(part.startswith(_FILTER) for part in settings.frozen.split("+"))
+def list_filter_names(settings: Any) -> list[str]:
+    """List the names of the user's filters in the setting `frozen`, as opposed to patterns."""
+    parts = [part for part in settings.frozen.split("+") if part.startswith(_FILTER) or _list_passed_objects(part)]
+    return [str(part).removeprefix(_FILTER) for part in parts]
 
 
 def _list_passed_objects(name: str) -> list[Any]:

@@ -111,7 +111,9 @@ def _compare_record(code: Code, record: Mapping[str, Any], since: str, tolerates
     if not record["digest"]:
         return Verdict()
     if not code.identity.parts:
-        return Verdict("" if code.identity.digest == record["digest"] else f"the {code.label} has changed {since}")
+        imports = ", or a module that it imports," if "+" in code.identity.digest else ""
+        is_same = code.identity.digest == record["digest"]
+        return Verdict("" if is_same else f"the {code.label}{imports} has changed {since}")
     compare = _compare_identity if "parts" in record else _compare_earlier_hashes
     verdict = compare(code, record, since)
     if code.identity.opaque and not verdict.refusal:

@@ -39,8 +39,11 @@ _NAMED = 100  # devices whose owners `config.json` names; `devices.csv` names al
 _find_version = functools.cache(version)
 
 
-def build_config(experiment: Experiment) -> dict:
-    """Return the content of `config.json`: all settings as run, dataset metadata, versions and backend."""
+def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
+    """Return the content of `config.json`: all settings as run, dataset metadata, versions and backend.
+
+    Only a run that `is_stored` spends time on the fingerprints of the user's code.
+    """
     settings = experiment.settings
     metadata = experiment.facts.copy()
     if "owners" in metadata:
@@ -56,7 +59,7 @@ def build_config(experiment: Experiment) -> dict:
         "include": include_digests(settings.include),
         **({"objects": objects} if (objects := object_digests(settings.values())) else {}),
         **({"identities": identities} if (identities := record_identities(settings.values())) else {}),
-        **({TRACES: traces} if (traces := trace_users_code(experiment)) else {}),
+        **({TRACES: traces} if is_stored and (traces := trace_users_code(experiment)) else {}),
         "data": metadata,
         "revision": REVISION,
         EARLIER_DEFAULTS: settings._has_earlier_defaults,

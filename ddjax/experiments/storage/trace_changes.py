@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from ddjax.backend.fingerprints import Fingerprint, hash_text
 from ddjax.errors import InputError
-from ddjax.experiments.construction.traces import has_only_traced_components, list_traced_uses
+from ddjax.experiments.construction.traces import has_only_traced_components, list_traced_uses, list_versions
 from ddjax.experiments.options.objects import list_code, list_included_files
 from ddjax.experiments.options.settings import Settings
 
@@ -52,7 +52,7 @@ def compare_traces(pairs: Iterable[tuple[Record, Record]], runs: Iterable[Settin
                 undecided.add(label)
                 continue
             fingerprint = Fingerprint(*present["objects"][label])
-            is_comparable = _are_comparable(stored, present)
+            is_comparable = _are_comparable(stored, present) and stored["versions"] == list_versions(stored["versions"])
             if fingerprint.matches(stored["objects"][label]):
                 (equal if is_comparable and fingerprint.is_complete else undecided).add(label)
             elif is_comparable:
@@ -88,4 +88,4 @@ def _decides_included_files(settings: Settings, decided: AbstractSet[str]) -> bo
     """Return whether a run takes nothing from its included files but objects whose labels are `decided`."""
     passed = {code.label for code in list_code(vars(settings))}
     included = {use.label for use in list_traced_uses(settings)} - passed
-    return bool(decided) and included <= decided and has_only_traced_components(settings)
+    return bool(decided) and included <= decided and has_only_traced_components(settings.include)

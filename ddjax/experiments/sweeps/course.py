@@ -334,6 +334,8 @@ def select(
             "they have ended already, submit them again"
         )
         return Selected(code, path, choices, pd.DataFrame())
+    stored_names = {planned.name: stored.name for planned, stored in zip(tests, store.cells, strict=True)}
+    choices = [choice._replace(stored_names=stored_names) for choice in choices]
     evaluations = store.read_results()
     results = selection.test_table(choices, seeds, evaluations, column)
     store.write_files({"tested.csv": csv_text(results)})

@@ -220,7 +220,7 @@ def _build_answer(
     `tested` is the configuration's row of `tested.csv`. `results` has the evaluations of all test runs, sorted by
     round.
     """
-    finals = selection.plan_test_runs([choice], seeds)
+    finals = selection.list_stored_test_runs(choice, seeds)
     row = results[results["cell"].isin([final.name for final in finals])].iloc[-1].to_dict()
     score = tested[f"{metric}_mean"]
     half_width = tested[f"± {metric}_mean"]

@@ -47,6 +47,7 @@ class Choice(NamedTuple):
       value: value of the column that `--select` names, averaged over the seeds of the trials.
       picked: setting → selected value, for the settings that had several values in the trials.
       cell: a `SweepRun` of the winning trial, from which the runs on the test set copy their settings.
+      stored_names: planned name of a test run → its name in the folder, where the two may differ.
     """
 
     system: dict[str, Any]
@@ -56,6 +57,7 @@ class Choice(NamedTuple):
     value: float
     picked: dict[str, Any]
     cell: SweepRun
+    stored_names: Mapping[str, str] = {}
 
 
 def plan_trials(cells: Sequence[SweepRun], sweep: SweepSettings) -> list[SweepRun]:
@@ -207,6 +209,11 @@ def plan_test_runs(choices: Iterable[Choice], seeds: Sequence[int]) -> list[Swee
     )
 
 
+def list_stored_test_runs(choice: Choice, seeds: Sequence[int]) -> list[SweepRun]:
+    """Return the test runs of a choice, with the names that they have in the sweep's tables."""
+    return [run._replace(name=choice.stored_names.get(run.name, run.name)) for run in plan_test_runs([choice], seeds)]
+
+
 def count_algorithms(cells: Iterable[SweepRun], sweep: SweepSettings) -> int:
     """Count the algorithms that are tuned separately; an algorithm counts once per condition, such as a dataset."""
     return len(_group_runs(cells, _algorithm_key(sweep)))
@@ -243,7 +250,7 @@ def test_table(choices: Sequence[Choice], seeds: Sequence[int], results: pd.Data
     tables = _rows_by_run(_add_cost_to_target(results, column, choices[0].cell))
     rows = []
     for choice in choices:
-        runs = plan_test_runs([choice], seeds)
+        runs = list_stored_test_runs(choice, seeds)
         complete = [tables[run.name] for run in runs if _is_successful(tables.get(run.name), f"{metric}_mean")]
         final_rows = [
             affordable.iloc[-1]

@@ -218,7 +218,8 @@ class Store:
         for run in self.cells:
             self._digests |= configs.get(run.name, {}).get("data", {}).get("files", {})
         present = [path for path in self._digests if as_url(path) or Path(path).expanduser().exists()]
-        self.check_data({path: digest_path(find_local_copy(path)) for path in present})
+        digest = functools.partial(digest_path, skip_hidden=not self.has_earlier_defaults)
+        self.check_data({path: digest(find_local_copy(path)) for path in present})
 
     def check_code(self, trace: Callable[[SweepRun], Record]) -> None:
         """Raise `InputError` if a user's code has changed; `trace` returns its fingerprints in a run."""

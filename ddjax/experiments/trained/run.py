@@ -15,7 +15,6 @@ import numpy as np
 
 from ddjax.backend.remote import as_url
 from ddjax.data.dataset import INPUT_FIELDS
-from ddjax.data.labels import join_names
 from ddjax.data.new_examples import NewExamples, read_new_examples
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
@@ -26,15 +25,15 @@ from ddjax.experiments.formatting.scores import find_main_metrics
 from ddjax.experiments.migration.corrections import describe_misread_data
 from ddjax.experiments.migration.defaults import has_earlier_defaults
 from ddjax.experiments.migration.runs import upgrade_config
-from ddjax.experiments.options.extensions import INCLUDING, include_digests
-from ddjax.experiments.options.objects import ObjectNames, bind_registered, list_code
+from ddjax.experiments.options.extensions import INCLUDING, pin_files
+from ddjax.experiments.options.objects import ObjectNames, bind_registered
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
-from ddjax.experiments.storage.code_changes import compare_code, is_confirmed, offer_confirmation, read_record
 from ddjax.experiments.storage.files import csv_text
 from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.storage.resuming import saved_config
+from ddjax.experiments.trained.code import check_included_files, match_trained_model, warn_of_changed_model
 from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.own_outputs import tabulate_outputs
 from ddjax.experiments.trained.storage import Contents, collect_models, select_models
@@ -105,26 +104,14 @@ class TrainedRun:
         for named in () if contents else objects:
             if (name := named.entry.name) not in recorded:
                 raise InputError(f"the run has no model {name!r}; its models are {self._flags['models']}")
-            for code in list_code({"models": BoundSpec(name, [named])}):
-                verdict = compare_code(code, read_record(code, self._config), "since the run", tolerates_opaque=True)
-                if verdict.refusal:
-                    differs = "may differ" if verdict.is_doubtful else "differs"
-                    say(f"the code of {name} {differs} from the code with which the run was trained")
-                elif verdict.warning:
-                    say(verdict.warning)
-        of_features = self._metadata["inputs"].get("feature_extractor", {}).get("include", "").split(",")
         with INCLUDING:
-            strange = {*include_digests(include).split(",")} - {*self._config["include"].split(","), *of_features, ""}
+            include = pin_files(include)
             self._objects = bound_objects(bind_registered(BoundSpec(self._flags["models"], objects), MODELS))
-        unconfirmed = [digest for text in sorted(strange) if not is_confirmed(digest := text.rpartition(":")[2])]
-        if unconfirmed and not (
-            recorded and not self._config["include"]
-        ):  # a file may define a model that was an object
-            raise InputError(
-                f"{join_names([name.partition(':')[0] for name in sorted(strange)])} has changed since the run, or "
-                f"was not included in it; {str(self.path / 'models')!r} has the files of the run; "
-                f"{offer_confirmation(*unconfirmed)}"
-            )
+        compared = self._objects if self._included and not contents else []
+        matches = [match_trained_model(model, self._config) for model in compared]
+        check_included_files(include, matches, self._config, self.path)
+        for model, match in zip(compared, matches, strict=True):
+            warn_of_changed_model(model, match, self._config, say)
 
     @functools.cached_property
     def metrics(self) -> "pd.DataFrame":
@@ -371,7 +358,10 @@ class RunCollector(Callback):
         selection = select_models(run.experiment, run.evaluation.score)
         models = collect_models(run.experiment, run.snapshot.state, selection)
         records_as_stored = json.dumps(
-            [records.build_config(run.experiment), run.summary | {"models": selection.facts()}]
+            [
+                records.build_config(run.experiment, is_stored=bool(run.folder)),
+                run.summary | {"models": selection.facts()},
+            ]
         )
         config, summary = json.loads(records_as_stored)
         objects = bound_objects(run.experiment.settings.models)

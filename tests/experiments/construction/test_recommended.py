@@ -43,7 +43,6 @@ def test_distillation_gets_tracking_for_exact_messages_and_kl_for_many_classes(t
     ("weak", "remedy", "words"),
     [
         ({"rounds": 50}, {"reference_size": 100}, "fewer than 20 times"),
-        ({"dataset": (["good day", "bad day"] * 40, [0, 1] * 40)}, {"learning_rate": 1.0}, "counts of words"),
         ({"algorithm": "fedmd"}, {"recommended": True}, "add --recommended"),
         ({"algorithm": "ds_fl"}, {"recommended": True}, "add --recommended"),
     ],

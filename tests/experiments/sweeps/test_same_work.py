@@ -31,7 +31,7 @@ train = partial(ddjax.train, **SMALL, eval_every=2, verbose=False)
 @pytest.fixture
 def flags(monkeypatch):
     """Values that, like absl's flags, hang on a library's module, where no walk through bytecode finds them."""
-    values = dict.fromkeys(("init", "training", "evaluation", "loss", "metric", "optimizer", "schedule"), 1.0)
+    values = dict.fromkeys(("init", "training", "evaluation", "loss", "metric", "optimizer", "schedule", "filter"), 1.0)
     monkeypatch.setattr(json, "flags", values, raising=False)
     return values
 
@@ -57,6 +57,7 @@ def test_each_value_changes_the_fingerprint_of_its_object_and_the_execution_chan
     objects = {
         "models": Net,
         "loss": loss,
+        "frozen": lambda path, variable: path[-1] == ("scale" if json.flags["filter"] == 1 else "kernel"),
         "metrics": {"size": lambda logits, y: json.flags["metric"] * logits[:, 0]},
         "optimizer": lambda rate: optax.adam(rate, eps=json.flags["optimizer"]),
         "learning_rate_schedule": lambda step: 0.1 * (step < 9000 * json.flags["schedule"]),
@@ -69,7 +70,7 @@ def test_each_value_changes_the_fingerprint_of_its_object_and_the_execution_chan
     assert all(fingerprint.is_complete for fingerprint in before.values())
     assert trace(algorithm="dsgd", devices=3, convolution="products", seed=1) == before
     changes = [
-        (("init", "loss"), {"model Net", "function loss"}),
+        (("init", "loss", "filter"), {"model Net", "function loss", "function filter", "optimizer optax"}),
         (("training", "metric", "optimizer"), {"model Net", "function size", "optimizer optax"}),
         (("evaluation", "schedule"), {"model Net", "schedule optax_schedule"}),
     ]
@@ -108,13 +109,17 @@ def test_an_included_file_may_gain_a_comment_unless_it_has_code_that_is_not_trac
     file = tmp_path / "mine.py"
     source = "from flax import nnx\ndef net(rngs): return nnx.Sequential(nnx.relu, nnx.Linear(4, 2, rngs=rngs))\n"
     settings = {"include": [str(file)], "models": "net"}
-    repeat = partial(sweep, **settings, output_dir=tmp_path / "sweep")
+    tuning = {"select": "accuracy_mean@validation", "validation_examples": 12, "learning_rate": [0.1, 0.2]}
+    repeat = partial(sweep, **settings, **tuning, output_dir=tmp_path / "sweep")
     resume = partial(train, **settings, output_dir=tmp_path / "run", checkpoint_every=2, resume=True)
     file.write_text(source)
     names = repeat()["cell"]
-    resume()
+    tested = (tmp_path / "sweep/tested.csv").read_text()
+    predicted = resume().predict(X)
     file.write_text(f"# a comment\n{source}")
     assert repeat(callbacks=[fail_if_trained])["cell"].equals(names)
+    assert (tmp_path / "sweep/tested.csv").read_text() == tested
+    assert ddjax.load_run(tmp_path / "run", include=[str(file)]).predict(X).equals(predicted)
     assert resume(rounds=4).summary["rounds"] == 4
     mixer = "import ddjax.mixing as m; m.MIXERS.add(m.MixerEntry('mine', m.weighted_average))"
     for edited, culprit in ((source.replace("relu", "tanh"), "model net"), (source + mixer, "included file")):

@@ -97,7 +97,7 @@ def test_every_flag_that_a_sweep_drops_changes_nothing():
         # `build` refuses some of these, because they have no effect.
         a, b = (
             final(
-                experiment._build_experiment(
+                experiment._build_resolved(
                     settings, resolve_settings(settings), None, None, lambda phase: None, experiment.TuningOptions()
                 ).simulation
             )

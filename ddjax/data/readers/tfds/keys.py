@@ -31,6 +31,8 @@ def select_keys(options: ReadOptions, name: str, dataset: PreparedDataset) -> Ke
     def find(keys: str) -> list[str]:
         for key in filter(None, keys.split("+")):
             if not _expand_groups([key], features) and not is_further:
+                if nested := [feature for feature in features if feature.endswith(f"/{key}")]:
+                    raise InputError(f"unknown feature of {name} {key!r}; did you mean {nested[0]!r}?")
                 raise unknown_name_error(f"feature of {name}", key, features)
         return _expand_groups(keys.split("+"), features)
 

@@ -125,7 +125,9 @@ def _download_and_prepare(builder: Any, root: Path) -> None:
         _keep_tensorflow_off_gpus()
         file_format = "tfrecord"  # the only format that `tfds.load` reads
     else:
-        file_format = "array_record" if importlib.util.find_spec("array_record") else "parquet"
+        if not importlib.util.find_spec("array_record"):  # as on Windows; TFDS's writer of Parquet loses examples
+            raise ModuleNotFoundError(name="tensorflow")
+        file_format = "array_record"
     builder.download_and_prepare(file_format=file_format)
 
 

@@ -1,6 +1,7 @@
 """The serialized examples in the shards of a prepared dataset, with their checksums verified."""
 
 import struct
+import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -8,6 +9,7 @@ from ddjax.errors import InputError
 
 _HEADER = struct.Struct("<QI")  # the length of a record, and the checksum of that length
 _BATCH = 256  # records
+_PARQUET_BATCH = 100  # after so many examples of a shard, the writer of TFDS 4.9.10 begins to skip some
 
 
 def read_records(path: Path, count: int, file_format: str) -> Iterator[bytes]:
@@ -26,7 +28,13 @@ def read_records(path: Path, count: int, file_format: str) -> Iterator[bytes]:
         raise InputError(f"you have no permission to read {path}") from None
     except (OSError, ValueError, KeyError, RuntimeError) as error:
         raise damaged_shard_error(path, " ".join(str(error).split())[:200]) from None
-    if remaining:
+    if file_format == "parquet" and _PARQUET_BATCH <= count - remaining < count:
+        warnings.warn(
+            f"the Parquet files in {path.parent} lack examples, which a fault of TFDS has left out; to train on all "
+            "examples, prepare the dataset as TFRecord or ArrayRecord",
+            stacklevel=1,
+        )
+    elif remaining:
         raise damaged_shard_error(path, f"it has {count - remaining:,} instead of {count:,} records")
 
 
