@@ -261,12 +261,17 @@ def _scan_leading(function: Callable, carry: PyTree, count: int, needed: Any) ->
     def step(number: jax.Array, state: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
         carry, results = state
         carry, row = function(carry, number)
-        return carry, jax.tree.map(lambda leaf, values: leaf.at[number].set(values), results, row)
+        return carry, jax.tree.map(partial(_put_row, number), results, row)
 
     first = jnp.int32(0)
     _, shapes = jax.eval_shape(function, carry, first)
     results = jax.tree.map(lambda shape: jnp.zeros((count, *shape.shape), shape.dtype), shapes)
     return jax.lax.fori_loop(first, jnp.int32(needed), step, (carry, results))
+
+
+def _put_row(number: jax.Array, rows: jax.Array, row: jax.Array) -> jax.Array:
+    """Return `rows.at[number].set(row)` without its checks of the index, each of which a CPU compiles as a kernel."""
+    return jax.lax.dynamic_update_index_in_dim(rows, row, number, 0, allow_negative_indices=False)
 
 
 def _pack_by_owner(owners: jax.Array, count: int, block: int) -> tuple[jax.Array, jax.Array, jax.Array]:

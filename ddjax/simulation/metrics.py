@@ -296,8 +296,13 @@ def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block
         return examine(take(places), places % tests, places < tests, is_shared)
 
     def add_up(take: Callable[[jax.Array], jax.Array], start: int, stop: int) -> Measures:
-        blocks = jax.lax.map(partial(examine_block, take), np.arange(start, stop, block))
-        return jax.tree.map(lambda leaf: leaf.sum(0), blocks)
+        # With `jit`, the loop reuses the trace that finds the shapes.
+        examine_at = jax.jit(partial(examine_block, take), inline=True)
+        starts = np.arange(start, stop, block)
+        if not packs:  # the running sum below compiles faster, but would change the last bits of stored work
+            return jax.tree.map(lambda leaf: leaf.sum(0), jax.lax.map(examine_at, starts))
+        zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(examine_at, starts[0]))
+        return jax.lax.scan(lambda sums, at: (jax.tree.map(jnp.add, sums, examine_at(at)), None), zeros, starts)[0]
 
     # The last block of a set is filled up with its first examples, which the masks leave out.
     def take_test(places: jax.Array) -> jax.Array:

@@ -53,7 +53,7 @@ class Totals(NamedTuple):
         at the last evaluation; `None` if the simulation has no `Timing`.
       trained: `[N]` number of rounds in which each device took optimizer steps; `None` if the simulation has no
         `Timing`.
-      loss_errors: `[2, N]` what rounding has cut off from the sums of the two losses.
+      loss_errors: name of a loss in `info` → `[N]` what rounding has cut off from its sum.
       time_errors: `[N, P]` what rounding has cut off from `times`; `None` if the simulation has no `Timing`.
     """
 
@@ -71,12 +71,7 @@ class Totals(NamedTuple):
         failed = ~jnp.isfinite(info.loss + info.distillation_loss) | watch.diverged
         totals = Totals(jax.tree.map(jnp.add, self.info, info), watch, failed)
         if self.loss_errors is not None:
-            sums, added = (jnp.stack([part.loss, part.distillation_loss]) for part in (self.info, info))
-            (loss, distillation_loss), errors = _add_with_error(sums, added + self.loss_errors)
-            totals = totals._replace(
-                info=totals.info._replace(loss=loss, distillation_loss=distillation_loss),
-                loss_errors=jnp.where(self.info.steps > _ACCURATE_STEPS, errors, 0),
-            )
+            totals = self._add_losses_accurately(totals, info)
         if timing is None:
             return totals
         totals = totals._replace(trained=self.trained + (info.steps > 0))
@@ -86,6 +81,13 @@ class Totals(NamedTuple):
         ends = timing.after(self.times - origin + self.time_errors, info, message_bytes)
         times, errors = _add_with_error(origin, ends)
         return totals._replace(times=times, time_errors=errors)
+
+    def _add_losses_accurately(self, totals: "Totals", info: Info) -> "Totals":
+        sums, errors = {}, {}
+        for name, error in self.loss_errors.items():
+            sums[name], error = _add_with_error(getattr(self.info, name), getattr(info, name) + error)
+            errors[name] = jnp.where(self.info.steps > _ACCURATE_STEPS, error, 0)
+        return totals._replace(info=totals.info._replace(**sums), loss_errors=errors)
 
     def check(self, round: Any) -> None:
         """Raise `DivergedError` if a device had diverged after the last round, whose number is `round`."""
@@ -135,7 +137,7 @@ def _infer_totals_shapes(info: Info, timing: Timing | None) -> Totals:
     failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
     totals = Totals(info, DivergenceMonitor(info.loss, info.loss), failed)
     if info.loss.dtype == info.distillation_loss.dtype == jnp.float32:
-        totals = totals._replace(loss_errors=jax.ShapeDtypeStruct((2, *info.loss.shape), jnp.float32))
+        totals = totals._replace(loss_errors={"loss": info.loss, "distillation_loss": info.distillation_loss})
     if timing:
         times = tree_shapes(timing.step)
         totals = totals._replace(times=times, trained=info.steps, time_errors=times)

@@ -28,7 +28,7 @@ def test_one_pass_over_blocks_gives_the_metrics_of_numpy(rounds, monkeypatch):
     np.testing.assert_allclose(measures.score, correct.mean(1), 1e-6)
     np.testing.assert_allclose(measures.balanced_score, np.mean([correct[:, y == c].mean(1) for c in set(y)], 0), 1e-5)
     np.testing.assert_allclose(measures.ensemble_score, (test.mean(0).argmax(-1) == y).mean(), 1e-6)
-    np.testing.assert_allclose(measures.disagreement, shared[:, ::2].var(0).sum(-1).mean(), 1e-4, 1e-10)
+    np.testing.assert_allclose(measures.disagreement, shared[:, ::4].var(0).sum(-1).mean(), 1e-4, 1e-10)
     if not rounds:
         return
     (devices,) = state.devices  # with equal biases, the models still differ

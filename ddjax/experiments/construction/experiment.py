@@ -59,7 +59,7 @@ from ddjax.simulation.simulation import open_core
 from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Mixer, Problem
 
-_DISAGREEMENT_SAMPLE = 256  # reference examples
+_DISAGREEMENT_SAMPLE = 128  # reference examples
 
 
 class Experiment(NamedTuple):

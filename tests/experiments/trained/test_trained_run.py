@@ -141,7 +141,7 @@ def test_models_predict_as_in_the_run(tmp_path, monkeypatch, kind):
     assert call(*flags) == 0
     folder = (tmp_path / "run").rename(tmp_path / "moved")
     if kind == "images":
-        (tmp_path / "net.py").write_text(NETWORK + "# changed")
+        (tmp_path / "net.py").write_text(NETWORK.replace("head(x)", "head(-x)"))
         with pytest.raises(InputError, match=r"only if you name it: --include=.*moved/models/net\.py"):
             ddjax.load_run(folder).predict("data.npz")
         with pytest.raises(InputError, match=r"net\.py has changed since the run"):
