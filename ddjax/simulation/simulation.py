@@ -83,7 +83,8 @@ class Totals(NamedTuple):
         return totals._replace(times=times, time_errors=errors)
 
     def _add_losses_accurately(self, totals: "Totals", info: Info) -> "Totals":
-        sums, errors = {}, {}
+        sums: dict[str, Any] = {}
+        errors = {}
         for name, error in self.loss_errors.items():
             sums[name], error = _add_with_error(getattr(self.info, name), getattr(info, name) + error)
             errors[name] = jnp.where(self.info.steps > _ACCURATE_STEPS, error, 0)
