@@ -15,6 +15,7 @@ from ddjax.experiments.sweeps.reporter import SweepDisplay
 from ddjax.phrases import format_count
 
 _DRAW_EVERY = 1.0  # seconds between two refreshes of the progress bar in a terminal
+_MOST_SHOWN = 4  # active batches in a line; a large node has one for each core
 _SAY_EVERY = 6.0  # seconds between two lines if stderr is not a terminal and no run ends
 
 
@@ -287,4 +288,7 @@ class Display(SweepDisplay):
         return [] if seconds is None else [f"about {format_duration(seconds)} left{self._stage}"]
 
     def _doing(self) -> str:
-        return "; ".join(self._running.values()) or "no run is active"
+        activities = [*self._running.values()]
+        if len(activities) > _MOST_SHOWN:
+            activities[_MOST_SHOWN:] = [f"and {len(activities) - _MOST_SHOWN} more"]
+        return "; ".join(activities) or "no run is active"

@@ -471,6 +471,16 @@ def test_a_sweep_says_how_long_it_takes_before_a_cell_has_ended(capsys, monkeypa
     assert capsys.readouterr().err == "3/3 runs; rounds=20: failed\n"
 
 
+def test_a_line_names_only_the_first_of_many_active_runs(capsys, monkeypatch):
+    monkeypatch.setattr(sweep_progress, "_SAY_EVERY", -1)
+    runs = plan.plan_runs({"rounds": "1,2,3,4,5,6"}, {}, plan.SweepSettings())
+    display = Display(6, 0, {run.name: 1.0 for run in runs})
+    for run in runs:
+        display.begin(run)
+    display.tick()
+    assert capsys.readouterr().err.endswith("; rounds=4: starting; and 2 more\n")
+
+
 def test_a_display_ticks_by_itself_until_it_is_closed(monkeypatch):
     monkeypatch.setattr(sweep_progress, "_DRAW_EVERY", 0.001)
     ticked = threading.Semaphore(0)
