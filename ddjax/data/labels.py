@@ -148,8 +148,10 @@ def _regression_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, s
 
 def unknown_label_error(names: tuple[str, str], label: Any, row: int, labels: Iterable[Any]) -> InputError:
     """Make the error for a test label that is not among the training `labels`; `names` are as in `read_targets`."""
+    source = names[1].rpartition(": ")[0]
+    training = names[0].removeprefix(f"{source}: ")
     return InputError(
-        f"{names[1]} holds the label {_format_class_name(label)} (row {row}), which is missing from {names[0]}; the "
+        f"{names[1]} holds the label {_format_class_name(label)} (row {row}), which is missing from {training}; the "
         f"labels there are {join_names([_format_class_name(value) for value in labels])}"
     )
 

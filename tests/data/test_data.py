@@ -180,7 +180,7 @@ def test_npz(tmp_path):
         ({"y_train": np.array(["a", "b", "c", "d", "e", "f"]), "y_test": np.array(["a", "b"])}, "is not a name"),
         (
             {"y_test": np.array([0, 3])},
-            r"holds the label 3 \(row 1\), which is missing from .*; the labels there are 0, 1, 2",
+            r"holds the label 3 \(row 1\), which is missing from [^:]*; the labels there are 0, 1, 2",
         ),
         ({"y_train": np.array(list("aabbcc")), "y_test": np.array(["a", "d"])}, "the label d"),
         (
