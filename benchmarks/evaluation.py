@@ -16,7 +16,7 @@ import numpy as np
 from ddjax.experiments import build
 
 MODELS = {"linear": (10, 512), "mlp_32": (32, 128)}  # units of the first layer, and the smaller number of devices
-EXAMPLES = 12_000  # of the test set and the reference set
+EXAMPLES = 10_128  # the test set, and the sample of the reference set
 REPEATS = 3
 
 
