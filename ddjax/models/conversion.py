@@ -42,5 +42,6 @@ def _convert_in_first_layout(
             failures.append(error)
             continue
         source.remember_layout(input_shape, layout)
-        return network.examined(jax.ShapeDtypeStruct((TRACED_BATCH, *input_shape), int if tokens else working_dtype()))
+        dtype = jax.dtypes.canonicalize_dtype(int) if tokens else working_dtype()
+        return network.examined(jax.ShapeDtypeStruct((TRACED_BATCH, *input_shape), dtype))
     raise max(failures, key=lambda failure: failure.progress)
