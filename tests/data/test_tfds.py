@@ -110,16 +110,25 @@ def _offline():
         yield
 
 
+@pytest.fixture(scope="session")
+def builders():
+    """TFDS registers a name only once, but a worker may return to this module."""
+    both = {"train": "train", "test": "test"}
+    keys = ("image", "label")
+    return [
+        builder("Pictures", both, keys),
+        builder("Single", {"test": "train"}, keys),
+        builder("Unsaid", both, None),
+        builder("Hidden", {"train": "train", "test": "hidden", "validation_matched": "test"}, keys),
+        builder("Partly", {"train": "partly", "test": "test"}, keys),
+    ]
+
+
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory):
+def folder(builders, tmp_path_factory):
     out = tmp_path_factory.mktemp("tfds")
-    both, one = {"train": "train", "test": "test"}, {"test": "train"}
-    for name, splits, supervised in (
-        ("Pictures", both, ("image", "label")), ("Single", one, ("image", "label")), ("Unsaid", both, None),
-        ("Hidden", {"train": "train", "test": "hidden", "validation_matched": "test"}, ("image", "label")),
-        ("Partly", {"train": "partly", "test": "test"}, ("image", "label")),
-    ):  # fmt: skip
-        builder(name, splits, supervised)(data_dir=out, file_format="tfrecord").download_and_prepare()
+    for make in builders:
+        make(data_dir=out, file_format="tfrecord").download_and_prepare()
     return str(out)
 
 
