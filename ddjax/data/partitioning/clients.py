@@ -80,9 +80,13 @@ def spare_last_examples(order: np.ndarray, count: int, owner: np.ndarray) -> np.
     `order` `[M]` is a permutation of the examples, and `owner` `[M]` has the owner of each example. An order that needs
     no change is returned as it is.
     """
-    _, from_end = np.unique(owner[order[::-1]], return_index=True)
+    ordered = owner[order]
+    backwards = ordered[::-1]
+    _, from_end = np.unique(backwards, return_index=True)
     last = np.sort(len(order) - 1 - from_end)
-    last = last[owner[order[last]] != -1] if owner.dtype.kind == "i" else last
+    if owner.dtype.kind == "i":
+        has_owner = ordered[last] != -1
+        last = last[has_owner]
     return order if (last >= count).all() else np.concatenate([np.delete(order, last), order[last]])
 
 
@@ -120,15 +124,16 @@ def apply_index_file(path: str, dataset: Dataset, devices: int) -> tuple[Dataset
             f"{path} lists the examples of {format_count(len(parts), 'device')}, but the run has {devices:,}, "
             "including new devices; set --devices accordingly"
         )
+    listed = np.concatenate(parts)
     if not tests:
-        lost = len(np.unique(np.concatenate([part[part >= size] for part in parts])))
+        test_indices = listed[listed >= size]
+        lost = np.unique(test_indices).size
         parts = [part[part < size] for part in parts]
         if not lost:
             return dataset, parts, ()
         note = f"the partition differs from {path}: the test set takes {lost:,} of the examples that it lists"
         return dataset, parts, (note,)
     test = np.concatenate(tests)
-    listed = np.concatenate(parts)
     if len(both := np.intersect1d(test, listed)):
         raise InputError(f"{path} lists {format_count(len(both), 'example')} both for training and for testing")
     train = np.setdiff1d(np.union1d(np.arange(size), listed), test)

@@ -115,7 +115,9 @@ def truncate_evaluation_texts(problem: Problem, seed: int) -> Problem:
         order = np.lexsort((rng.random(len(text)), common[text]))
         holder = common[text[order]]
         place = np.arange(len(order)) - np.searchsorted(holder, holder)
-        rows = np.sort(order[place < np.bincount(common)[holder]])
+        quota = np.bincount(common)[holder]
+        is_kept = place < quota
+        rows = np.sort(order[is_kept])
         text = text[rows]
         before = before[rows]
         following = np.append(x, np.zeros((len(x), 1), x.dtype), 1)[text, before] - 1

@@ -211,7 +211,8 @@ def scale_notes(train: np.ndarray, test: np.ndarray) -> list[str]:
     For example, pixels may range from 0 to 255 in one set and from 0 to 1 in the other.
     """
     axes = 0 if train.ndim == 2 else None  # a table has moments for each column
-    moments = np.stack([np.atleast_1d(of(x, axes, dtype=float)) for x in (train, test) for of in (np.mean, np.std)])
+    rows = [of(x, axes, dtype=float) for x in (train, test) for of in (np.mean, np.std)]
+    moments = np.vstack(rows)
     mean, deviation, center, spread = moments[:, (moments[1] > 0) & (moments[3] > 0)]
     if not len(mean):
         return []
@@ -245,7 +246,9 @@ def by_column(x: np.ndarray) -> Scaling:
         two = bool(((column == low) | (column == high)).all())
         if two or (column == usual).mean() > _RARE:
             offset[number] = low if two else usual
-            scale[number] = np.abs(column - offset[number]).max() or 1.0
+            shifted = column - offset[number]
+            extent = np.abs(shifted).max()
+            scale[number] = extent or 1.0
             kinds.append("range")
         else:
             offset[number] = column.mean()

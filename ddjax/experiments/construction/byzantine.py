@@ -63,7 +63,8 @@ class ThreatModel(NamedTuple):
         held = np.arange(indices.shape[1]) < np.asarray(problem.private_counts)[:, None]
         held &= np.asarray(self._byzantine)[:, None]
         if entry.relabel:
-            labels[indices[held]] = entry.relabel(labels[indices[held]], classes)
+            rows = indices[held]
+            labels[rows] = entry.relabel(labels[rows], classes)
         if entry.trigger:
             x = np.array(problem.x)
             rows = indices[:, ::2][held[:, ::2]]

@@ -117,8 +117,12 @@ def fit_power_law(series: Series, values: np.ndarray) -> dict | None:
 
 def list_final_values(curves: Sequence[Curve], name: str) -> np.ndarray:
     """Return the last value of a quantity in each run; it is NaN if the run has reached its solution or rounding."""
-    solved = (reached_solution(curve.cells[0], curve.values["distance_to_solution"][:, -1]) for curve in curves)
-    return np.concatenate([np.where(next(solved), np.nan, mask_rounding_noise(curve, name)[:, -1]) for curve in curves])
+    values = []
+    for curve in curves:
+        is_solved = reached_solution(curve.cells[0], curve.values["distance_to_solution"][:, -1])
+        last = mask_rounding_noise(curve, name)[:, -1]
+        values.append(np.where(is_solved, np.nan, last))
+    return np.concatenate(values)
 
 
 def fit_dependence(curves: Sequence[Curve]) -> list[dict[str, Any]]:
