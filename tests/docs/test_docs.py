@@ -73,7 +73,7 @@ def test_an_algorithm_supports_the_features_of_its_row(algorithm):
     assert row in (ROOT / "docs/reference/support.md").read_text().splitlines(), "run docs/generate_reference.py"
 
 
-@pytest.mark.parametrize("name", ["settings", "hooks"])
+@pytest.mark.parametrize("name", ["settings", "hooks", pytest.param("support", marks=pytest.mark.full)])
 def test_a_generated_page_is_up_to_date(name):
     page = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["PAGES"][name]()
     assert (ROOT / f"docs/reference/{name}.md").read_text().startswith(page), "run docs/generate_reference.py"
