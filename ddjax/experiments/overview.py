@@ -259,7 +259,7 @@ def data_lines(experiment: Experiment) -> list[str]:
         f"reference  from {reference['source']}{extent}: {format_bytes(reference['bytes_per_device'])} on each device, "
         f"{format_bytes(reference['bytes_to_distribute'])} to distribute"
         if examples["reference"]
-        else "reference  none; disagreement is measured on the test inputs"
+        else f"reference  none; disagreement is measured on the {examples['evaluated_on']} inputs"
     )
     if 0 < (sample := experiment.customization.disagreement_sample) < examples["reference"]:
         lines[-1] += f"; disagreement is measured on {sample} of its examples"

@@ -83,6 +83,8 @@ def as_sweep_files(source: Any) -> tuple[Path, dict[str, str]]:
     if isinstance(source, TrainedRun):
         return source.path or Path("run"), _run_as_sweep(source)
     if not isinstance(source, pd.DataFrame) or not {"cell", "status", "algorithm", "seed", "round"} <= {*source}:
+        if isinstance(source, pd.DataFrame) and source.empty:
+            raise InputError("the table of results is empty: no run has finished yet")
         kind = "a table with other columns" if isinstance(source, pd.DataFrame) else f"a {type(source).__name__}"
         raise InputError(f"a report needs what ddjax.sweep or ddjax.train returned, or their folders; got {kind}")
     texts = _NO_ROWS | {"sweep.json": json.dumps({"command": "", "cells": {}, **_ENVIRONMENT})}

@@ -304,7 +304,7 @@ def select(
     elif missing := Store(trials_path, trials, context.mirror, is_sharded=context.shard.total > 1).count_unplanned():
         raise InputError(
             f"{str(path)!r} holds runs of selected settings on the test set, but {missing} of these trials were not "
-            "run before them; name a new sweep_dir"
+            "run before them; name a new folder"
         )
     reporter.say(f"hyperparameter trials on validation data, written to {locate(trials_path)}")
     # `execute` reports failures. Failed trials cannot be selected, and are not repeated once the test set is in use.

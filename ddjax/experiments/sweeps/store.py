@@ -188,12 +188,12 @@ class Store:
         foreign = [settings for name, settings in saved.items() if name not in names and not split_copy(name)[1]]
         if foreign and names < set(saved):
             raise InputError(
-                f"sweep_dir {str(path)!r} has {format_count(len(foreign), 'run')} that this sweep leaves out; name a "
+                f"the folder {str(path)!r} has {format_count(len(foreign), 'run')} that this sweep leaves out; name a "
                 "new folder (a sweep may grow, but it keeps its runs)"
             )
         if foreign:
             raise InputError(
-                f"sweep_dir {str(path)!r} holds another sweep, in which a run has "
+                f"the folder {str(path)!r} holds another sweep, in which a run has "
                 f"{_differences_from_nearest(foreign[0], self.cells)}; name a new folder (a sweep may grow, but it "
                 "keeps its runs)"
             )
@@ -204,7 +204,7 @@ class Store:
             if self._digests.setdefault(path, digest) != digest:
                 raise InputError(
                     f"{path!r} has changed since other runs of {str(self.path)!r} were executed; restore the old file, "
-                    "or name a new sweep_dir"
+                    "or name a new folder"
                 )
 
     def check_finished_runs(self) -> None:
@@ -525,11 +525,11 @@ def _make_poll(interrupted: Callable[[], bool], grace: float) -> Poll:
 def _check_folder(path: Path) -> None:
     """Raise `InputError` unless a path is free, is an empty folder, or holds a sweep."""
     if path.exists() and not path.is_dir():
-        raise InputError(f"sweep_dir {str(path)!r} is a file")
+        raise InputError(f"the output folder {str(path)!r} is a file")
     if path.is_symlink() and not path.exists():
-        raise InputError(f"sweep_dir {str(path)!r} is a link to {os.readlink(path)!r}, which does not exist")
+        raise InputError(f"{str(path)!r} is a link to {os.readlink(path)!r}, which does not exist")
     if path.is_dir() and any(path.glob("[!.]*")) and not (path / "sweep.json").exists():
-        raise InputError(f"sweep_dir {str(path)!r} holds something other than a sweep; name a new folder")
+        raise InputError(f"the folder {str(path)!r} holds something other than a sweep; name a new folder")
 
 
 def attach_sweep(mirror: Mirror, path: Path) -> None:
@@ -575,13 +575,17 @@ def _identifying_flags(saved: dict[str, Any]) -> dict[str, Any]:
 
 def _differences_from_nearest(settings: dict[str, Any], runs: Sequence[SweepRun]) -> str:
     """List up to three settings in which a run differs from the run in `runs` that is most like it."""
+    stored = _identifying_flags(settings)
 
-    def list_differences(run: SweepRun) -> list[str]:
-        texts = []
-        for name, value in _identifying_flags(settings).items():
-            if run.values.get(name) != value:
-                cause = "other code or data, " if name == "include" else ""
-                texts.append(f"{cause}{name}={value}, here {run.values.get(name)}")
-        return texts
+    def list_differing_names(run: SweepRun) -> list[str]:
+        return [name for name, value in stored.items() if run.values.get(name) != value]
 
-    return "; ".join(min(map(list_differences, runs), key=len)[:3])
+    nearest = min(runs, key=lambda run: len(list_differing_names(run)))
+    names = list_differing_names(nearest)
+    # Whether a run uses a setting follows from its other settings, such as its dataset.
+    used_by_both = [name for name in names if None not in (stored[name], nearest.values.get(name))]
+    texts = []
+    for name in (used_by_both or names)[:3]:
+        cause = "other code or data, " if name == "include" else ""
+        texts.append(f"{cause}{name}={stored[name]}, here {nearest.values.get(name)}")
+    return "; ".join(texts)

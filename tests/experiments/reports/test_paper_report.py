@@ -162,3 +162,5 @@ def test_a_wrong_option_writes_nothing(tmp_path, capsys):
     assert not (folder / "report").exists()
     with pytest.raises(InputError, match="got a dict"):
         ddjax.report({})
+    with pytest.raises(InputError, match="no run has finished"):
+        ddjax.report(pd.DataFrame())

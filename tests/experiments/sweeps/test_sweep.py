@@ -226,9 +226,12 @@ def test_a_repeated_command_restores_truncated_tables(tmp_path, finished):
 def test_another_sweep_is_not_mixed_in(tmp_path, capsys, finished):
     out = copied(finished, tmp_path)
     before = files(out)
+    table = tmp_path / "table.csv"
+    table.write_text("x,label\n1,a\n2,b\n")
     for flags, message in (
         (["--rounds=6"], "rounds=4, here 6"),
         (["--learning_rate=0.2"], "learning_rate=0.0, here 0.2"),
+        ([f"--dataset={table}"], f"here {table}; name a new folder"),  # without the settings that only tables use
     ):
         assert call(*SMALL, f"--sweep_dir={out}", *flags) == 2
         error = one_line(capsys)
