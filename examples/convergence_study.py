@@ -17,12 +17,15 @@ OUTPUT_DIR = flags.DEFINE_string("output_dir", "runs/convergence_study", "Folder
 
 def main(argv: list[str]) -> None:
     """Run the study, print its table, and save its figure."""
+    if len(argv) > 1:
+        raise flags.Error(f"unexpected argument {argv[1]!r}; write flags as --name=value")
+    # `learning_rate` is not set, so each run searches for its best step size.
     study = ddjax.convergence(
         algorithm=ALGORITHMS.value,
         dataset="quadratic:1",  # at the optimum, the devices' gradients have a mean squared norm of 1
         topology=TOPOLOGY.value,
         devices=DEVICES.value,
-        target_error=TARGET.value,  # without a learning rate, each run searches for its best step size
+        target_error=TARGET.value,
         seeds=SEEDS.value,
         output_dir=OUTPUT_DIR.value,
     )
@@ -31,9 +34,9 @@ def main(argv: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    logging.set_verbosity(logging.WARNING)  # absl would show the notes of every library
+    logging.set_verbosity(logging.WARNING)  # hides the INFO logs of other libraries
     try:
-        app.run(main)
-    except ddjax.InputError as error:
+        app.run(main, flags_parser=flags.FLAGS)
+    except (flags.Error, ddjax.InputError) as error:
         print(error, file=sys.stderr)
         sys.exit(2)

@@ -16,6 +16,7 @@ DEVICES = flags.DEFINE_list("devices", ["4", "16", "64", "256"], "Numbers of dev
 ROUNDS = flags.DEFINE_integer("rounds", 600, "Communication rounds of each run.")
 SEEDS = flags.DEFINE_integer("seeds", 3, "Number of seeds.")
 OUTPUT_DIR = flags.DEFINE_string("output_dir", "runs/device_counts", "Folder for the results.")
+flags.register_validator(DEVICES, lambda counts: all(map(str.isdigit, counts)), "give integers, such as 4,16")
 
 
 def generate_data() -> tuple[np.ndarray, np.ndarray]:
@@ -28,9 +29,11 @@ def generate_data() -> tuple[np.ndarray, np.ndarray]:
 
 def main(argv: list[str]) -> None:
     """Run the sweep, print its tables, and save its figure."""
+    if len(argv) > 1:
+        raise flags.Error(f"unexpected argument {argv[1]!r}; write flags as --name=value")
     results = ddjax.sweep(
-        algorithm=["local", "distillation", "dsgd"],  # every combination of the values in lists is a run
-        recommended=True,
+        algorithm=["local", "distillation", "dsgd"],  # the sweep runs the Cartesian product of all lists
+        recommended=True,  # for distillation, this selects the consensus rule `tracking`
         devices=[int(count) for count in DEVICES.value],
         dataset=DATASET.value or generate_data(),
         examples_per_device=50,
@@ -43,16 +46,16 @@ def main(argv: list[str]) -> None:
         output_dir=OUTPUT_DIR.value,
     )
     report = ddjax.report(results)
-    print(report.table(spread="ci"))
-    print(report.table(metric="bytes"))
+    print("Test accuracy (%)", report.table(spread="ci"), sep="\n")
+    print("Traffic per device (MB)", report.table(metric="bytes", spread="ci"), sep="\n")
     name = "accuracy_vs_devices" if len(DEVICES.value) > 1 else "accuracy_vs_bytes"
     report.figure(name).savefig(Path(OUTPUT_DIR.value, "figure.png"), dpi=200)
 
 
 if __name__ == "__main__":
-    logging.set_verbosity(logging.WARNING)  # absl would show the notes of every library
+    logging.set_verbosity(logging.WARNING)  # hides the INFO logs of other libraries
     try:
-        app.run(main)
-    except ddjax.InputError as error:
+        app.run(main, flags_parser=flags.FLAGS)
+    except (flags.Error, ddjax.InputError) as error:
         print(error, file=sys.stderr)
         sys.exit(2)

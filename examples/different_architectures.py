@@ -14,7 +14,8 @@ from flax import nnx
 import ddjax
 
 DATASET = flags.DEFINE_string("dataset", "digits", "Name or path of a dataset of images.")
-DEVICES = flags.DEFINE_integer("devices", 8, "Number of devices, of which each architecture gets half.")
+IMAGE_SIZE = flags.DEFINE_integer("image_size", None, "Height and width to which images are scaled.")
+DEVICES = flags.DEFINE_integer("devices", 8, "Number of devices; half of them use the CNN, and half the MLP.")
 ROUNDS = flags.DEFINE_integer("rounds", 1000, "Communication rounds of each run.")
 SEEDS = flags.DEFINE_integer("seeds", 3, "Number of seeds.")
 OUTPUT_DIR = flags.DEFINE_string("output_dir", "runs/different_architectures", "Folder for the results.")
@@ -50,10 +51,13 @@ class MLP(nnx.Module):
 
 def main(argv: list[str]) -> None:
     """Run the sweep, print its table, and save its figure."""
+    if len(argv) > 1:
+        raise flags.Error(f"unexpected argument {argv[1]!r}; write flags as --name=value")
     results = ddjax.sweep(
         algorithm=["local", "distillation"],
-        models=[[CNN, MLP]],  # the inner list is one value, which divides the devices among its models
+        models=[[CNN, MLP]],  # a flat list would sweep over the models; the inner list mixes them in one run
         dataset=DATASET.value,
+        image_size=IMAGE_SIZE.value,
         devices=DEVICES.value,
         rounds=ROUNDS.value,
         seeds=SEEDS.value,
@@ -65,9 +69,9 @@ def main(argv: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    logging.set_verbosity(logging.WARNING)  # absl would show the notes of every library
+    logging.set_verbosity(logging.WARNING)  # hides the INFO logs of other libraries
     try:
-        app.run(main)
-    except ddjax.InputError as error:
+        app.run(main, flags_parser=flags.FLAGS)
+    except (flags.Error, ddjax.InputError) as error:
         print(error, file=sys.stderr)
         sys.exit(2)

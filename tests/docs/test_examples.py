@@ -24,3 +24,10 @@ def test_an_example_finishes_its_runs_and_draws_its_figure(script, tmp_path, lau
     assert process.returncode == 0, errors
     assert {*pd.read_csv(tmp_path / "results.csv")["status"]} == {"done"}
     assert (tmp_path / "figure.png").stat().st_size
+
+
+@pytest.mark.slow
+def test_a_forgotten_flag_name_is_refused(tmp_path, launch):
+    process = launch([sys.executable, ROOT / "examples/different_architectures.py", "photos"], cwd=tmp_path)
+    _, errors = process.communicate()
+    assert (process.returncode, errors) == (2, "unexpected argument 'photos'; write flags as --name=value\n")
