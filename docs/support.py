@@ -6,6 +6,7 @@ accepts. Nothing is trained. The data, and what each algorithm needs, come from 
 
 import functools
 
+import dp_accounting  # noqa: F401  # without it, every algorithm would seem to refuse DP-SGD
 import jax
 from testlib.tiny_runs import BASE, NEEDS
 

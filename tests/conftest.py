@@ -20,6 +20,9 @@ if version("jaxlib").startswith("0.10."):  # later ones have no such choice
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")  # else JAX complains about a GPU that it cannot use, or fills its memory
 
+# OpenBLAS waits actively for its threads, so small solves take up to ten times as long while all cores are busy.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
 os.environ["JAX_TRACEBACK_IN_LOCATIONS_LIMIT"] = "0"  # programs without source lines are lowered faster
 os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.03"  # others compile as quickly as they are read
 
