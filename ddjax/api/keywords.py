@@ -1,8 +1,11 @@
-"""Types of the keywords of `ddjax.train` and `ddjax.sweep`; the defaults are in `Settings` and `SweepSettings`."""
+"""Types of the keywords of `ddjax.train` and `ddjax.sweep`; the defaults are in `Settings` and `SweepSettings`.
+
+Every keyword accepts `None`, which stands for its default. A keyword that takes Python objects has the type `Any`.
+"""
 
 from collections.abc import Mapping, Sequence
 from os import PathLike
-from typing import Any, Generic, TypedDict, TypeVar
+from typing import Any, Generic, TypeAlias, TypedDict, TypeVar
 
 Text = str | PathLike[str]
 # Each stands for one value in `train`, and for one or several values in `sweep`.
@@ -10,15 +13,17 @@ Integers = TypeVar("Integers")
 Numbers = TypeVar("Numbers")
 Texts = TypeVar("Texts")
 Switches = TypeVar("Switches")
+_Value = TypeVar("_Value")
+_Axis: TypeAlias = _Value | Sequence[_Value | None] | None
 
 
 class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=False):
-    flagfile: Text
+    flagfile: Text | None
     algorithm: Any
     rounds: Integers
     seed: Integers
-    include: Text | Sequence[Text]
-    recommended: bool
+    include: Text | Sequence[Text] | None
+    recommended: bool | None
     dataset: Any
     target_column: Texts
     ignore_columns: Texts | Sequence[str]
@@ -63,10 +68,10 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     link_rates: Texts
     clock: Texts | Sequence[str]
     byzantine: Texts
-    mixing: Texts
-    parameter_mixing: Texts
-    compressor: Texts
-    parameter_compressor: Texts
+    mixing: Any
+    parameter_mixing: Any
+    compressor: Any
+    parameter_compressor: Any
     choco_step_size: Numbers
     coin_probability: Numbers
     memory_step_size: Numbers
@@ -100,8 +105,8 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     deadline: Numbers
     over_selection: Numbers
     consensus: Texts
-    consensus_step_size: Numbers
-    consensus_step_size_schedule: Texts
+    consensus_step_size: Any
+    consensus_step_size_schedule: Any
     distillation_weight: Numbers
     polyak_limit: Numbers
     position_mask: Texts
@@ -109,7 +114,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     temperature: Numbers
     parameters_every: Integers
     proxy: Any
-    ablate: str
+    ablate: str | Sequence[str] | None
     views: Texts
     fit_iterations: Integers
     distillation_epochs: Integers
@@ -124,8 +129,8 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     reference_batch_size: Integers
     loss: Any
     optimizer: Any
-    learning_rate: Numbers
-    learning_rate_schedule: Texts
+    learning_rate: Any
+    learning_rate_schedule: Any
     learning_rate_warmup: Integers
     gradient_noise: Numbers
     l1_penalty: Numbers
@@ -143,52 +148,50 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     client_epsilon: Numbers
     delta: Numbers
     audit: Switches
-    output_dir: Text
+    output_dir: Text | None
     eval_every: Integers
     metrics: Any
-    target_accuracy: str | float | Sequence[float]
-    tensorboard: bool
+    target_accuracy: str | float | Sequence[float] | None
+    tensorboard: bool | None
     device_chunk: Integers
     mixing_product: Texts
     convolution: Texts
     micro_batch: Integers
     precision: Texts
-    host_devices: int
-    autotune: bool
-    cuda_graph: bool
+    host_devices: int | None
+    autotune: bool | None
+    cuda_graph: bool | None
 
 
-class TrainKeywords(_Keywords[int, float, Text, bool], total=False):
+class TrainKeywords(_Keywords[int | None, float | None, Text | None, bool | None], total=False):
     """Keywords of `ddjax.train`."""
 
-    debug: bool
-    checkpoint_every: int
-    checkpoint_minutes: float
-    model_megabytes: int
-    resume: bool
-    coordinator_address: str
-    num_processes: int
-    process_id: int
+    debug: bool | None
+    checkpoint_every: int | None
+    checkpoint_minutes: float | None
+    model_megabytes: int | None
+    resume: bool | None
+    coordinator_address: str | None
+    num_processes: int | None
+    process_id: int | None
 
 
-class SweepKeywords(
-    _Keywords[int | Sequence[int], float | Sequence[float], Text | Sequence[Text], bool | Sequence[bool]], total=False
-):
+class SweepKeywords(_Keywords[_Axis[int], _Axis[float], _Axis[Text], _Axis[bool]], total=False):
     """Keywords of `ddjax.sweep`."""
 
-    seeds: int
-    grid: str | Mapping[str, Any] | Sequence[str | Mapping[str, Any]]
-    zip: str | Sequence[Any]
-    exclude: str | Sequence[Any]
-    sweep_dir: Text
-    shard: str
-    scheduler: str
-    select: str
-    select_per: str | Sequence[str]
-    select_megabytes: str | float | Sequence[float]
-    trials: int
-    trial_seeds: int
-    runs_at_once: int
-    all_accelerators: bool
-    checkpoint_minutes: float
-    model_megabytes: int
+    seeds: int | None
+    grid: str | Mapping[str, Any] | Sequence[str | Mapping[str, Any]] | None
+    zip: str | Sequence[Any] | None
+    exclude: str | Sequence[Any] | None
+    sweep_dir: Text | None
+    shard: str | None
+    scheduler: str | None
+    select: str | None
+    select_per: str | Sequence[str] | None
+    select_megabytes: str | float | Sequence[float] | None
+    trials: int | None
+    trial_seeds: int | None
+    runs_at_once: int | None
+    all_accelerators: bool | None
+    checkpoint_minutes: float | None
+    model_megabytes: int | None
