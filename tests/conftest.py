@@ -160,13 +160,17 @@ def pictures(drawing):
 
 @pytest.fixture
 def sketched(monkeypatch):
-    """For tests of reports: figures are drawn for the page, but not as files, which take four times as long."""
-    from ddjax.experiments.figures import line_figure  # slow to import
+    """Build all figures, but leave ddjax's PNG and PDF files empty, because rendering takes most of their time."""
+    from matplotlib.figure import Figure  # slow to import
 
-    save = line_figure.figure_bytes
-    monkeypatch.setattr(
-        line_figure, "figure_bytes", lambda fig, **kind: save(fig, **kind) if "svg" in kind.values() else b""
-    )
+    save = Figure.savefig
+
+    def save_selectively(figure, file, **options):
+        is_users_file = isinstance(file, str | os.PathLike)  # ddjax renders into buffers
+        if is_users_file or options.get("format") == "svg":
+            save(figure, file, **options)
+
+    monkeypatch.setattr(Figure, "savefig", save_selectively)
 
 
 @pytest.fixture(autouse=True)

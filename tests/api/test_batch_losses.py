@@ -28,6 +28,8 @@ import ddjax
 from ddjax.experiments import build
 from ddjax.learning.own_loss import make_task
 
+pytestmark = pytest.mark.usefixtures("sketched")
+
 cross_entropy = optax.softmax_cross_entropy_with_integer_labels
 FEDAVG = RUN | {"algorithm": "fedavg", "reference_dataset": "none"}
 MANY = np.random.default_rng(1).normal(size=(240, 6)).astype(np.float32)

@@ -9,6 +9,8 @@ import pytest
 
 import ddjax
 
+pytestmark = pytest.mark.usefixtures("sketched")
+
 # Each device has L = 4 and μ = 1.
 study = partial(ddjax.convergence, algorithm="fedavg", dataset="quadratic:0:10:4:1", devices=4, rounds=3, verbose=False)
 

@@ -13,6 +13,8 @@ import ddjax
 from ddjax.experiments.figures.figure_style import Figure, set_log_ticks
 from ddjax.experiments.formatting.titles import legend_title
 
+pytestmark = pytest.mark.usefixtures("sketched")
+
 study = partial(ddjax.convergence, devices=4, verbose=False)
 
 

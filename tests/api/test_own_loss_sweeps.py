@@ -5,6 +5,8 @@ import pytest
 
 import ddjax
 
+pytestmark = pytest.mark.usefixtures("sketched")
+
 TASK = """
 import numpy as np
 import optax

@@ -26,6 +26,8 @@ from ddjax.experiments.studies.settings import measurable_algorithms
 from ddjax.models import sparse
 from ddjax.theory.rates import fit_slope
 
+pytestmark = pytest.mark.usefixtures("sketched")
+
 study = partial(ddjax.convergence, verbose=False, algorithm="fedavg", learning_rate=0.1, rounds=100, points=12)
 RNG = np.random.default_rng(0)
 X, CENTERS = RNG.normal(size=(100, 4)), RNG.normal(1, 1, (4, 3))

@@ -20,6 +20,7 @@ from ddjax.experiments.studies import laws as laws_of
 def _restored(request, monkeypatch):
     """Only one study draws figures, which take a third of the time; the precision of a study ends with its test."""
     if "pictures" not in request.fixturenames:
+        request.getfixturevalue("sketched")
         monkeypatch.setattr(convergence.page, "write_rate_figures", lambda *arguments: {})
     yield
     jax.config.update("jax_enable_x64", False)

@@ -33,11 +33,6 @@ NEUTRAL = {
 # Algorithm and setting → why the value above is not neutral there.
 EXCEPTIONS = {("dual_distillation", "mixing"): "its duals leak under every robust rule, which need not keep the mean"}
 EXCEPTIONS |= {(name, "compressor"): "it compresses by default" for name in ("ef21", "diana", "marina", "beer", "lead")}
-EXCEPTIONS |= {
-    (name, "optimizer"): "the default weight has no limit with a complete optimizer"
-    for name, entry in ALGORITHMS.own.items()
-    if "polyak_limit" in entry.names
-}
 
 
 def measure(experiment, evaluation=None):

@@ -21,6 +21,7 @@ from testlib.manual import (
     shrink_block,
     shrink_keywords,
     shrink_script,
+    shrink_study,
     split_command,
     steps,
     write_inputs,
@@ -133,6 +134,8 @@ def test_a_page_runs(page, monkeypatch, launch):
 
     for name in ("train", "sweep"):
         monkeypatch.setattr(ddjax, name, partial(small, getattr(ddjax, name)))
+    study = ddjax.convergence
+    monkeypatch.setattr(ddjax, "convergence", lambda **keywords: study(**shrink_study(keywords)))
     write_inputs(page)
     names = {"__name__": "example"}
     shipped = {kind: dict(kind._entries) for kind in registry._registries}

@@ -130,6 +130,18 @@ def shrink_keywords(keywords, sweeping):
     return last | SMALL["sweep"]
 
 
+def shrink_study(keywords):
+    """The same for `ddjax.convergence`; all algorithms stay, because a page may have defined them."""
+    small = {"points": SMALL["convergence"]["points"]}
+    if "target_error" in keywords:
+        small["target_error"] = 0.1
+    if "rounds" in keywords:
+        small["rounds"] = 20
+    if isinstance(keywords.get("dataset"), list):
+        small["dataset"] = keywords["dataset"][:1]
+    return keywords | small
+
+
 def _write_images(name, shape, count=2000, tests=100, **arrays):
     rng = np.random.default_rng(0)
     x = rng.integers(0, 256, (count + tests, *shape), dtype=np.uint8)

@@ -15,6 +15,8 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import build
 from ddjax.experiments.options import flag_files
 
+pytestmark = pytest.mark.usefixtures("sketched")
+
 IRIS = "--devices=4 --eval_every=10 --models=linear --dataset=iris.csv --target_column=species --reference_size=24"
 AUGMENTED = (
     "--devices=4 --host_devices=1 --eval_every=10 --models=linear --examples_per_device=16 --eval_examples=64 "

@@ -130,6 +130,7 @@ def test_single_runs_are_compared_from_memory_and_from_folders(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("sketched")
 def test_a_tuned_sweep_gives_one_report_from_its_table_and_from_its_folder(tmp_path):
     tuning = {"learning_rate": [0.01, 3.0], "validation_examples": 100, "select": "accuracy_mean@validation"}
     results = ddjax.sweep(**SMALL, **tuning, algorithm=["fedavg", "dsgd"], seeds=2, output_dir=tmp_path / "sweep")

@@ -17,6 +17,8 @@ from ddjax.backend import remote, retries
 from ddjax.experiments.storage import mirror
 from ddjax.simulation import runner
 
+pytestmark = pytest.mark.usefixtures("sketched")
+
 SMALL = {"algorithm": "dsgd", "devices": 4, "models": "linear", "rounds": 6, "eval_every": 3, "verbose": False}
 
 

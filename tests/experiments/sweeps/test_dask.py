@@ -27,6 +27,8 @@ from ddjax.experiments.storage import records
 from ddjax.experiments.sweeps import cluster, pool, worker
 from ddjax.experiments.sweeps.cells import failed_outcome
 
+pytestmark = pytest.mark.usefixtures("sketched")
+
 distributed = pytest.importorskip("distributed")
 TINY = ["--devices=4", "--models=linear", "--rounds=4", "--eval_every=2"]
 # Of three seeds, one has no graph, and one ends the first process that draws its graph, as if that had been killed.

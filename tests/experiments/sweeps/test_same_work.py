@@ -22,6 +22,8 @@ from ddjax.experiments.reports.read import read_sweeps
 from ddjax.experiments.sweeps import store, tables, worker
 from ddjax.experiments.sweeps.cells import Stopped
 
+pytestmark = pytest.mark.usefixtures("sketched")
+
 X = np.random.default_rng(0).normal(size=(60, 4)).astype(np.float32)
 SMALL = {"dataset": (X, (X[:, 0] > 0).astype(int)), "algorithm": "local", "models": "linear", "devices": 2, "rounds": 2}
 sweep = partial(ddjax.sweep, **SMALL, verbose=False)
