@@ -95,7 +95,7 @@ def low_rank(input_shape, outputs, activation, rngs):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.slow] if name in ALIKE else []) for name in NAMES]
+    "name", [pytest.param(name, marks=[pytest.mark.slow, pytest.mark.full] if name in ALIKE else []) for name in NAMES]
 )
 def test_every_algorithm_passes(name):
     stochastic = "column" if name == "push_sum" else "doubly"

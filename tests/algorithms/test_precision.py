@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 from flax import nnx
+from testlib.samples import sample
 from testlib.tiny_runs import NEEDS, base_settings
 
 from ddjax.algorithms import ALGORITHMS
@@ -34,7 +35,8 @@ class Elementwise(nnx.Module):
 
 
 DENSE = {"krum": {"topology": "complete", "devices": 6}}
-CASES = [{"algorithm": name} for name in ALGORITHMS if "lora" not in name]
+OF_ALGORITHMS = [{"algorithm": name} for name in ALGORITHMS if "lora" not in name]
+CASES = sample(OF_ALGORITHMS, 0, slow=12)
 CASES += [
     {"algorithm": "dsgd", "mixing": name.replace("_mean", "_mean:1"), **DENSE.get(name, {})}
     for name in MIXERS

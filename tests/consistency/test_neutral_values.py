@@ -75,7 +75,7 @@ def find_faults(base, experiment, neutral=NEUTRAL):
 
 
 @pytest.fixture(
-    scope="module", params=sample(distinct_algorithms(), 1, slow=9, always=("distillation", "fedavg", "dsgd", "qffl"))
+    scope="module", params=sample(distinct_algorithms(), 1, slow=3, always=("distillation", "fedavg", "dsgd", "qffl"))
 )
 def base_run(request):
     return build_base(request.param)
@@ -136,7 +136,7 @@ def depends_on_the_initial_rate(algorithm):
 SCHEDULED = [name for name in distinct_algorithms() if "learning_rate_schedule" in ALGORITHMS[name].names]
 
 
-@pytest.mark.parametrize("algorithm", sample(SCHEDULED, 2, slow=8, always=("apfl",)))
+@pytest.mark.parametrize("algorithm", sample(SCHEDULED, 2, slow=3, always=("apfl",)))
 def test_a_schedule_reaches_every_optimizer(algorithm):
     assert not depends_on_the_initial_rate(algorithm)
 
@@ -149,7 +149,7 @@ def register_copy(**hooks):
 FEATURES = [name for name in CHECKED if name in {*ALGORITHMS["fedavg"].names, "clock", "epsilon", "delta", "audit"}]
 
 
-@pytest.mark.parametrize("name", sample(FEATURES, 3))
+@pytest.mark.parametrize("name", sample(FEATURES, 3, slow=7))
 def test_a_users_copy_of_fedavg_has_its_programs(name):
     register_copy()
     _, keywords = vary("fedavg", name)

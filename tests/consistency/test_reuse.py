@@ -32,7 +32,7 @@ def find_faults(name, count=1):
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.full])])
-@pytest.mark.parametrize("name", sample(CHECKED, 4))
+@pytest.mark.parametrize("name", sample(CHECKED, 4, slow=36, always=("delta",)))
 def test_the_second_run_equals_that_run_alone(name, count):
     assert not find_faults(name, count)
 

@@ -76,7 +76,7 @@ def test_no_compressor_gets_statistics(case):
     assert {size % 3 for size in sizes} == {0}
 
 
-@pytest.mark.parametrize("case", sample(CASES, 0, slow=3), ids=name_case)
+@pytest.mark.parametrize("case", sample(CASES, 0, slow=1), ids=name_case)
 def test_no_algorithm_compresses_statistics(case):
     """A compressor that loses everything gives the statistics of one that loses nothing, while nothing is learned."""
     MODELS.add(ModelEntry("normalized", normalized))

@@ -267,7 +267,7 @@ def test_without_a_compiler_a_run_says_so_and_uses_plain_jax(tmp_path):
 
 @pytest.mark.release
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the options are for x86")
-@pytest.mark.parametrize("without", ["-mno-avx512f", "-mno-avx"])
+@pytest.mark.parametrize("without", ["-mno-avx512f", pytest.param("-mno-avx", marks=pytest.mark.full)])
 def test_narrower_vectors_give_the_same(without, tmp_path):
     tests = ["-m", "pytest", "-n0", "-q", __file__, "-k", "OIHW or pooling or normalization"]
     done = run_program(tests, CXX=f"c++ {without}", JAX_COMPILATION_CACHE_DIR=str(tmp_path))

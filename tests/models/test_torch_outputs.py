@@ -152,7 +152,7 @@ STATEFUL = ("ad_psgd", "async_distillation", "dual_distillation", "fml", "moon")
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("algorithm", sample(ALGORITHMS.own, 0, slow=3, always=(*STATEFUL, *REFUSED)))
+@pytest.mark.parametrize("algorithm", sample(ALGORITHMS.own, 0, slow=1, always=(*STATEFUL, *REFUSED)))
 def test_every_algorithm_survives_an_interruption_or_is_refused(algorithm, tmp_path):
     def interrupt(metrics):
         if metrics["round"] == 2:

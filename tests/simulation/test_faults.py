@@ -11,6 +11,7 @@ import pytest
 import scipy.stats
 from test_testing import VALUES, algorithm
 from testlib.loops import Drawn, dsgd_round, joined, logits, softmax, step_on
+from testlib.samples import sample
 from testlib.small import DEVICES, close, jit, make_distillation, make_learners, matrix_of, normalized, small_problem
 
 import ddjax
@@ -91,7 +92,9 @@ SYSTEMS = [entry.name for entry in ALGORITHMS.entries() if "pooled" not in entry
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SYSTEMS)
+@pytest.mark.parametrize(
+    "name", sample(SYSTEMS, 0, slow=12, always=(*REFUSED, "distillation", "fedavg", "gradient_tracking"))
+)
 def test_every_system_runs_with_every_fault_or_says_why_not(name):
     population = make_learners(optimizer=optax.sgd(VALUES["learning_rate"]), batch_size=0)
     heard = make_server_receiver(ATTACKS["constant"].build(0.2), jnp.arange(DEVICES) == 1, None)
