@@ -24,7 +24,8 @@ OUTPUT_DIR = flags.DEFINE_string("output_dir", "runs/own_algorithm", "Folder for
 def repeated_gossip(s: Any, net: Any, step_size: float, gossip_steps: int = 2) -> dict[str, jax.Array]:
     """Take a step of SGD, and then average with the neighbours several times.
 
-    `s` is the state of all devices, and `net` computes their gradients and sends their messages.
+    `s` is the state of all devices, and `net` computes their gradients and sends their messages. `step_size` gets
+    the value of the setting `learning_rate`.
     """
     x = s.x - step_size * net.grad(s.x)  # `s.x` has a row of parameters for each device
     return {"x": net.repeat(gossip_steps, net.mix, x)}  # `net.mix` also counts the bytes
