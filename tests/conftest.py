@@ -135,6 +135,13 @@ def _optimizing(request, monkeypatch):
     jax.config.update("jax_disable_most_optimizations", True)
 
 
+@pytest.fixture(autouse=True)
+def _restore_single_precision():
+    """A command sets the precision of its whole process, which later tests share."""
+    yield
+    jax.config.update("jax_enable_x64", False)
+
+
 _draw, training._draw = training._draw, lambda folder, warn: None  # drawing takes a third of a short run
 
 

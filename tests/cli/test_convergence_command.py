@@ -6,7 +6,6 @@ import re
 import sys
 from functools import partial
 
-import jax
 import numpy as np
 import pytest
 from testlib.commands import cells, one_line
@@ -17,13 +16,11 @@ from ddjax.experiments.studies import laws as laws_of
 
 
 @pytest.fixture(autouse=True)
-def _restored(request, monkeypatch):
-    """Only one study draws figures, which take a third of the time; the precision of a study ends with its test."""
+def _without_figures(request, monkeypatch):
+    """Only one study draws figures, which take a third of the time."""
     if "pictures" not in request.fixturenames:
         request.getfixturevalue("sketched")
         monkeypatch.setattr(convergence.page, "write_rate_figures", lambda *arguments: {})
-    yield
-    jax.config.update("jax_enable_x64", False)
 
 
 def call(*flags):

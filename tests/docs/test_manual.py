@@ -152,7 +152,7 @@ def test_a_page_runs(page, monkeypatch, launch):
         else:
             command, arguments = split_command(text)
             arguments = shrink(command, arguments)
-            # Double precision would hold for all later tests of this process.
+            # Double precision would hold for all later steps of the page.
             if "--precision=float64" in arguments or command == "convergence":
                 process = launch([sys.executable, "-m", "ddjax", command, *arguments])
                 _, errors = process.communicate()

@@ -26,13 +26,6 @@ DEVICES, DIMENSIONS, OUTPUTS = 8, 3, 2
 RATE, WEIGHT = 0.05, 2.0
 
 
-@pytest.fixture
-def single_again():
-    """After a script that may have set the precision of the process."""
-    yield
-    jax.config.update("jax_enable_x64", False)
-
-
 def make_problem(spec="ring", outputs=1, **kwargs):
     dataset = ddjax.load_dataset(f"synthetic_regression:{DIMENSIONS}", devices=DEVICES, train=200)
     turned = np.random.default_rng(1).normal(size=(1, outputs))
@@ -273,7 +266,7 @@ TINY = ["--devices=4", "--models=linear", "--rounds=4", "--eval_every=2", "--lea
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("single_again", "pictures")
+@pytest.mark.usefixtures("pictures")
 def test_train_leaves_mse_in_place_of_accuracy(tmp_path, capsys):
     out = tmp_path / "run"
     flags = [*TINY, "--dataset=synthetic_regression", "--precision=float64", f"--output_dir={out}"]
@@ -341,7 +334,6 @@ def test_mistakes_are_one_line(tmp_path, capsys, flags, message):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("single_again")
 def test_a_sweep_in_double_precision_has_the_numbers_of_single_runs(tmp_path):
     flags = [*TINY, "--dataset=synthetic_regression", "--precision=float64"]
     assert sweep(*flags, "--seeds=2", "--host_devices=1", f"--sweep_dir={tmp_path / 'sweep'}") == 0
