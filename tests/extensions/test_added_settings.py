@@ -232,6 +232,7 @@ def test_a_sweep_has_the_column_and_its_report_needs_no_file(sketched):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("sketched")
 def test_a_setting_is_tuned_on_dask_workers():
     pytest.importorskip("distributed")
     tuning = ["--select=accuracy_mean@validation", "--validation_examples=200", "--select_megabytes=inf"]
@@ -241,6 +242,7 @@ def test_a_setting_is_tuned_on_dask_workers():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("sketched")
 def test_a_study_compares_values(capsys):
     flags = ["--algorithm=dsgd", "--mixing=hopping", "--hops=1,2", "--learning_rate=0.01", "--rounds=4", "--devices=4"]
     assert convergence.main(["convergence", *flags, "--include=pull.py", "--output_dir=study"]) == 0
