@@ -72,11 +72,10 @@ def algorithm(name, population):
 
 # Here these equal `dsgd` or `fedavg`, because their names only change the devices.
 SAME = ("local_dsgd", "dfedsam", "fedsam")
-SAME += ("fedavgm", "fedyogi")  # `fedadam` with other optimizers, which `test_fedavg.py` checks
 NAMES = [entry.name for entry in ALGORITHMS.entries() if "pooled" not in entry.traits and entry.name not in SAME]
 # These have the form of `dsgd`, `fedavg` or `fedproto`, and their own loops.
 ALIKE = ("exact_diffusion", "quasi_global_momentum", "fedprox", "ditto", "ditto_neighbors", "fedrep", "deprl")
-ALIKE += ("fedadam", "feddyn", "fednova", "moon", "fedper", "dfedavgm", "fedtgp", "fed_distill")
+ALIKE += ("fedavgm", "fedadam", "fedyogi", "feddyn", "fednova", "moon", "fedper", "dfedavgm", "fedtgp", "fed_distill")
 ALIKE += ("fedgh", "lg_fedavg", "fml", "feddf", "cmfd")
 OTHER_MODELS = {"fedrep": "mlp", "fedper": "mlp", "moon": "mlp", "deprl": "mlp", "fedbn": "normalized"}
 OTHER_MODELS |= {"ffa_lora": "low_rank", "fedsa_lora": "low_rank"}
