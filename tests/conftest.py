@@ -30,12 +30,13 @@ import hypothesis
 import jax
 import numpy as np
 import pytest
+from testlib.reuse import reuse_programs
 from testlib.small import small_problem
 
-from ddjax import registry
+from ddjax import Simulation, registry
 from ddjax.backend import host
 from ddjax.experiments import training
-from ddjax.experiments.construction import execution
+from ddjax.experiments.construction import execution, experiment
 from ddjax.experiments.options import extensions, parameters
 
 gc.set_threshold(100_000, 20)  # tracing makes many objects, and little of it is garbage in cycles
@@ -178,6 +179,20 @@ def sketched(monkeypatch):
             save(figure, file, **options)
 
     monkeypatch.setattr(Figure, "savefig", save_selectively)
+
+
+@pytest.fixture(scope="module")
+def reused_programs():
+    """For files that test storage, sweeps or commands: equal runs trace and lower their programs only once."""
+    with pytest.MonkeyPatch.context() as patch:
+        reuse_programs(patch)
+        yield
+
+
+@pytest.fixture
+def fresh_programs(monkeypatch):
+    """Suspend `reused_programs` for a test of reuse, of reproducibility or of memory."""
+    monkeypatch.setattr(experiment, "Simulation", Simulation)
 
 
 @pytest.fixture(autouse=True)

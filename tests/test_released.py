@@ -24,6 +24,8 @@ from ddjax.deprecated import moved, names
 from ddjax.deprecated.imports import present_name
 from ddjax.registry import atomic_registration
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 SURFACES = {
     path.parent.name: json.loads(path.read_text())
     for path in sorted((Path(__file__).parent / "released").glob("*/surface.json"))

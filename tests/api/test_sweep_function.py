@@ -10,6 +10,8 @@ from testlib.commands import sweep as call
 
 import ddjax
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 SMALL = {"rounds": 4, "eval_every": 2, "devices": 4, "models": "linear", "verbose": False}
 
 

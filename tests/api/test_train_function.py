@@ -21,6 +21,8 @@ from ddjax.cli import predict
 from ddjax.experiments.options.identity import identify
 from ddjax.models import MODELS
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 SMALL = {"rounds": 6, "eval_every": 3, "devices": 4, "models": "linear", "verbose": False}
 X = np.random.default_rng(0).normal(size=(200, 4)).astype(np.float32)
 Y = (X[:, 0] > 0).astype(int)

@@ -11,6 +11,8 @@ from testlib.commands import cells, settings
 from ddjax.cli import advise as advice
 from ddjax.experiments.sweeps import frontier, plan, recommendation
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 TINY = ["--devices=4", "--models=linear", "--algorithm=dsgd", "--local_steps=1", "--prior_adjustment=0", "--steps=20"]
 
 

@@ -33,6 +33,8 @@ from ddjax.experiments.storage import records
 from ddjax.experiments.sweeps import plan
 from ddjax.simulation import Evaluation, Progress
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 
 class Time:
     """A clock that is set by hand."""
@@ -98,6 +100,7 @@ def test_the_phases_of_a_clock_add_up():
     assert clock.seconds() == {"starting": 6.0, "working": 0.0, "drawing": 6.5, "total": 12.5}
 
 
+@pytest.mark.usefixtures("fresh_programs")
 def test_the_time_of_a_run_is_accounted_for(tmp_path, capsys, monkeypatch):
     """Training is a part of its own, also in a resumed run, which accounts only for itself.
 

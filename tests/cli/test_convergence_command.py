@@ -14,6 +14,8 @@ from ddjax.cli import convergence
 from ddjax.experiments.studies import job
 from ddjax.experiments.studies import laws as laws_of
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 
 @pytest.fixture(autouse=True)
 def _without_figures(request, monkeypatch):

@@ -12,6 +12,8 @@ from testlib.commands import call, posix_only, rows, until_stopped
 from ddjax.errors import InputError
 from ddjax.experiments.storage.files import FolderLock
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 TRAIN = Path(__file__).parents[1] / "testlib/undrawn.py"
 # Not digits: scikit-learn takes a second to import.
 SMALL = ["--devices=4", "--models=linear", "--host_devices=1", "--dataset=synthetic_classification"]

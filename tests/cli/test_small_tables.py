@@ -10,6 +10,8 @@ from testlib.commands import call, rows, summary
 
 from ddjax.experiments.figures import run_figures
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 SMALL = ["--devices=4", "--models=linear", "--rounds=60", "--eval_every=30"]
 RNG = np.random.default_rng(0)
 

@@ -17,6 +17,8 @@ from ddjax.experiments import build
 from ddjax.experiments.figures import run_figures
 from ddjax.experiments.figures.network_figure import graph_figure, read_run
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 
 @pytest.mark.usefixtures("pictures")
 def test_what_a_run_leaves(tmp_path, capsys):

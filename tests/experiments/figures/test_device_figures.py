@@ -32,6 +32,8 @@ from ddjax.experiments.storage.resuming import restore_saved_settings
 from ddjax.experiments.storage.run_folder import RunFolder
 from ddjax.networks.graphs import ring, torus
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 MIXED = [*FAST, "--models=linear:1+mlp:1+linear:2"]
 
 

@@ -15,7 +15,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import build
 from ddjax.experiments.options import flag_files
 
-pytestmark = pytest.mark.usefixtures("sketched")
+pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
 
 IRIS = "--devices=4 --eval_every=10 --models=linear --dataset=iris.csv --target_column=species --reference_size=24"
 AUGMENTED = (

@@ -13,6 +13,8 @@ from testlib.released_files import copied, unpacked
 import ddjax
 from ddjax.experiments.reports import curves, read
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 SMALL = ["--devices=4", "--models=linear", "--rounds=20", "--eval_every=10", "--host_devices=1"]
 SMALL += ["--reference_size=24", "--reference_batch_size=8"]
 SYSTEMS = [*SMALL, "--dataset=iris.csv", "--target_column=species"]

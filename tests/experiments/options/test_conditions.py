@@ -17,7 +17,7 @@ from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.sweeps import course, frontier, plan
 
-pytestmark = pytest.mark.usefixtures("sketched")
+pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
 
 SMALL = {"models": "linear", "devices": 4, "rounds": 2, "eval_every": 2, "verbose": False}
 

@@ -16,7 +16,7 @@ from ddjax.experiments.options.request import read_with_presets
 from ddjax.experiments.sweeps import course, plan, selection
 from ddjax.models import parse_models
 
-pytestmark = pytest.mark.usefixtures("sketched")
+pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
 
 TWO = "--grid=algorithm=fedavg local_steps=4 rounds=50", "--grid=algorithm=dsgd learning_rate=0.01,0.1"
 TINY = {"models": "linear", "devices": 4, "rounds": 2, "verbose": False}

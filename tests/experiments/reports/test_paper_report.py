@@ -14,6 +14,8 @@ from testlib.made_up_sweep import CURVES, accuracy, call, make_sweep
 import ddjax
 from ddjax.errors import InputError
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 SMALL = {"dataset": "digits", "models": "linear", "devices": 4, "rounds": 6, "eval_every": 2, "verbose": False}
 
 

@@ -17,7 +17,7 @@ from ddjax.backend import remote, retries
 from ddjax.experiments.storage import mirror
 from ddjax.simulation import runner
 
-pytestmark = pytest.mark.usefixtures("sketched")
+pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
 
 SMALL = {"algorithm": "dsgd", "devices": 4, "models": "linear", "rounds": 6, "eval_every": 3, "verbose": False}
 

@@ -31,7 +31,7 @@ from ddjax.experiments.reports.read import read_sweeps
 from ddjax.experiments.storage import mirror
 from ddjax.simulation import batch, runner
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("reused_programs")]
 URL = "flaky://b/job"
 RUN = ["--algorithm=dsgd", "--dataset=synthetic_classification", "--devices=4", "--models=linear", "--rounds=4"]
 RUN += ["--eval_every=2"]

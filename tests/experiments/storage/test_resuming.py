@@ -21,6 +21,8 @@ from ddjax.experiments.storage.resuming import check_data
 from ddjax.experiments.storage.run_folder import RunFolder
 from ddjax.version import REVISION
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # released commits
 
 

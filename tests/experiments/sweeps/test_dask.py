@@ -27,7 +27,7 @@ from ddjax.experiments.storage import records
 from ddjax.experiments.sweeps import cluster, pool, worker
 from ddjax.experiments.sweeps.cells import failed_outcome
 
-pytestmark = pytest.mark.usefixtures("sketched")
+pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
 
 distributed = pytest.importorskip("distributed")
 TINY = ["--devices=4", "--models=linear", "--rounds=4", "--eval_every=2"]

@@ -17,6 +17,8 @@ from ddjax.experiments.sweeps import selection
 from ddjax.experiments.sweeps.plan import SweepSettings
 from ddjax.networks import build_topology
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 TINY = ["--devices=4", "--models=linear", "--rounds=6", "--eval_every=2", "--validation_examples=100"]
 BY = "--select=accuracy_mean@validation"
 

@@ -23,7 +23,7 @@ from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.inventory import Division
 from ddjax.experiments.sweeps.pool import Program
 
-pytestmark = pytest.mark.usefixtures("sketched")
+pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
 
 TINY = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=4", "--eval_every=2"]
 TUNED = [*TINY, "--learning_rate=0.01,0.1,0.5", "--seeds=2", "--trial_seeds=1", "--validation_examples=100"]

@@ -29,6 +29,8 @@ from ddjax.experiments.storage import files as files_module
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.sweeps import estimates, tables
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 ROOT = Path(__file__).parents[3]
 TINY = ["--devices=4", "--models=linear", "--rounds=4", "--eval_every=2"]
 # Two programs of two sizes, four seeds.
@@ -379,6 +381,7 @@ def test_cells_have_the_numbers_of_single_runs(tmp_path, finished):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fresh_programs")
 def test_numbers_are_data_of_one_program_and_give_those_of_single_runs(tmp_path, monkeypatch):
     """Learning rates, weights and step sizes need no new compilation, and each cell has its own numbers."""
     made = []

@@ -22,7 +22,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.sweeps import checkpoints
 from ddjax.simulation import Checkpoints, batch, checkpoint, runner
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sketched")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sketched", "reused_programs")]
 TINY = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=9", "--eval_every=3", "--clock=phones:1"]
 SMALL = {"algorithm": "dsgd", "devices": 4, "models": "linear", "rounds": 9, "eval_every": 3, "verbose": False}
 STATEFUL = [*TINY, "--mixing=choco", "--compressor=top_k:0.5", "--optimizer=adam", "--private_test=0.2"]

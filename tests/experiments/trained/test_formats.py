@@ -12,7 +12,7 @@ import ddjax
 from ddjax.cli import predict
 from ddjax.errors import InputError
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("reused_programs")]
 RNG = np.random.default_rng(0)
 Y = np.arange(96) % 3
 X = (RNG.integers(0, 200, (96, 4, 4)) + 25 * Y[:, None, None]).astype(np.uint8)

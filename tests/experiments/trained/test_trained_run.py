@@ -14,6 +14,8 @@ from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError
 from ddjax.models import conversion
 
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
 RNG = np.random.default_rng(0)
 ROWS, TESTS = 120, 40
 HOSPITALS = [f"hospital_{number}" for number in (1, 2, 3, 10)]
