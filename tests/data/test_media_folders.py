@@ -208,3 +208,10 @@ def test_a_stored_run_that_learned_its_clients_says_so(tmp_path, monkeypatch):
     )
     with pytest.warns(UserWarning, match="predict clients"):
         assert ddjax.train(output_dir=folder, resume=True, rounds=30, verbose=False).classes[0] == "client_1"
+
+
+def test_a_stored_run_resizes_jpeg_files_as_in_its_version(tmp_path, monkeypatch):
+    folder = copied("1189b81d", "train/photos", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    then = pd.read_csv(unpacked("1189b81d") / "predictions/photos.csv")
+    pd.testing.assert_frame_equal(ddjax.load_run(folder).predict("photos"), then, atol=1e-5, check_dtype=False)

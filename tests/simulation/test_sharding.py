@@ -7,8 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pandas as pd
 import pytest
 from testlib.commands import call, rows
+from testlib.released_files import copied, unpacked
 
 ROOT = Path(__file__).parents[2]
 
@@ -97,6 +99,18 @@ def test_several_shards_give_the_numbers_of_one(arguments):
     process = run(["-c", PROGRAM, *arguments], XLA_FLAGS=flags, JAX_ENABLE_X64="1")
     out, errors = process.communicate(timeout=600)
     assert out.strip() == "the same", errors
+
+
+def test_a_stored_tree_of_five_devices_continues_on_two_shards(tmp_path, monkeypatch):
+    folder = copied("1189b81d", "train/tree", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    flags = ["--resume", f"--output_dir={folder}", "--rounds=40", "--host_devices=2"]
+    process = run([ROOT / "tests/testlib/undrawn.py", *flags])
+    _, errors = process.communicate(timeout=600)
+    assert process.returncode == 0, errors
+    columns = ["round", "loss", "bytes_sent_total"]
+    twin = pd.read_csv(unpacked("1189b81d") / "undisturbed/tree.csv")
+    pd.testing.assert_frame_equal(pd.read_csv(folder / "metrics.csv")[columns], twin[columns], rtol=1e-4)
 
 
 @pytest.fixture

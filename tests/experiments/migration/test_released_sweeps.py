@@ -36,7 +36,7 @@ def grown(request, tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["0fe83f4", "ca758137", "294d11f4", "bc3b1599"])
+@pytest.mark.parametrize("commit", ["0fe83f4", "ca758137", "294d11f4", "bc3b1599", "1189b81d"])
 def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     out = copied(commit, "sweeps/systems", tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -59,23 +59,24 @@ def test_the_second_shard_finishes_a_sweep_that_recorded_no_division(tmp_path, m
 
 
 @pytest.mark.parametrize(
-    ("name", "changes"),
+    ("commit", "name", "changes"),
     [
-        ("texts", {"dataset": "texts.csv", "input_key": "text", "devices": 2}),
-        ("regression", {"dataset": "houses.csv", "target_column": "price"}),
-        ("sgd", {"dataset": "iris.csv", "target_column": "species", "optimizer": optax.sgd(0.5)}),
+        ("ba6f7c06", "texts", {"dataset": "texts.csv", "input_key": "text", "devices": 2}),
+        ("1189b81d", "regression", {"dataset": "houses.csv", "target_column": "price"}),
+        ("ba6f7c06", "regression", {"dataset": "houses.csv", "target_column": "price"}),
+        ("ba6f7c06", "sgd", {"dataset": "iris.csv", "target_column": "species", "optimizer": optax.sgd(0.5)}),
     ],
 )
-def test_a_half_finished_sweep_keeps_its_defaults(tmp_path, monkeypatch, name, changes):
-    out = copied("ba6f7c06", f"sweeps/{name}", tmp_path)
+def test_a_half_finished_sweep_keeps_its_defaults(tmp_path, monkeypatch, commit, name, changes):
+    out = copied(commit, f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
     settings = {"devices": 4, "models": "linear", "rounds": 20, "eval_every": 10, "host_devices": 1, "seeds": 3}
     settings |= {"reference_size": 24, "reference_batch_size": 8, "runs_at_once": 1}
     now = ddjax.sweep(**settings | changes, output_dir=out)
-    then = pd.read_csv(unpacked("ba6f7c06") / f"undisturbed/sweeps/{name}.csv")
+    then = pd.read_csv(unpacked(commit) / f"undisturbed/sweeps/{name}.csv")
     assert now["cell"].tolist() == then["cell"].tolist()
     np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)
-    assert json.loads((out / "sweep.json").read_text())["earlier_defaults"]
+    assert json.loads((out / "sweep.json").read_text())["earlier_defaults"] == (commit == "ba6f7c06")
 
 
 def test_an_unfinished_sweep_continues_from_its_checkpoint(tmp_path, monkeypatch):
