@@ -379,7 +379,8 @@ class Algorithm(NamedTuple):
           in a collective operation.
         - `shared`: names of the state's global fields, such as the server's parameters; `round` need not be listed. All
           other fields are per device, and their leaves must be `[N, …]`. If a device misses a round (see
-          `networks.Faulty`), its entries in the per-device fields stay unchanged.
+          `networks.Faulty`), its entries in the per-device fields stay unchanged. Each accelerator holds a copy of the
+          global fields, except for their leaves `[N, …]`.
         - `devices`: function that computes the devices' personalized models from the state, in the format of
           `state.devices`. It is for states that have no field `devices`.
         - `passes`: how often a device goes through its local steps in a round, if not once. A deadline needs this

@@ -1,19 +1,23 @@
 """AD-PSGD: a device that finishes its local steps averages its parameters with one neighbour."""
 
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms import events
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
-from ddjax.backend.sharding import map_column_shards
+from ddjax.backend import sharding
+from ddjax.backend.exchange import read_rows, write_rows
 from ddjax.errors import InputError
-from ddjax.learning import Population, round_keys, single_group
+from ddjax.learning import Phase, Population, round_keys, single_group
+from ddjax.learning.sampling import update_sampled
 from ddjax.mixing.registry import OVER_LINKS
 from ddjax.stacked import select_devices, stacked_bytes, subtract, without_statistics
 from ddjax.types import Algorithm, Device, Info, Problem, PyTree, Traffic
+
+_USUAL_SHARE = 0.25  # of the devices whose jobs end in a round
 
 
 class State(NamedTuple):
@@ -60,7 +64,8 @@ def ad_psgd(population: Population) -> Algorithm:
       >>> ddjax.ad_psgd(population).message_bytes(problem).peer
       {'value': 2600}
     """
-    size = single_group(population, "ad_psgd").size
+    group = single_group(population, "ad_psgd")
+    size = group.size
 
     def pace(problem: Problem) -> events.Pace:
         message = stacked_bytes(population.parameters) if size > 1 else 0
@@ -72,21 +77,32 @@ def ad_psgd(population: Population) -> Algorithm:
         starts = jax.tree.map(jnp.copy, devices[0].params)
         return State(jnp.zeros((), jnp.int32), devices, starts, queue, events.start_activity(size))
 
+    def train_ended(key: jax.Array, state: State, problem: Problem, ended: jax.Array) -> tuple[Device, Phase]:
+        devices = state.devices[0]._replace(params=state.starts)
+
+        def train_rows(rows: jax.Array, idle: tuple[Device, Phase]) -> tuple[Device, Phase]:
+            return population.train_group(group, key, state.round, idle[0], problem, rows)
+
+        nothing = Phase(jnp.zeros(size), jnp.zeros(size), jnp.zeros(size, jnp.int32), None)
+        return update_sampled(train_rows, group, ended, (devices, nothing), size, _USUAL_SHARE)
+
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
         keys = round_keys(key)
         (devices,) = state.devices
         matrix = problem.network.at_round(keys.graph, state.round).sent
         queue, activity, ended = events.take_until_repeat(keys.graph, pace(problem), state.queue, state.activity)
-        (trained,), phase = population.train(
-            keys.train, state.round, (devices._replace(params=state.starts),), problem, active=ended
-        )
+        trained, phase = train_ended(keys.train, state, problem, ended)
         partners = matrix.push_targets(keys.mix).clip(max=size - 1)
-        schedule = jnp.argsort(state.queue.end, stable=True), partners, state.queue.end, ended.sum()
+        schedule = _list_averages(state.queue.end, partners, ended.sum())
 
         def average(params: jax.Array, change: jax.Array | None, result: jax.Array) -> jax.Array:
-            pairs = jnp.stack([params, result if change is None else change], 1).reshape(2 * size, -1)
-            in_order = partial(_average_in_order, replaces=change is None)
-            return map_column_shards(in_order, schedule, pairs).reshape(size, 2, *params.shape[1:])
+            pairs = sharding.shard_by_device(jnp.stack([params, result if change is None else change], 1))
+            replaces = change is None
+            if matrix._uses_halo():
+                return sharding.map_device_shards(partial(_average_on_shard, replaces), schedule, pairs)
+            in_order = partial(_average_pair, replaces, schedule)
+            pairs = jax.lax.fori_loop(0, schedule.length, in_order, sharding.shard_by_column(pairs))
+            return sharding.shard_by_device(sharding.shard_by_column(pairs))
 
         changes = subtract(without_statistics(trained.params), state.starts)
         pairs = jax.tree.map(average, devices.params, changes, trained.params)
@@ -105,32 +121,75 @@ def ad_psgd(population: Population) -> Algorithm:
     def predict(state: State, x: jax.Array) -> jax.Array:
         return population.predict(state.devices, x)
 
-    return Algorithm(
-        init, round, predict, lambda problem: Traffic({"value": stacked_bytes(population.parameters)}), check
-    )
+    def message_bytes(problem: Problem) -> Traffic:
+        return Traffic({"value": stacked_bytes(population.parameters)})
+
+    return Algorithm(init, round, predict, message_bytes, check, {"shared": ("activity",)})
 
 
-def _average_in_order(schedule: tuple, rows: jax.Array, replaces: bool) -> jax.Array:
-    """Apply the averages of a round, one after another.
+class _Schedule(NamedTuple):
+    """The averages of a round, in the order of their times.
 
-    Row `2n` holds the parameters of device `n`. Row `2n + 1` holds its update, and afterwards what it reads for its
-    next job, which it begins after all simultaneous averages. If `replaces` is true, the row holds the job's result
+    Attributes:
+      rows: `[N, 2]` the device that has ended its job, and its partner.
+      restarted: `[N]` whether the partner begins a job at the same time, and so reads the result.
+      length: `[]` number of these averages that take place.
+    """
+
+    rows: jax.Array
+    restarted: jax.Array
+    length: jax.Array
+
+
+def _list_averages(times: jax.Array, partners: jax.Array, count: jax.Array) -> _Schedule:
+    order = jnp.argsort(times, stable=True)
+    partners = partners[order]
+    restarted = (times[partners] == times[order]) & (partners < order)
+    return sharding.replicate_stacked(_Schedule(jnp.column_stack([order, partners]), restarted, count))
+
+
+def _average_pair(replaces: bool, schedule: _Schedule, event: jax.Array, pairs: jax.Array) -> jax.Array:
+    """Apply one average of the `schedule`.
+
+    `pairs[n, 0]` holds the parameters of device `n`. `pairs[n, 1]` holds its update, and afterwards what it reads for
+    its next job, which it begins after all simultaneous averages. If `replaces` is true, it holds the job's result
     instead of an update, and this result replaces the device's parameters before the average.
     """
-    order, partners, times, count = schedule
+    rows = schedule.rows[event]
+    sender, partner = read_rows(pairs, rows)
+    is_alone = rows[0] == rows[1]
+    params = sender[int(replaces)]
+    mean = jnp.where(is_alone, params, (params + partner[0]) / 2)
+    updated = mean if replaces else mean + sender[1]
+    read = jnp.where(schedule.restarted[event], mean, partner[1])
+    rows = rows.at[1].set(jnp.where(is_alone, len(pairs), rows[1]))
+    # With two separate updates, XLA copies the rows of all devices for every event.
+    return write_rows(pairs, rows, jnp.stack([updated, updated, mean, read]).reshape(2, *sender.shape))
 
-    def average(event: jax.Array, rows: jax.Array) -> jax.Array:
-        n = order[event]
-        m = partners[n]
-        params = rows[2 * n + replaces]
-        restarted = (times[m] == times[n]) & (m < n)
-        mean = (params + (jnp.where(m == n, params, rows[2 * m]) if replaces else rows[2 * m])) / 2
-        updated = mean if replaces else mean + rows[2 * n + 1]
-        read = jnp.where(restarted, mean, rows[2 * m + 1])
-        rows = jax.lax.dynamic_update_slice_in_dim(rows, jnp.stack([mean, read]), 2 * m, 0)
-        return jax.lax.dynamic_update_slice_in_dim(rows, jnp.stack([updated, updated]), 2 * n, 0)
 
-    return jax.lax.fori_loop(0, count, average, rows)
+def _average_on_shard(replaces: bool, schedule: _Schedule, pairs: jax.Array) -> jax.Array:
+    """Apply the averages of one shard's devices; all shards meet for each average that crosses a border."""
+    homes, rows = jnp.divmod(schedule.rows, len(pairs))
+    is_here = homes == jax.lax.axis_index(sharding.AXIS)
+    takes_place = jnp.arange(len(rows)) < schedule.length
+    is_local = takes_place & is_here.all(1)
+    crosses = takes_place & (homes[:, 0] != homes[:, 1])
+    local, crossing = (jnp.flatnonzero(mask, size=len(rows)) for mask in (is_local, crosses))
+    local_before = is_local.cumsum()
+    interior = _Schedule(rows[local], schedule.restarted[local], is_local.sum())
+    average_locally = partial(_average_pair, replaces, interior)
+    average_copies = partial(_average_pair, replaces, schedule._replace(rows=jnp.indices(rows.shape)[1]))
+
+    def cross_border(number: jax.Array, carry: tuple[Any, jax.Array]) -> tuple[Any, jax.Array]:
+        done, pairs = carry
+        event = crossing[number]
+        pairs = jax.lax.fori_loop(done, local_before[event], average_locally, pairs)
+        places = jnp.where(is_here[event], rows[event], len(pairs))
+        copies = jax.lax.psum(pairs.at[places].get(mode="fill", fill_value=0), sharding.AXIS)
+        return local_before[event], write_rows(pairs, places, average_copies(event, copies))
+
+    done, pairs = jax.lax.fori_loop(0, crosses.sum(), cross_border, (0, pairs))
+    return jax.lax.fori_loop(done, interior.length, average_locally, pairs)
 
 
 ALGORITHMS.add(

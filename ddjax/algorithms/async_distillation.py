@@ -1,6 +1,7 @@
 """Asynchronous distillation: each device trains at its own pace, on the latest soft decisions that have reached it."""
 
 import dataclasses
+import operator
 from typing import Any, NamedTuple
 
 import jax
@@ -10,6 +11,8 @@ import optax
 from ddjax.algorithms import events
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
 from ddjax.algorithms.weaknesses import warn_of_many_classes, warn_of_rare_draws
+from ddjax.backend.exchange import put_rows, take_rows
+from ddjax.backend.sharding import pad_to_shards, replicate_stacked
 from ddjax.learning import Population, draw_without_replacement, round_keys
 from ddjax.learning.reference_phase import check_reference_batch
 from ddjax.mixing import Compressor
@@ -117,7 +120,6 @@ def async_distillation(
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
         keys = round_keys(key)
-        numbers = jnp.arange(size)[:, None]
         matrix = problem.network.at_round(keys.graph, state.round).sent
         queue, activity, ended = events.take_until_repeat(keys.graph, pace(problem), state.queue, state.activity)
         first = state.activity.updates[:, None] % len(state.order) * reference_batch_size
@@ -130,25 +132,26 @@ def async_distillation(
             keys.train, state.round, state.devices, problem, problem.reference, targets, active=ended, mask=rows
         )
         step_size = consensus_step_size(state.round) if callable(consensus_step_size) else consensus_step_size
-        z = state.estimate[numbers, rows]
+        z = jax.vmap(operator.getitem)(state.estimate, rows)
         own_weight = matrix.own_weights[:, None, None]
         change = (state.targets - z + step_size * (jnp.asarray(phase.soft_decisions) - z)) / (
             1 - own_weight + step_size
         )
         if compressor:
             change = compress_messages(compressor, keys.mix, change)
-        inboxes = matrix.inboxes()
+        inboxes, next_rows = replicate_stacked((matrix.inboxes(), next_rows))
 
         def read(estimate: jax.Array) -> list[jax.Array]:
-            return [estimate[inbox.senders[..., None], next_rows[inbox.devices, None]] for inbox in inboxes]
+            return [_read_estimates(estimate, inbox.senders, next_rows[inbox.devices]) for inbox in inboxes]
 
         before = read(state.estimate)
         targets = state.targets
-        estimate = state.estimate.at[numbers, rows].add(jnp.where(expand_like(ended, change), change, 0))
+        change = jnp.where(expand_like(ended, change), change, 0)
+        estimate = jax.vmap(lambda z, rows, change: z.at[rows].add(change))(state.estimate, rows, change)
         for inbox, old, new in zip(inboxes, before, read(estimate), strict=True):
             arrived = state.queue.end[inbox.senders] <= state.queue.end[inbox.devices, None]
             copies = jnp.where(expand_like(arrived, new), new, old)
-            targets = targets.at[inbox.devices].set((expand_like(inbox.weights, copies) * copies).sum(1))
+            targets = put_rows(targets, inbox.devices, (expand_like(inbox.weights, copies) * copies).sum(1))
         targets = select_devices(ended, targets, state.targets)
         sent = Traffic({"value": matrix.links() * ended[matrix.pairs()[1]]})
         info = Info(phase.loss, phase.distillation_loss, phase.steps, sent)
@@ -158,7 +161,15 @@ def async_distillation(
         events.check_asynchronous(population, problem, "async_distillation", on_graph=True)
         check_reference_batch(problem, "async_distillation", reference_batch_size)
 
-    return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
+    extras = {"shared": ("order", "activity")}
+    return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check, extras)
+
+
+def _read_estimates(estimate: jax.Array, senders: jax.Array, rows: jax.Array) -> jax.Array:
+    """Return the estimates `[n, d, b, K]` that the `senders` `[n, d]` have for their receiver's `rows` `[n, b]`."""
+    places = pad_to_shards(senders[..., None] * estimate.shape[1] + rows[:, None])
+    selection = take_rows(jax.lax.collapse(pad_to_shards(estimate), 0, 2), jax.lax.collapse(places, 0, 2))
+    return selection.reshape(*places.shape, -1)[: len(senders)]
 
 
 ALGORITHMS.add(

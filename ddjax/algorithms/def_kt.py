@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, SENDING, AlgorithmEntry
+from ddjax.backend.exchange import take_rows
 from ddjax.errors import InputError
 from ddjax.learning import CLASSIFICATION, Population, infer_task, losses, round_keys, single_group
 from ddjax.learning.draws import make_minibatch_sampler, take_steps
@@ -58,7 +59,7 @@ def def_kt(population: Population) -> Algorithm:
         arriving = network.arriving(push_targets)
         senders = jnp.full(population.size, population.size).at[arriving].set(jnp.arange(population.size), mode="drop")
         receives = senders < population.size
-        received = jax.tree.map(lambda leaf: leaf[jnp.minimum(senders, population.size - 1)], devices.params)
+        received = take_rows(devices.params, jnp.where(receives, senders, jnp.arange(population.size)))
         steps = population.steps_per_round(problem.private_indices.shape[1])
         trained, (loss, distance, mutual_steps) = group.map(
             partial(_train_mutually, group.learner, population, steps),

@@ -9,6 +9,8 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, SENDING, AlgorithmEntry
+from ddjax.backend.exchange import read_rows
+from ddjax.backend.sharding import replicate_stacked
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
@@ -16,6 +18,8 @@ from ddjax.registry import Entry, Registry
 from ddjax.stacked import select_devices, stacked_bytes, weighted_sum
 from ddjax.theory.convergence import measure_averaging
 from ddjax.types import Algorithm, Device, Info, Problem, PyTree, Traffic
+
+_FETCHED = 16  # models that the shards exchange at a time while the coordinator polls devices
 
 
 class State(NamedTuple):
@@ -131,7 +135,7 @@ def dynamic_averaging(
 
     def check(key: jax.Array, params: PyTree, state: State, reached: jax.Array | None):
         reference = state.reference
-        far = distance(params, reference) > threshold
+        far = replicate_stacked(distance(params, reference) > threshold)
         violating, reachable = (far, population.size) if reached is None else (far & reached, reached.sum())
         violations = state.violations + violating.sum(dtype=jnp.int32)
         full = violations >= due(population.size)
@@ -151,9 +155,19 @@ def dynamic_averaging(
             return (count > 0) & (count < reachable) & far
 
         def poll(carry):
-            count, quota, total = carry
-            quota = jnp.where(count < quota, quota, grown(count, population.size))
-            return count + 1, quota, jax.tree.map(lambda sum, leaf: sum + leaf[order[count]], total, params)
+            start = carry[0]
+            answers = replicate_stacked(read_rows(params, read_rows(order, start + jnp.arange(_FETCHED))))
+
+            def add_answer(carry):
+                count, quota, total = carry
+                quota = jnp.where(count < quota, quota, grown(count, population.size))
+                return count + 1, quota, jax.tree.map(lambda sum, leaf: sum + leaf[count - start], total, answers)
+
+            def continues(carry) -> jax.Array:
+                # The first answer is always added, so that the two loops cannot disagree forever by rounding.
+                return (carry[0] == start) | ((carry[0] < start + _FETCHED) & unbalanced(carry))
+
+            return jax.lax.while_loop(continues, add_answer, carry)
 
         first = violating | full if reached is None else (violating | full) & reached
         total = jax.tree.map(lambda leaf: weighted_sum(first.astype(leaf.dtype), leaf), params)

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.sharding import replicate_stacked
 from ddjax.errors import InputError
 from ddjax.learning import Population
 from ddjax.learning.accountant import check_no_dp_sgd
@@ -179,6 +180,7 @@ def take_until_repeat(key: jax.Array, pace: Pace, queue: Jobs, activity: Activit
     Returns:
       The new `queue` and `activity`, and the mask `[N]` of the devices whose jobs have ended.
     """
+    queue = replicate_stacked(queue)  # dividing these few numbers would cost an exchange in each of the steps below
     order = jnp.argsort(queue.end, stable=True)
     before = activity.jobs + jnp.argsort(order).astype(jnp.int32)
     through = activity.jobs + jnp.searchsorted(queue.end[order], queue.end, side="right")
@@ -187,7 +189,7 @@ def take_until_repeat(key: jax.Array, pace: Pace, queue: Jobs, activity: Activit
     seconds = jnp.where(ended, queue.end, 0).max()
     activity = activity.record(queue, seconds, before - queue.version, ended)
     queue = jax.tree.map(lambda new, old: jnp.where(ended, new.T, old.T).T, following, queue)
-    return _pass_time(queue, seconds), activity, ended
+    return replicate_stacked((_pass_time(queue, seconds), activity, ended))
 
 
 def _pass_time(queue: Jobs, seconds: jax.Array) -> Jobs:

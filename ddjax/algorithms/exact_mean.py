@@ -5,6 +5,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.exchange import take_rows
 from ddjax.errors import InputError
 from ddjax.learning.draws import RoundKeys, count_from_fraction
 from ddjax.mixing.checks import check_mixing
@@ -45,7 +46,7 @@ def average_messages(
     if "relayed" in mixer.traits:
         return *mix(messages * (network.devices / count_sampled(network)), FaultyRound(*links, reached)), missed
     senders = jnp.argsort(~reached)[: count_sampled(network)]
-    mean, sent = mix(messages[senders], FaultyRound(*links, reached[senders]))
+    mean, sent = mix(take_rows(messages, senders), FaultyRound(*links, reached[senders]))
     # `with_faults` drops the messages to non-participating devices, and marks those on failed links as lost.
     answers = reached.astype(jnp.int32)
     down = dict.fromkeys(sent.down, answers) | {MISSED + kind: missed for kind in sent.down}

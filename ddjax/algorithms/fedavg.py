@@ -15,6 +15,8 @@ from ddjax.algorithms.server_link import Residuals, ServerLink, init_residuals, 
 from ddjax.algorithms.variants import Clients, Hooks, Uploads, Variant, Weights, complete_parameters
 from ddjax.algorithms.weaknesses import warn_of_one_step
 from ddjax.backend.eager import infer_shapes
+from ddjax.backend.exchange import put_rows, take_rows
+from ddjax.backend.sharding import replicate_stacked
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Group, Phase, Population, draw_without_replacement, round_keys, single_group
@@ -313,7 +315,7 @@ class _Rounds:
         devices = replicate_tree(learner.restart(start), self._num_clients)
         weights = client_weights(ids, problem, reached, self.variant.equal_weights)
         shares = weights / jnp.where(weights.any(), weights.sum(), 1)
-        memory = jax.tree.map(lambda leaf: leaf[ids], state.memory)
+        memory = take_rows(state.memory, ids)
         clients = Clients(devices.params, memory, counts[ids], counts.mean(), shares)
         clients.ids = jnp.arange(self.population.size)[ids]
         clients.shared = hooks.call("share", state.params, state.server)
@@ -377,9 +379,7 @@ class _Rounds:
         before = self._without_frozen(state.params)
         after = self._without_frozen(params)
         params, residuals = turn.link.down(turn.keys.mix, before, after, residuals)
-        memory = jax.tree.map(
-            lambda leaf, new: leaf.at[turn.ids].set(new, unique_indices=True), state.memory, answers.memory
-        )
+        memory = put_rows(state.memory, turn.ids, answers.memory)
         return State(state.round + 1, fill_missing(params, state.params), residuals, optimizer, server, memory)
 
     def message_bytes(self, problem: Problem) -> Traffic:
@@ -462,7 +462,7 @@ def draw_clients(key: jax.Array, size: int, count: int, problem: Problem | None 
     if problem and problem.selected:
         return problem.selected[0]
     # In this order, most devices train on the shard where their examples lie.
-    return slice(None) if count == size else jnp.sort(draw_without_replacement(key, size, count))
+    return slice(None) if count == size else replicate_stacked(jnp.sort(draw_without_replacement(key, size, count)))
 
 
 def client_weights(ids: Any, problem: Problem, reached: jax.Array | None, equal: bool = False) -> jax.Array:
@@ -471,6 +471,7 @@ def client_weights(ids: Any, problem: Problem, reached: jax.Array | None, equal:
     A device that the server does not reach in this round has the weight 0.
     """
     counts = (problem.selected[1] if problem.selected else problem.private_counts)[ids].astype(float)
+    counts = replicate_stacked(counts)
     counts = jnp.ones_like(counts) if equal else counts
     return counts if reached is None else jnp.where(reached[ids], counts, 0)
 
@@ -501,6 +502,8 @@ def client_round_info(
     """
 
     def scatter(values: jax.Array) -> jax.Array:
+        if not isinstance(client_ids, slice):
+            values = replicate_stacked(values)
         return jnp.zeros(size, values.dtype).at[client_ids].set(values, unique_indices=True)
 
     counts = answers = scatter(jnp.ones_like(phase.steps))

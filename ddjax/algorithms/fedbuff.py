@@ -11,7 +11,7 @@ import optax
 from ddjax.algorithms import events
 from ddjax.algorithms.fedavg import add_proximal_term, make_server_predict
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry, default_server_learning_rate
-from ddjax.backend.sharding import replicate_stacked
+from ddjax.backend.sharding import replicate_stacked, shard_by_column
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, draw_without_replacement, round_keys, single_group
 from ddjax.learning.pure_model import optimizer_steps
@@ -210,15 +210,15 @@ def _build_server(
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
         keys = round_keys(key)
-        models, queue, idle = replicate_stacked((state.models, state.queue, state.idle))
+        models = shard_by_column(state.models)
+        queue, idle = replicate_stacked((state.queue, state.idle))
         queue, idle, jobs = events.take_next_jobs(keys.graph, pace(problem), queue, idle, state.round, buffer_size)
         activity = state.activity.record(jobs, jobs.end[-1], state.round - jobs.version)
         order = jnp.argsort(jobs.device, stable=True)  # most devices then train on the shard that holds their examples
-        ids = jobs.device[order]
-        version = jobs.version[order]
+        ids, version = replicate_stacked((jobs.device[order], jobs.version[order]))
         repeats = jnp.arange(buffer_size, dtype=jnp.int32) - jnp.searchsorted(ids, ids)
         places = (state.versions == version[:, None]).argmax(1)
-        starts = jax.tree.map(lambda leaf: leaf[places], models)
+        starts = shard_by_column(jax.tree.map(lambda leaf: leaf[places], models))
         devices = jax.vmap(group.learner.restart)(starts)
         devices, phase = population.train_group(
             group, keys.train, state.round, devices, problem, ids, streams=ids + size * repeats, **local(starts)
@@ -240,10 +240,11 @@ def _build_server(
         models = jax.tree.map(lambda leaf, new: leaf.at[free].set(new), models, params)
         versions = jnp.where(jnp.arange(concurrency + 1) == free, state.round + 1, state.versions)
         # XLA 0.10 writes a wrong row if it updates one row of a replicated array, and shards the result.
-        models, queue, idle = replicate_stacked((models, queue, idle))
+        models = shard_by_column(models)
+        queue, idle = replicate_stacked((queue, idle))
 
         def by_device(values: jax.Array) -> jax.Array:
-            return jnp.zeros(size, values.dtype).at[ids].add(values)
+            return jnp.zeros(size, values.dtype).at[ids].add(replicate_stacked(values))
 
         counts = {"parameters": by_device(jnp.ones_like(phase.steps))}
         info = Info(
@@ -255,7 +256,8 @@ def _build_server(
         return State(state.round + 1, params, optimizer, lost, models, versions, queue, idle, activity), info
 
     check = partial(events.check_asynchronous, population, name=name)
-    return Algorithm(init, round, make_server_predict(group, size), message_bytes, check)
+    extras = {"shared": ("params", "optimizer", "activity")}
+    return Algorithm(init, round, make_server_predict(group, size), message_bytes, check, extras)
 
 
 STALENESS_WEIGHTS.add(Entry("constant", lambda: polynomial_weight(0)))

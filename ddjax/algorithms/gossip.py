@@ -6,6 +6,8 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, SENDING, AlgorithmEntry
+from ddjax.backend import sharding
+from ddjax.backend.exchange import take_rows
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Phase, Population, round_keys, single_group
@@ -173,7 +175,8 @@ def gossip(
             masks = jax.tree.map(lambda leaf: jnp.ones((), bool), params)
         else:
             keys = jax.random.split(key, population.size)
-            flat = jax.vmap(lambda key: random_subset(key, (total,), count))(keys)
+            draw_masks = jax.vmap(lambda _, key: random_subset(key, (total,), count))
+            flat = sharding.map_device_shards(draw_masks, (), keys)
             masks = unflatten_stacked(flat, params)
         params = jax.tree.map(lambda a, b, mask: a + expand_like(weight, a) * mask * (b - a), params, received, masks)
         return params, jnp.where(receives, jnp.maximum(age, received_age), age)
@@ -191,12 +194,13 @@ def gossip(
         inbox = jnp.bincount(targets, length=population.size)
         first = jnp.cumsum(inbox) - inbox
         examples_per_phase = population.examples_per_round(problem)
+        own_messages = jnp.arange(population.size) * (message_delay + 1)  # which need no exchange between shards
 
         def handle_message(carry):
             number, devices, ages, totals = carry
             sender = senders[jnp.minimum(first + number, len(senders) - 1)]
             receives = number < inbox
-            received = jax.tree.map(lambda leaf: leaf[sender], params)
+            received = take_rows(params, jnp.where(receives, sender, own_messages))
             merged, ages = merge(
                 jax.random.fold_in(subset_key, number), devices.params, ages, received, age[sender], receives
             )

@@ -14,6 +14,7 @@ from ddjax.algorithms.fedavg import (
     replicate_tree,
 )
 from ddjax.algorithms.server_link import init_residuals, server_link
+from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.errors import InputError
 from ddjax.learning import Phase, Population, round_keys
 from ddjax.learning.accountant import check_no_dp_sgd
@@ -97,15 +98,13 @@ def build_personalized(
             received = common
         else:
             ids = draw_clients(keys.mix, size, num_clients, problem)
-            before = jax.tree.map(lambda leaf: leaf[ids], state.devices[0])
+            before = take_rows(state.devices[0], ids)
             link = server_link(compressor, problem, num_clients)
             received = replicate_tree(state.common, num_clients)
             clients, values, phase = train(keys.train, state.round, before, received, problem, ids)
             if network.reached is not None:
                 clients = select_devices(network.reached[ids], clients, before)
-            devices = jax.tree.map(
-                lambda leaf, new: leaf.at[ids].set(new, unique_indices=True), state.devices[0], clients
-            )
+            devices = put_rows(state.devices[0], ids, clients)
             common, residuals = aggregate_at_server(
                 population,
                 link,

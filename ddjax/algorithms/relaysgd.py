@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, SENDING, AlgorithmEntry
+from ddjax.backend import sharding
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.mixing.registry import OVER_LINKS
@@ -96,13 +97,14 @@ def relaysgd(population: Population) -> Algorithm:
 
         ones = jnp.ones(num_devices, jnp.int32)
         counts = relay(ones, state.counts)
-        sums = jax.tree.map(relay, devices.params, state.sums)
+        trained, last = sharding.shard_by_column((devices.params, state.sums))
+        sums = sharding.shard_by_column(jax.tree.map(relay, trained, last))
         missing = num_devices - ones - sum_incoming(counts)
 
         def average(theta: jax.Array, sums: jax.Array, start: jax.Array) -> jax.Array:
             return (theta + sum_incoming(sums) + expand_like(missing, theta) * start) / num_devices
 
-        params = jax.tree.map(average, devices.params, sums, state.start)
+        params = sharding.shard_by_column(jax.tree.map(average, trained, sums, state.start))
         sent = Traffic({"sum and count": network.sent.links()})
         state = State(state.round + 1, (devices._replace(params=params),), state.start, sums, counts)
         return state, Info(phase.loss, phase.distillation_loss, phase.steps, sent)

@@ -16,6 +16,7 @@ from ddjax.algorithms.fedavg import (
 )
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.server_link import Residuals, init_residuals, server_link
+from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.errors import check_number
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.mixing import Compressor
@@ -96,7 +97,7 @@ def scaffold(
         keys = round_keys(key)
         client_ids = draw_clients(keys.mix, population.size, num_clients, problem)
         clients = replicate_tree(group.learner.restart(state.params), num_clients)
-        controls_before = jax.tree.map(lambda leaf: leaf[client_ids], state.controls)
+        controls_before = take_rows(state.controls, client_ids)
         drift = jax.tree.map(jnp.subtract, controls_before, state.control)  # c_n − c
         clients, phase = population.train_group(
             group, keys.train, state.round, clients, problem, client_ids, correct=_subtract_drift, corrections=drift
@@ -120,9 +121,7 @@ def scaffold(
         params = jax.tree.map(jnp.add, state.params, steps)
         control = jax.tree.map(lambda c, change: c + change.sum(0) / population.size, state.control, changes)
         (params, control), residuals = link.down(keys.mix, (state.params, state.control), (params, control), residuals)
-        controls = jax.tree.map(
-            lambda leaf, new: leaf.at[client_ids].set(new, unique_indices=True), state.controls, new_controls
-        )
+        controls = put_rows(state.controls, client_ids, new_controls)
         info = client_round_info(phase, client_ids, population.size, "parameters and control variate", reached)
         return State(state.round + 1, params, control, controls, residuals), info
 

@@ -5,6 +5,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.mixing import Compressor
 from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.compression import require_contraction
@@ -48,11 +49,11 @@ class ServerLink(NamedTuple):
         if not self.compressor:
             return x, lost
         devices, server = lost
-        before = jax.tree.map(lambda leaf: leaf[ids], devices)
+        before = take_rows(devices, ids)
         sent, after = compress_with_error_feedback(self.compressor, key, jax.tree.map(jnp.subtract, x, last), before)
         if reached is not None:
             after = select_devices(reached[ids], after, before)
-        devices = jax.tree.map(lambda leaf, new: leaf.at[ids].set(new, unique_indices=True), devices, after)
+        devices = put_rows(devices, ids, after)
         return jax.tree.map(jnp.add, last, sent), (devices, server)
 
     def down(self, key: jax.Array, last: PyTree, x: PyTree, lost: Residuals) -> tuple[PyTree, Residuals]:

@@ -12,9 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
-from jax.sharding import PartitionSpec as P
 
 from ddjax.backend import sharding
+from ddjax.backend.exchange import take_rows
 from ddjax.backend.sharding import AXIS
 from ddjax.backend.unstable import is_tracer
 from ddjax.stacked import tree_shapes
@@ -134,8 +134,7 @@ def as_flat_examples(x: Any) -> Examples:
 def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
     """Gather the examples of each of `C` selected devices onto the shard that will simulate that device.
 
-    Only examples that lie on another shard are sent, one device at a time. Few examples move if the devices are in
-    ascending order.
+    Only examples that lie on another shard are sent. Few examples move if the devices are in ascending order.
 
     Args:
       indices: `[C, n_max]` row numbers of the examples that each of the `C` devices holds.
@@ -146,39 +145,8 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
       collected rows for each item of `data`.
     """
     devices, max_examples = indices.shape
-    shards = sharding.shard_count()
-    rows_per_shard = len(data[0].rows) // shards
-    devices_per_shard = -(-devices // shards)
-    home = indices[:, 0] // rows_per_shard
-    away = home != jnp.arange(devices) // devices_per_shard
-
-    def on_shard(plan: tuple[jax.Array, ...], stacks: list[jax.Array]) -> list[jax.Array]:
-        indices, home, moving, count = plan
-        shard = jax.lax.axis_index(AXIS)
-        local = (
-            jax.lax.dynamic_slice_in_dim(indices, shard * devices_per_shard, devices_per_shard) - shard * rows_per_shard
-        )
-
-        def send(number: jax.Array, arrivals: list[jax.Array]) -> list[jax.Array]:
-            device = moving[number]
-            rows = indices[device] - home[device] * rows_per_shard
-            place = device - shard * devices_per_shard
-            start = jnp.clip(place, 0, devices_per_shard - 1) * max_examples
-
-            def put(arrivals: jax.Array, stack: jax.Array) -> jax.Array:
-                sent = jax.lax.psum(jnp.where(home[device] == shard, stack[rows], 0), AXIS)
-                present = jax.lax.dynamic_slice_in_dim(arrivals, start, max_examples)
-                new = jnp.where((place >= 0) & (place < devices_per_shard), sent, present)
-                return jax.lax.dynamic_update_slice_in_dim(arrivals, new, start, 0)
-
-            return jax.tree.map(put, arrivals, stacks)
-
-        return jax.lax.fori_loop(0, count, send, [stack.at[local.ravel()].get(mode="clip") for stack in stacks])
-
-    padded = jnp.pad(indices, [(0, -devices % shards), (0, 0)])
-    plan = padded, home, jnp.argsort(~away), away.sum()
-    mapped = jax.shard_map(on_shard, in_specs=(P(), P(AXIS)), out_specs=P(AXIS), check_vma=False)
-    arrivals = mapped(plan, [x.rows for x in data])
+    selection = take_rows([x.rows for x in data], indices)
+    arrivals = [jax.lax.collapse(rows, 0, 2) for rows in sharding.pad_to_shards(selection)]
     examples = (Examples(rows, x.example_shape, (devices,), x.levels) for rows, x in zip(arrivals, data, strict=True))
     return jnp.arange(indices.size).reshape(devices, max_examples), *examples
 
@@ -212,10 +180,11 @@ def place_problem(problem: Problem, mesh: Mesh, groups: Sequence[int]) -> Proble
         return sharding.place_on_mesh(problem._replace(**public), replicated)
     layout = assign_rows_to_shards(problem.private_indices, problem.private_counts, mesh.size, tuple(groups))
     private: dict[str, Any] = {"x": layout.lay(problem.x, mesh), "y": layout.lay(problem.y, mesh)}
-    stacked = {name: getattr(problem, name) for name in ("private_counts", "known", "protection")}
+    stacked = {name: getattr(problem, name) for name in ("known", "protection")}
     stacked["private_indices"] = layout.indices
     private |= sharding.place_on_mesh(stacked, sharding.stacked_shardings(mesh, stacked))
-    shared = {name: getattr(problem, name) for name in ("network", "y_test", "reference_labels", "timing")} | public
+    copied = "private_counts", "network", "y_test", "reference_labels", "timing"
+    shared = {name: getattr(problem, name) for name in copied} | public
     if any(isinstance(leaf, jax.ShapeDtypeStruct) for leaf in jax.tree.leaves(private)):
         shared = tree_shapes(shared)
     return problem._replace(**private, **sharding.place_on_mesh(shared, replicated))

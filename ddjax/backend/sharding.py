@@ -24,6 +24,7 @@ AXIS = "devices"
 # Array elements that CPU host devices exchange at a time: few enough to stay in cache, but enough to be worth an
 # exchange.
 _BLOCK = 2**18
+VECTOR = 16  # numbers in the widest vector register of a CPU; fewer columns are not worth dividing
 
 
 def make_device_mesh(accelerators: Sequence[jax.Device] | None = None) -> Mesh:
@@ -43,6 +44,16 @@ def make_device_mesh(accelerators: Sequence[jax.Device] | None = None) -> Mesh:
 def shard_count() -> int:
     """Return the number of accelerators in the current mesh (see `jax.set_mesh`); 1 if no mesh is set."""
     return jax.sharding.get_abstract_mesh().shape.get(AXIS, 1)
+
+
+def spans_shards() -> bool:
+    """Return whether the code that is being traced has several shards to divide its work among."""
+    return shard_count() > 1 and AXIS not in jax.sharding.get_abstract_mesh().manual_axes
+
+
+def count_rows(tree: PyTree) -> int:
+    """Return the length `N` of the leading axis of a pytree with leaves `[N, …]`."""
+    return jax.tree.leaves(tree)[0].shape[0]
 
 
 def mesh_platform(mesh: Mesh | None = None) -> str:
@@ -84,7 +95,27 @@ def replicate_stacked(tree: PyTree) -> PyTree:
 
     This is needed, for example, before a loop over the devices.
     """
-    return tree if shard_count() == 1 else jax.lax.with_sharding_constraint(tree, P())
+    return jax.lax.with_sharding_constraint(tree, P()) if spans_shards() else tree
+
+
+def shard_by_device(tree: PyTree) -> PyTree:
+    """Give each shard some rows of traced arrays `[N, …]`, as `map_device_shards` does."""
+    return jax.lax.with_sharding_constraint(tree, P(AXIS)) if spans_shards() else tree
+
+
+def shard_by_column(tree: PyTree) -> PyTree:
+    """Give each shard all rows of traced arrays `[N, …]`, but only a part of their longest other axis.
+
+    XLA then reads, writes and combines rows without any exchange, whatever their indices are.
+    """
+
+    def constrain(leaf: jax.Array) -> jax.Array:
+        if leaf.size < len(leaf) * VECTOR:
+            return replicate_stacked(leaf)
+        axis = 1 + int(np.argmax(leaf.shape[1:]))
+        return jax.lax.with_sharding_constraint(leaf, P(*[None] * axis, AXIS))
+
+    return jax.tree.map(constrain, tree) if spans_shards() else tree
 
 
 def place_on_mesh(tree: PyTree, layout: PyTree) -> PyTree:
@@ -136,10 +167,15 @@ def map_device_shards(function: Callable[..., PyTree], shared: PyTree, *argument
     Raises:
       ValueError: the private examples were sharded for a number of devices that does not match `arguments`.
     """
-    shards = shard_count()
-    if shards == 1:
+    if not spans_shards():
         return function(shared, *arguments)
-    devices = jax.tree.leaves(arguments)[0].shape[0]
+    devices = count_rows(arguments)
+    return jax.tree.map(lambda leaf: leaf[:devices], map_padded_shards(function, shared, *arguments))
+
+
+def map_padded_shards(function: Callable[..., PyTree], shared: PyTree, *arguments: PyTree) -> PyTree:
+    """Do the work of `map_device_shards` on several shards, but keep all rows of the results."""
+    devices = count_rows(arguments)
     padded = pad_to_shards(arguments)
 
     def is_spread(node: Any) -> bool:
@@ -153,8 +189,7 @@ def map_device_shards(function: Callable[..., PyTree], shared: PyTree, *argument
             )
     split = jax.tree.map(lambda node: P(AXIS) if is_spread(node) else P(), shared, is_leaf=is_spread)
     specs = (split, *(P(AXIS) for _ in arguments))
-    out = jax.shard_map(function, in_specs=specs, out_specs=P(AXIS), check_vma=False)(shared, *padded)
-    return jax.tree.map(lambda leaf: leaf[:devices], out)
+    return jax.shard_map(function, in_specs=specs, out_specs=P(AXIS), check_vma=False)(shared, *padded)
 
 
 def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
@@ -192,6 +227,47 @@ def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:
     return jnp.concatenate([*reversed(distant_rows(before, -1)), x, *distant_rows(after, 1)])
 
 
+def prefers_halo(devices: int, shards: int, before: int, after: int) -> bool:
+    """Return whether a halo with so many rows moves no more bytes than `map_column_shards`."""
+    padding = -devices % shards
+    return 0 < before + after <= 2 * devices * (shards - 1) / shards**2 - 2 * padding
+
+
+def map_neighborhoods(
+    function: Callable[..., PyTree], x: jax.Array, reach: int, senders: jax.Array, *arguments: PyTree
+) -> PyTree:
+    """Compute `function(x, senders, *arguments)` by device, giving each shard only the rows of `x` near its own.
+
+    Args:
+      function: function as in `map_device_shards`, which reads `x` only at the rows `senders`.
+      x: `[N, …]`.
+      reach: largest distance between a device and its senders, counted around the ring of device numbers.
+      senders: `[N, d]`. A sender beyond the `reach` stands for an arbitrary row.
+      arguments: pytrees with leaves `[N, …]`.
+    """
+    shards = shard_count()
+    reach += -len(x) % shards  # the padding lies between the last device and the first
+
+    def apply_on_shard(_: tuple, x: jax.Array, senders: jax.Array, *arguments: PyTree) -> PyTree:
+        first = jax.lax.axis_index(AXIS) * len(x) - reach
+        extended = add_halo_rows(x, reach, reach)
+        rows = (senders - first) % (shards * len(x))
+        return function(extended, jnp.minimum(rows, len(extended) - 1), *arguments)
+
+    return map_device_shards(apply_on_shard, (), x, senders, *arguments)
+
+
+def reduce_column_shards(function: Callable[[PyTree, jax.Array], jax.Array], shared: PyTree, x: jax.Array) -> jax.Array:
+    """Compute `function(shared, x)` on each shard's columns of `x` `[N, P]`; concatenate the results' first axes.
+
+    Columns of zeros pad the shards to equal widths.
+    """
+    if not spans_shards():
+        return function(shared, x)
+    mapped = jax.shard_map(function, in_specs=(P(), P(None, AXIS)), out_specs=P(AXIS), check_vma=False)
+    return mapped(shared, _pad_to_multiple(x, 1, shard_count()))
+
+
 def map_column_shards(function: Callable[[PyTree, jax.Array], jax.Array], shared: PyTree, x: jax.Array) -> jax.Array:
     """Compute `function(shared, x)` in parallel, giving each shard all `N` rows of `x` but only some of its columns.
 
@@ -214,25 +290,40 @@ def map_column_shards(function: Callable[[PyTree, jax.Array], jax.Array], shared
         return function(shared, flat).reshape(x.shape)
     rows, columns = flat.shape
 
-    def block(shared: PyTree, part: jax.Array) -> jax.Array:
-        width = part.shape[1]
-        part = jax.lax.all_to_all(_pad_to_multiple(part, 1, shards), AXIS, split_axis=1, concat_axis=0, tiled=True)[
-            :rows
-        ]
-        out = _pad_to_multiple(function(shared, part), 0, shards)
-        return jax.lax.all_to_all(out, AXIS, split_axis=0, concat_axis=1, tiled=True)[:, :width]
+    def apply_between_exchanges(shared: PyTree, strips: jax.Array) -> jax.Array:
+        """Mix `strips` `[S · n, w]`: the `n` rows of this shard, with the columns of each shard in turn."""
+        part = jax.lax.all_to_all(strips, AXIS, 0, 0, tiled=True)
+        # Without the barrier, XLA fuses the end of the function into the exchange, and stores all that precedes it.
+        out = jax.lax.optimization_barrier(function(shared, part[:rows]))
+        return jax.lax.all_to_all(_pad_to_multiple(out, 0, shards), AXIS, 0, 0, tiled=True)
 
-    def exchange(shared: PyTree, part: jax.Array) -> jax.Array:
-        def apply(start: Any, width: int, part: jax.Array) -> jax.Array:
-            out = block(shared, jax.lax.dynamic_slice_in_dim(part, start, width, 1))
-            return jax.lax.dynamic_update_slice_in_dim(part, out, start, 1)
+    def apply_at_once(shared: PyTree, part: jax.Array) -> jax.Array:
+        strips = _pad_to_multiple(part, 1, shards).reshape(len(part), shards, -1).swapaxes(0, 1)
+        strips = jax.lax.optimization_barrier(strips)  # or XLA compiles what precedes it once for each strip
+        out = apply_between_exchanges(shared, jax.lax.collapse(strips, 0, 2)).reshape(strips.shape)
+        return out.swapaxes(0, 1).reshape(len(part), -1)[:, : part.shape[1]]
 
-        width = min(columns, max(shards, _BLOCK // rows))
-        full_blocks, remainder = divmod(columns, width)
-        part = jax.lax.fori_loop(0, full_blocks, lambda i, part: apply(i * width, width, part), part)
-        return apply(full_blocks * width, remainder, part) if remainder else part
+    def apply_in_blocks(shared: PyTree, part: jax.Array) -> jax.Array:
+        width = VECTOR * max(1, _BLOCK // (rows * shards * VECTOR))
+        full_blocks, remainder = divmod(columns, shards * width)
 
-    mapped = jax.shard_map(exchange if on_cpu else block, in_specs=(P(), P(AXIS)), out_specs=P(AXIS), check_vma=False)
+        def apply_to_block(number: jax.Array, part: jax.Array) -> jax.Array:
+            # A CPU copies each strip on its own twice as fast as it transposes the block.
+            starts = [(number * shards + shard) * width for shard in range(shards)]
+            strips = jnp.concatenate([jax.lax.dynamic_slice_in_dim(part, start, width, 1) for start in starts])
+            for start, strip in zip(starts, jnp.split(apply_between_exchanges(shared, strips), shards), strict=True):
+                part = jax.lax.dynamic_update_slice_in_dim(part, strip, start, 1)
+            return part
+
+        if full_blocks:
+            part = jax.lax.fori_loop(0, full_blocks, apply_to_block, part)
+        if not remainder:
+            return part
+        start = columns - remainder
+        return jax.lax.dynamic_update_slice_in_dim(part, apply_at_once(shared, part[:, start:]), start, 1)
+
+    apply = apply_in_blocks if on_cpu else apply_at_once
+    mapped = jax.shard_map(apply, in_specs=(P(), P(AXIS)), out_specs=P(AXIS), check_vma=False)
     return mapped(shared, _pad_to_multiple(flat, 0, shards))[:rows].reshape(x.shape)
 
 

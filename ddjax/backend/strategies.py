@@ -16,6 +16,7 @@ import jaxlib
 
 from ddjax.backend.accelerators import plannable_memory
 from ddjax.backend.fallbacks import drop_unsupported_options
+from ddjax.backend.host import available_cores
 
 
 class Chip(NamedTuple):
@@ -120,6 +121,17 @@ def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int
     return 1 if convolutional else 2 ** max(1, round(math.log2(size / parameter_bytes)))
 
 
+def choose_sender_block(platform: str, message_bytes: int) -> int:
+    """Choose how many devices on one level of a tree compress their messages at a time.
+
+    A level may have only one device, and a CPU would pay for all the padding. An accelerator takes as many bytes as it
+    reads during the launch of a kernel (a guess). JAX can differentiate only the fixed number of single steps.
+    """
+    if platform == "cpu" or is_tracing_for("differentiation"):
+        return 1
+    return min(256, max(2, 2**24 // message_bytes))
+
+
 def choose_evaluation_chunk(platform: str, parameter_bytes: int) -> int:
     """Choose how many models one accelerator evaluates at a time; their parameters are copied for that purpose.
 
@@ -199,6 +211,13 @@ def loop_compiler_options(platform: str, operations: int, devices: int = 1) -> d
     if platform != "gpu" or not _LOOP_IN_GRAPH.get():
         return {}
     return drop_unsupported_options({"xla_gpu_enable_command_buffer": _GRAPHED, "xla_gpu_graph_min_graph_size": "1"})
+
+
+def sharded_compiler_options(platform: str, local_shards: int) -> dict[str, Any]:
+    """Return options that keep XLA from dividing operations among threads, if each core has a shard already."""
+    if platform != "cpu" or local_shards < max(2, available_cores()):
+        return {}
+    return drop_unsupported_options({"xla_disable_hlo_passes": "cpu-parallel-task-assigner"})
 
 
 def one_shot_compiler_options(platform: str, level: int = 1) -> dict[str, str]:

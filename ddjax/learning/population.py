@@ -17,6 +17,7 @@ from jax.ad_checkpoint import checkpoint_name
 from ddjax.backend.eager import abstract_key, call_on_values_first
 from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
+from ddjax.backend.sharding import replicate_stacked
 from ddjax.deprecated.calls import renamed_parameters, with_legacy_fields
 from ddjax.errors import InputError, check_number
 from ddjax.learning.dp_sgd import make_poisson_sampler
@@ -117,6 +118,7 @@ class _DeviceInputs(NamedTuple):
     active: jax.Array | None
     arrays: PyTree
     carried: PyTree
+    labels: jax.Array | None = None  # of all private examples, if `indices` does not lead to them
 
 
 class _StepCarry(NamedTuple):
@@ -329,7 +331,10 @@ class Population:
             key, round, x, y, reference = shared
             if part.round is not None:
                 round = part.round
-            frequencies = (class_frequencies(y[part.indices], part.size, classes),) if learner.adjusts else ()
+            frequencies: tuple = ()
+            if learner.adjusts:
+                labels = y[part.indices] if part.labels is None else part.labels
+                frequencies = (class_frequencies(labels, part.size, classes),)
             public = (reference, part.targets) if part.mask is None else (reference, part.targets, part.mask)
             extra = {"term": partial(_compute_term, term.loss, part.arrays)} if term else {}
             if learner.protected:
@@ -407,12 +412,16 @@ class Population:
         indices = problem.private_indices[ids]
         counts = problem.private_counts[ids]
         x, y = problem.x, problem.y
-        if not isinstance(ids, slice) and getattr(x, "spread", False):
-            # A selected device may be computed on another shard than the one that holds its examples.
-            indices, x, y = gather_device_examples(indices, x, y)
+        # A selected device may be computed on another shard than the one that holds its examples.
+        moves = not isinstance(ids, slice) and getattr(x, "spread", False)
+        uses_few = 0 < most_steps * self.batch_size < indices.shape[1] and not learner.protected
         common_round, rounds = (None, round) if jnp.ndim(round) else (round, None)
         protection = jax.tree.map(lambda leaf: leaf[ids], problem.protection)
         numbers = jnp.arange(self.size)[ids] if streams is None else streams
+        if moves:  # XLA would divide even these few numbers, and gather them again for each use
+            indices, counts, numbers = replicate_stacked((indices, counts, numbers))
+        if moves and not uses_few:
+            indices, x, y = gather_device_examples(indices, x, y)
         minibatches = None
         if not learner.protected:  # all devices draw at once, because a draw consists of many small operations
             _, minibatches = group._replace(chunk=None).map(draw_minibatches, key, (), numbers, indices, counts)
@@ -430,6 +439,8 @@ class Population:
             arrays=arrays,
             carried=carried,
         )
+        if moves and uses_few:
+            parts, x, y = _gather_minibatches(parts, x, y)
         return group.map(train_device, (key, common_round, x, y, reference), stacked, parts)
 
     def predict(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:
@@ -489,6 +500,14 @@ class Population:
         if {group.learner.protected for group in self.groups} != {problem.protection is not None}:
             raise InputError("DP-SGD needs both protected learners and a problem from `learning.calibrate_dp_noise`")
         check_targets(problem, self.outputs_count(problem))
+
+
+def _gather_minibatches(parts: _DeviceInputs, x: Any, y: Any) -> tuple[_DeviceInputs, Any, Any]:
+    """Do the work of `gather_device_examples` for only those examples that the devices have drawn."""
+    keys, rows, weights = parts.minibatches
+    labels = y.rows[parts.indices]
+    places, x, y = gather_device_examples(rows.reshape(len(rows), -1), x, y)
+    return parts._replace(minibatches=(keys, places.reshape(rows.shape), weights), labels=labels), x, y
 
 
 def _compute_term(loss: Callable, arrays: PyTree, seen: Activations) -> jax.Array:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend import sharding
 from ddjax.backend.eager import mute_debugging
 from ddjax.backend.strategies import is_tracing_for
 from ddjax.learning.group import Group
@@ -47,11 +48,17 @@ class GroupModels(NamedTuple):
 
     def _apply(self, function: Callable[[Device, Any], jax.Array], x: Any) -> jax.Array:
         if self.is_shared:
-            return jax.lax.broadcast(function(self.devices, x), (self.size,))
+            return jax.lax.broadcast(self._apply_shared(function, x), (self.size,))
         group = self.group
         if self.is_single_layer and is_tracing_for("evaluation"):
             group = group._replace(chunk=None)
         return group.map(lambda x, carry, device: (carry, function(device, x)), x, (), self.devices)[1]
+
+    def _apply_shared(self, function: Callable[[Device, Any], jax.Array], x: Any) -> jax.Array:
+        """Give each shard a copy of the model and a part of the examples, unless a loss needs all examples."""
+        if is_tracing_for("evaluation") and not self.group.learner.joint_scores:
+            return sharding.map_device_shards(function, self.devices, x)
+        return function(sharding.replicate_stacked(self.devices), x)
 
 
 class _Request:

@@ -2,11 +2,13 @@
 
 import math
 from collections.abc import Callable
+from functools import partial
 
 import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
+from ddjax.backend.exchange import read_rows, write_rows
 from ddjax.learning.draws import take_steps
 from ddjax.learning.group import Group
 from ddjax.types import PyTree
@@ -23,7 +25,8 @@ def update_sampled(
     """Replace the rows of the `sampled` devices in `stacked` by `function(row numbers [M], these rows)`.
 
     With several groups, or with churn, the number of these devices differs between rounds. A CPU therefore computes
-    blocks of devices until none is left. An accelerator computes one block of the largest possible size.
+    blocks of devices until none is left. So do several accelerators, each with its own devices, so that no row moves. A
+    single accelerator computes one block of the largest possible size.
 
     Args:
       function: function that keeps the shapes of the rows. It may also get rows whose results are dropped.
@@ -33,16 +36,27 @@ def update_sampled(
       most: largest number of devices that can take part.
       share: usual fraction of the devices that take part.
     """
-    width = most = min(most, group.size)
-    if sharding.mesh_platform() == "cpu":
-        shards = sharding.shard_count()
-        width = min(most, shards * min(group.chunk or most, math.ceil(share * group.size / 2 / shards)))
+    shards = sharding.shard_count()
+    height = math.ceil(group.size / shards)
+    width = most = min(most, height)
+    if shards > 1:
+        width = min(most, math.ceil(share * height / 3))
+    elif sharding.mesh_platform() == "cpu":
+        width = min(most, group.chunk or most, math.ceil(share * height / 2))
     blocks = math.ceil(most / width)
-    numbers = jnp.flatnonzero(sampled, size=blocks * width, fill_value=group.size).reshape(blocks, width)
+    by_shard = sharding.replicate_stacked(sharding.pad_to_shards(sampled).reshape(shards, height))
+    numbers = jax.vmap(partial(jnp.flatnonzero, size=blocks * width, fill_value=height))(by_shard)
+    numbers = numbers.reshape(shards, blocks, width)
+    firsts = height * jnp.arange(shards)[:, None]
 
-    def update(stacked: PyTree, block: jax.Array) -> tuple[PyTree, tuple]:
-        rows = jnp.minimum(numbers[block], group.size - 1)
-        results = function(rows, jax.tree.map(lambda leaf: leaf[rows], stacked))
-        return jax.tree.map(lambda leaf, new: leaf.at[numbers[block]].set(new, mode="drop"), stacked, results), ()
+    def update(block: jax.Array, stacked: PyTree) -> PyTree:
+        local = sharding.replicate_stacked(numbers[:, block])
+        rows = jnp.minimum(firsts + jnp.minimum(local, height - 1), group.size - 1)
+        selection = sharding.map_device_shards(lambda _, rows, part: read_rows(part, rows), (), local.ravel(), stacked)
+        results = function(rows.ravel(), selection)
+        return sharding.map_device_shards(lambda _, *parts: write_rows(*parts), (), stacked, local.ravel(), results)
 
-    return take_steps(update, stacked, -(-sampled.sum(dtype="int32") // width) if blocks > 1 else 1, blocks)[0]
+    needed = -(-by_shard.sum(1, dtype="int32").max() // width) if blocks > 1 else 1
+    if shards > 1:
+        return jax.lax.fori_loop(0, needed, update, stacked)
+    return take_steps(lambda stacked, block: (update(block, stacked), ()), stacked, needed, blocks)[0]

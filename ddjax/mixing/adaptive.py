@@ -1,14 +1,20 @@
 """Adaptive weights: each device learns how much weight to give to each neighbour."""
 
+from functools import partial
+
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.sharding import shard_by_column
 from ddjax.errors import check_number
 from ddjax.mixing.base import one_message_per_link, uncompressed_mixer
 from ddjax.mixing.registry import MIXERS, MixerEntry
-from ddjax.networks import Dense, NetworkRound
+from ddjax.networks import Dense, Links, MixingMatrix, NetworkRound
+from ddjax.networks.network import merge_inboxes
 from ddjax.stacked import flatten_stacked
 from ddjax.types import Mixer, MixerState, PyTree
+
+_FEW_NEIGHBORS = 8  # up to which comparing neighbours is faster than a matrix multiplication of all devices
 
 
 def adaptive(forgetting: float = 0.05) -> Mixer:
@@ -23,7 +29,7 @@ def adaptive(forgetting: float = 0.05) -> Mixer:
     Otherwise a device would soon give all weight to its own value, because this value changes little between two
     mixings. The weights in each row sum to 1, but the weights in a column need not, so mixing does not preserve the
     mean over devices. If all devices are honest, the rule hurts learning: a device ignores dissimilar neighbours,
-    although it could learn the most from them. The computation covers all pairs of devices, even if `W` is sparse.
+    although it could learn the most from them. The state has a number for each pair of devices, even if `W` is sparse.
     Augmented and dual distillation have new inputs in every round, so `x_n^last` is there the device's present value.
 
     Args:
@@ -52,12 +58,9 @@ def adaptive(forgetting: float = 0.05) -> Mixer:
         last = flatten_stacked(state.rows)
         mask = jnp.isfinite(last)
         last = jnp.where(mask, last, 0)
-        # Mean squared distances for all pairs of devices n and m, over the entries that n has mixed before.
-        squares = (
-            (last**2).sum(1)[:, None]
-            - 2 * _precise_matmul(last, flat.T)
-            + _precise_matmul(mask.astype(flat.dtype), (flat**2).T)
-        )
+        is_sparse = _has_short_inboxes(network.received)
+        compare = partial(_compare_neighbors, network.received) if is_sparse else _compare_all
+        squares = compare(flat, last, mask)
         squares = jnp.maximum(squares / jnp.maximum(mask.sum(1, keepdims=True), 1), 1e-12)
         links = received.links()
         comparable = (links == 1) & mask.any(1, keepdims=True)
@@ -65,10 +68,34 @@ def adaptive(forgetting: float = 0.05) -> Mixer:
         weights = links / variances
         own_weights = received.own_weights
         weights *= ((1 - own_weights) / jnp.maximum(weights.sum(1), 1e-12))[:, None]
-        x = Dense(weights + jnp.diag(own_weights)).product(x)
+        if is_sparse:
+            x = network.received.weighted(own_weights, weights[network.received.pairs()]).product(x)
+        else:
+            x = Dense(weights + jnp.diag(own_weights)).product(x)
         return x, MixerState(x, variances), one_message_per_link(network)
 
     return uncompressed_mixer(mix, init, name="adaptive", weights="row", traits={"biased", "compares"})
+
+
+def _has_short_inboxes(matrix: MixingMatrix) -> bool:
+    return isinstance(matrix, Links) and all(slots.shape[1] <= _FEW_NEIGHBORS for slots in matrix.slots)
+
+
+def _compare_all(x: jax.Array, last: jax.Array, mask: jax.Array) -> jax.Array:
+    """Return `‖x_m − last_n‖²` `[N, N]`, over the entries that the `mask` of device `n` marks."""
+    x, last, mask = shard_by_column((x, last, mask))
+    return (last**2).sum(1)[:, None] - 2 * _precise_matmul(last, x.T) + _precise_matmul(mask.astype(x.dtype), (x**2).T)
+
+
+def _compare_neighbors(matrix: MixingMatrix, x: jax.Array, last: jax.Array, mask: jax.Array) -> jax.Array:
+    """Do the work of `_compare_all` for the links of the `matrix`; the other entries have no meaning."""
+
+    def compare(x: jax.Array, senders: jax.Array, last: jax.Array, mask: jax.Array) -> jax.Array:
+        return jnp.where(mask[:, None], jnp.square(x[senders] - last[:, None]), 0).sum(2)
+
+    senders = merge_inboxes(matrix.inboxes())[0][:, 1:]
+    squares = matrix._map_senders(compare, x, senders, last, mask)
+    return jnp.put_along_axis(jnp.zeros((len(x), len(x))), senders, squares, 1, inplace=False)
 
 
 def _precise_matmul(a: jax.Array, b: jax.Array) -> jax.Array:

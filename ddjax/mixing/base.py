@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend import sharding
 from ddjax.backend.precision import with_full_precision
 from ddjax.errors import InputError
 from ddjax.mixing.compression import Compressor
@@ -70,15 +71,23 @@ def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree) -> PyTr
       InputError: the message holds only running statistics.
     """
     lossy = without_statistics(x)
-    leaves, structure = jax.tree.flatten(lossy)
+    leaves = jax.tree.leaves(lossy)
     if not leaves:
         raise InputError("the messages hold only running statistics, which are never compressed; remove the compressor")
     devices = leaves[0].shape[0]
     keys = jax.vmap(partial(jax.random.fold_in, key))(jnp.arange(devices))
     compress_all = jax.vmap(with_full_precision(compressor.compress))
-    if len(leaves) == 1:
-        return fill_missing(jax.tree.unflatten(structure, [compress_all(keys, leaves[0])]), x)
-    return fill_missing(unflatten_stacked(compress_all(keys, flatten_stacked(lossy)), lossy), x)
+
+    def compress(_: tuple, keys: jax.Array, lossy: PyTree) -> PyTree:
+        if len(leaves) == 1:
+            return jax.tree.map(partial(compress_all, keys), lossy)
+        return unflatten_stacked(compress_all(keys, flatten_stacked(lossy)), lossy)
+
+    if devices == 1:  # a server's message, which every shard needs
+        return fill_missing(compress((), keys, lossy), x)
+    decoded = sharding.map_device_shards(compress, (), keys, lossy)
+    # Without the barrier, XLA decodes a message again for each of its receivers.
+    return fill_missing(jax.lax.optimization_barrier(decoded), x)
 
 
 def compress_with_error_feedback(

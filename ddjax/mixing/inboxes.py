@@ -12,9 +12,15 @@ from ddjax.networks import NetworkRound
 from ddjax.stacked import flatten_stacked, unflatten_stacked
 from ddjax.types import Mixer, MixerState, PyTree
 
-_MAX_VECTORIZED_SIZE = (
-    2**26
-)  # largest total size of the inboxes to vectorize; beyond it, devices are processed in sequence
+# Largest total size of the inboxes that are aggregated at a time; on a CPU, they then stay in cache.
+_MAX_VECTORIZED_SIZE = 2**26
+_MAX_CACHED_SIZE = 2**16
+
+
+def apply_rule(rule: Callable, values: jax.Array, weights: jax.Array) -> jax.Array:
+    """Call an aggregation rule between barriers; XLA would otherwise compute a value again wherever it is used."""
+    values, weights = jax.lax.optimization_barrier((values, weights))
+    return jax.lax.optimization_barrier(with_full_precision(rule)(values, weights))
 
 
 def mixer_from_rule(rule: Callable[[jax.Array, jax.Array], jax.Array], **truths: Any) -> Mixer:
@@ -37,18 +43,16 @@ def mixer_from_rule(rule: Callable[[jax.Array, jax.Array], jax.Array], **truths:
 
     def aggregate(flat: jax.Array, senders: jax.Array, weights: jax.Array) -> jax.Array:
         def aggregate_inbox(inbox: tuple[jax.Array, jax.Array]) -> jax.Array:
-            return with_full_precision(rule)(flat[inbox[0]], inbox[1])
+            return apply_rule(rule, flat[inbox[0]], inbox[1])
 
-        if senders.size * flat.shape[1] <= _MAX_VECTORIZED_SIZE:
-            return jax.vmap(aggregate_inbox)((senders, weights))
-        return jax.lax.map(aggregate_inbox, (senders, weights))
+        limit = _MAX_CACHED_SIZE if sharding.mesh_platform() == "cpu" else _MAX_VECTORIZED_SIZE
+        fitting = min(len(senders), max(1, limit // (senders.shape[1] * flat.shape[1])))
+        # A remainder would need its own compiled copy of the rule.
+        size = max(size for size in range(1, fitting + 1) if len(senders) % size == 0)
+        return jax.lax.map(aggregate_inbox, (senders, weights), batch_size=size if size > 1 else None)
 
     def mix(key: jax.Array, x: PyTree, state: MixerState, network: NetworkRound):
-        flat = mixed = flatten_stacked(x)
-        for devices, senders, weights in network.received.inboxes():
-            mixed = mixed.at[devices].set(
-                sharding.map_device_shards(aggregate, flat, senders, weights), unique_indices=True
-            )
+        mixed = network.received._map_inboxes(aggregate, flatten_stacked(x))
         return unflatten_stacked(mixed, x), state, one_message_per_link(network)
 
     return uncompressed_mixer(mix, traits={"biased", "by_link"}, rule=rule, **truths)

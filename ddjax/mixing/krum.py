@@ -5,6 +5,7 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend import sharding
 from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.registry import Argument, integer_in_range
@@ -43,13 +44,22 @@ def select_by_krum(byzantine: int, count: int, values: jax.Array, weights: jax.A
     """
     received = (weights != 0).at[0].set(True)
     rank = jnp.arange(len(values))
-    # Differences, because in a Gram matrix one huge value would round away the distances between the others.
-    distances = jax.lax.map(lambda value: jnp.square(values - value).sum(1), values)
+    distances = sharding.reduce_column_shards(_measure_distances, (), values).sum(0)
     distances = jnp.where(received & (rank != rank[:, None]) & ~jnp.isnan(distances), distances, jnp.inf)
     nearest = rank < jnp.maximum(received.sum() - byzantine - 2, 1)
-    scores = jnp.where(nearest, jnp.sort(distances, 1), 0).sum(1)
+    scores = sharding.map_device_shards(_sum_nearest, nearest, distances)
     order = jnp.lexsort((scores, ~received))[:count]
     return values[order].mean(0, where=received[order, None])
+
+
+def _measure_distances(_: tuple, values: jax.Array) -> jax.Array:
+    """Return the squared distances `[1, d, d]` between the rows of `values`."""
+    # Differences, because in a Gram matrix one huge value would round away the distances between the others.
+    return jax.lax.map(lambda value: jnp.square(values - value).sum(1), values)[None]
+
+
+def _sum_nearest(nearest: jax.Array, distances: jax.Array) -> jax.Array:
+    return jnp.where(nearest, jnp.sort(distances, 1), 0).sum(1)
 
 
 MIXERS.add(

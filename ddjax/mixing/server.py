@@ -8,10 +8,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend.precision import with_full_precision
+from ddjax.backend import sharding
 from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.byzantine import Attack, apply_attack
 from ddjax.mixing.compression import Compressor
+from ddjax.mixing.inboxes import apply_rule
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.networks import NetworkRound
 from ddjax.stacked import expand_like, flatten_stacked, select_devices, unflatten_stacked
@@ -124,11 +125,16 @@ class _Receiver:
             x = apply_attack(self.attack, byzantine[senders], jax.random.fold_in(key, len(byzantine)), x, round, starts)
         if self.rule is None:
             return x
-        values = flatten_stacked(x)
-        arrived = jnp.ones(len(values), bool) if reached is None else reached[senders]
-        order = jnp.argsort(~arrived)  # a rule assumes that the first value has arrived
-        aggregate = with_full_precision(self.rule)(values[order], arrived[order])
-        return unflatten_stacked(jnp.broadcast_to(aggregate, values.shape), x)
+        # XLA then divides any rule by coordinate, and exchanges only sums over coordinates, such as norms.
+        values = sharding.shard_by_column(sharding.shard_by_device(flatten_stacked(x)))
+        arrived = jnp.ones(len(values), bool)
+        if reached is not None:
+            arrived = sharding.replicate_stacked(reached[senders])
+            order = jnp.argsort(~arrived)  # a rule assumes that the first value has arrived
+            values = values[order]
+            arrived = arrived[order]
+        aggregate = sharding.replicate_stacked(apply_rule(self.rule, values, arrived))
+        return sharding.shard_by_device(unflatten_stacked(jnp.broadcast_to(aggregate, values.shape), x))
 
 
 def split_receiver(heard: Callable[..., PyTree]) -> tuple[Callable[..., PyTree], Callable[..., PyTree] | None]:

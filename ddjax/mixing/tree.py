@@ -10,6 +10,7 @@ from ddjax.backend import sharding
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.registry import MIXERS, OVER_LINKS, MixerEntry
+from ddjax.mixing.tree_sums import sum_toward_root
 from ddjax.networks import NetworkRound
 from ddjax.networks.relays import Relays, find_relay_paths
 from ddjax.types import RELAYED, Mixer, MixerState, PyTree, Traffic
@@ -98,30 +99,15 @@ def _compressed_all_reduce(
       memory: pair of the previous round's mean and each device's error-feedback residual.
       paths: the tree.
     """
-    count = len(paths.order)
-    keys = jax.random.split(key, len(paths.order))
+    count = len(paths.parents)
+    keys = jax.random.split(key, count)
     last, residual = memory
-    sums = sharding.replicate_stacked(jax.tree.map(lambda x, last, residual: x - last + residual, x, last, residual))
-
-    def row(sums: PyTree, place: Any) -> PyTree:
-        return jax.tree.map(lambda leaf: leaf[place][None], sums)
-
-    def send(turn: jax.Array, sums: PyTree) -> PyTree:
-        place = paths.order[turn]
-        branch = row(sums, place)
-        message = compress_messages(compressor, keys[place], branch)
-
-        def forward(leaf: jax.Array, branch: jax.Array, message: jax.Array) -> jax.Array:
-            # With two separate updates, XLA copies the sums of all devices in every turn.
-            pair = jnp.stack([place, paths.parents[place]])
-            return leaf.at[pair].set(jnp.concatenate([branch - message, leaf[pair[1]] + message]))
-
-        return jax.tree.map(forward, sums, branch, message)
-
-    sums = jax.lax.fori_loop(0, count - 1, send, sums)
-    total = row(sums, 0)
+    changes = jax.tree.map(lambda x, last, residual: x - last + residual, x, last, residual)
+    sums = sum_toward_root(compressor, keys, changes, paths)
+    total = sharding.replicate_stacked(jax.tree.map(lambda leaf: leaf[:1], sums))
     step = compress_messages(compressor, keys[0], jax.tree.map(lambda leaf: leaf / count, total))
-    residual = jax.tree.map(lambda leaf, total, step: leaf.at[0].set((total - count * step)[0]), sums, total, step)
+    error = jax.tree.map(lambda total, step: total - count * step, total, step)
+    residual = jax.tree.map(lambda leaf, error: leaf.at[0].set(error[0]), sums, error)
     return jax.tree.map(jnp.add, last, step), residual
 
 

@@ -5,12 +5,12 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend import sharding
 from ddjax.mixing.inboxes import mixer_from_rule
+from ddjax.mixing.order_statistics import sum_ranks
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.registry import Argument, integer_in_range
 from ddjax.types import Mixer
-
-_MAX_SORTING_NETWORK = 64  # largest input of the sorting network, which takes a second to compile for 64 values
 
 
 def trimmed_mean(trimmed: int) -> Mixer:
@@ -44,33 +44,9 @@ def coordinate_trimmed_mean(values: jax.Array, weights: jax.Array, trimmed: int 
     received = (weights != 0).at[0].set(True)
     count = received.sum()
     cut = jnp.minimum(trimmed, (count - 1) // 2)
-    rank = jnp.arange(len(values))
-    middle = (rank >= cut) & (rank < count - cut)
-    if len(values) > _MAX_SORTING_NETWORK:
-        ranked = jnp.sort(jnp.where(received[:, None], values, jnp.inf), 0)  # missing values come last
-        total = jnp.where(middle[:, None], ranked, 0).sum(0)
-    else:  # row by row, so that XLA fuses everything into a single loop
-        # `jnp.sort` puts NaN last, but `jnp.minimum` would spread it to all ranks.
-        rows = _sort_rows([jnp.where(received[n] & ~jnp.isnan(row), row, jnp.inf) for n, row in enumerate(values)])
-        total = jax.tree.reduce(jnp.add, [jnp.where(middle[row], value, 0) for row, value in enumerate(rows)])
-    return total / (count - 2 * cut)
-
-
-def _sort_rows(rows: list[jax.Array]) -> list[jax.Array]:
-    """Sort coordinate-wise with Batcher's odd-even merge sort; on a CPU, `jnp.sort` takes 50 times as long."""
-    size = 1
-    while size < len(rows):
-        step = size
-        while step:
-            for low in range(step % size, len(rows) - step):
-                if (low - step % size) // step % 2 == 0 and low // (2 * size) == (low + step) // (2 * size):
-                    a = rows[low]
-                    b = rows[low + step]
-                    rows[low] = jnp.minimum(a, b)
-                    rows[low + step] = jnp.maximum(a, b)
-            step //= 2
-        size *= 2
-    return rows
+    ranks = received, cut, count - cut
+    total = sharding.reduce_column_shards(lambda ranks, part: sum_ranks(part, *ranks), ranks, values)
+    return total[: values.shape[1]] / (count - 2 * cut)
 
 
 MIXERS.add(

@@ -10,7 +10,7 @@ import scipy.sparse
 
 from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
-from ddjax.networks.matrices import Dense
+from ddjax.networks.matrices import Dense, IndexedDense
 from ddjax.networks.network import MixingMatrix, Network, NetworkRound
 from ddjax.types import working_dtype
 
@@ -69,9 +69,12 @@ class Relabeled(Network):
 
     Attributes:
       weights: mixing matrix `[N, N]`, doubly stochastic.
+      senders: `[N, d]` the columns of each row's nonzero entries, including the diagonal, if the graph is sparse and
+        regular; `None` to multiply by the whole matrix.
     """
 
     weights: Any
+    senders: Any = None
 
     changes = draws = True
 
@@ -84,6 +87,11 @@ class Relabeled(Network):
         """Draw a permutation of the devices, and return the matrix with rows and columns in that order."""
         order = jax.random.permutation(key, self.weights.shape[0])
         matrix = Dense(jnp.asarray(self.weights)[order[:, None], order])
+        if self.senders is not None:
+            receivers = jnp.arange(self.devices)[:, None]
+            senders = jnp.argsort(order)[jnp.asarray(self.senders)[order]]
+            offsets = jnp.sort((senders - receivers) % self.devices)  # the order of a dense inbox, which breaks ties
+            matrix = IndexedDense(matrix.weights, senders=(receivers + offsets) % self.devices)
         return NetworkRound(matrix, matrix)
 
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:

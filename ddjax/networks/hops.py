@@ -10,6 +10,7 @@ import scipy.sparse
 
 from ddjax.backend import sharding
 from ddjax.backend.sharding import map_column_shards
+from ddjax.networks.network import sum_inboxes
 from ddjax.stacked import expand_like
 
 
@@ -69,7 +70,10 @@ def circulant_product(hops: tuple[int, ...], diagonal: jax.Array, weights: jax.A
     def on_each_shard(carry: tuple, x: jax.Array, *values: jax.Array) -> jax.Array:
         return hop_sum(sharding.add_halo_rows(x, before, after), x, *values)
 
-    exchange_columns = shards > 1 and (devices % shards or before + after > 2 * devices * (shards - 1) / shards**2)
-    if exchange_columns:  # a shard would fetch more rows than an exchange of columns moves
+    if shards > 1 and not sharding.prefers_halo(devices, shards, before, after):
         return map_column_shards(on_one_shard, (diagonal, weights), x)
+    if devices % shards:  # the padding breaks the constant offsets
+        senders = (jnp.arange(devices)[:, None] + jnp.array([0, *hops])) % devices
+        inboxes = senders, jnp.column_stack([diagonal, weights])
+        return sharding.map_neighborhoods(sum_inboxes, x, max(before, after), *inboxes)
     return sharding.map_device_shards(on_each_shard, (), x, diagonal, weights)

@@ -15,7 +15,7 @@ from ddjax.errors import InputError
 from ddjax.networks.hops import circulant_product as hop_product
 from ddjax.networks.hops import find_hops
 from ddjax.networks.matrices import Dense
-from ddjax.networks.network import Inboxes, MixingMatrix
+from ddjax.networks.network import Inboxes, MixingMatrix, sum_inboxes
 from ddjax.stacked import expand_like
 
 # A loop over at most this many slots per device is unrolled, so that XLA fuses its steps into one loop without
@@ -48,6 +48,7 @@ class Links(MixingMatrix):
         `N`), where `|h| ≤ N/2`; otherwise empty.
       form: how to multiply by the matrix: `dense`, `gather` or `shift`. If empty, `strategies.choose_mixing_strategy`
         chooses the fastest way.
+      reach: as in `MixingMatrix`.
     """
 
     own: Any
@@ -60,6 +61,7 @@ class Links(MixingMatrix):
     by_hop: Any = None
     hops: tuple[int, ...] = dataclasses.field(default=(), metadata={"static": True})
     form: str = dataclasses.field(default="", metadata={"static": True})
+    reach: int = dataclasses.field(default=0, metadata={"static": True})
 
     @property
     def devices(self) -> int:
@@ -75,9 +77,11 @@ class Links(MixingMatrix):
         """Compute `W · leaf` for an array `[N, …]`, using the execution strategy that the method `picked` returns."""
         if (form := self.picked(leaf)) == "dense":
             return Dense(self.dense()).product_with(leaf)
-        if form == "gather":
-            return super().product_with(leaf)
-        return self.shift(leaf)
+        if form == "shift":
+            return self.shift(leaf)
+        if self._uses_halo():
+            return self._map_inboxes(sum_inboxes, leaf.reshape(len(leaf), -1)).reshape(leaf.shape)
+        return super().product_with(leaf)
 
     def shift(self, x: jax.Array) -> jax.Array:
         """Compute `W x` as a weighted sum of shifted copies of `x` `[N, …]`; the graph must be circulant."""
@@ -88,6 +92,8 @@ class Links(MixingMatrix):
 
         Of `leaf` `[N, …]`, only the shape and the dtype matter.
         """
+        if self._uses_halo():  # a link between accelerators is far slower than their memory
+            return self.form or ("shift" if self.hops else "gather")
         return self.form or strategies.choose_mixing_strategy(
             sharding.mesh_platform(),
             self.devices,
@@ -281,7 +287,16 @@ def from_matrices(*matrices: Any, form: str = "") -> Links:
         by_hop=by_hop,
         hops=hops,
         form=form,
+        reach=_measure_reach(receivers, senders, devices),
     )
+
+
+def _measure_reach(receivers: np.ndarray, senders: np.ndarray, devices: int) -> int:
+    """Return `MixingMatrix.reach`; it is 0 if no halo would help, so that random graphs share their programs."""
+    offsets = (senders - receivers) % devices
+    reach = int(np.minimum(offsets, devices - offsets).max(initial=0))
+    degree = np.bincount(receivers).max(initial=0)
+    return reach if reach <= devices / 4 and degree <= _UNROLLED else 0
 
 
 def _group_link_slots(receivers: np.ndarray, devices: int) -> tuple[tuple[np.ndarray, ...], np.ndarray | None]:

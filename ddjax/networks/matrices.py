@@ -8,10 +8,10 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse
 
-from ddjax.backend import sharding
+from ddjax.backend import sharding, strategies
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.networks.hops import circulant_product
-from ddjax.networks.network import MixingMatrix
+from ddjax.networks.network import Inboxes, MixingMatrix, sum_inboxes
 
 
 @jax.tree_util.register_dataclass
@@ -52,7 +52,8 @@ class Dense(MixingMatrix):
 
         `dense` means a matrix multiplication, and `shift` means a weighted sum of shifted copies of the operand.
         """
-        return "shift" if self.hops and sharding.mesh_platform() == "cpu" else "dense"
+        shifts = sharding.mesh_platform() == "cpu" or sharding.shard_count() > 1
+        return "shift" if self.hops and shifts else "dense"
 
     def multiply(self, x: jax.Array) -> jax.Array:
         """Compute `W x` within one shard: `x` `[N, …]` has the rows of all devices, but only this shard's columns."""
@@ -108,3 +109,30 @@ class Dense(MixingMatrix):
         """Return the mixing matrix, or all stacked matrices of a time-varying topology, as a list of SciPy arrays."""
         stack = np.asarray(self.weights, np.float64).reshape(-1, self.devices, self.devices)
         return [scipy.sparse.csr_array(matrix) for matrix in stack]
+
+
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass(frozen=True)
+class IndexedDense(Dense):
+    """Dense matrix that knows where its few links are, for a sparse graph whose links differ in each round.
+
+    Attributes:
+      senders: `[N, d]` each device itself, followed by its in-neighbours.
+    """
+
+    senders: Any = None
+
+    def inboxes(self) -> list[Inboxes]:
+        """Return each device's senders and their weights."""
+        return [Inboxes(jnp.arange(self.devices), self.senders, jnp.take_along_axis(self.weights, self.senders, 1))]
+
+    def multiply(self, x: jax.Array) -> jax.Array:
+        """Compute `W x` within one shard, as a sum over the links if that is faster."""
+        ((_, senders, weights),) = self.inboxes()
+        platform = sharding.mesh_platform()
+        strategy = strategies.choose_mixing_strategy(platform, self.devices, senders.shape[1] - 1, x[0].size, 1, False)
+        return super().multiply(x) if strategy == "dense" else sum_inboxes(x, senders, weights)
+
+    def thinned(self, *arguments: Any, **keywords: Any) -> "IndexedDense":
+        """Remove links, as `Dense.thinned` does."""
+        return dataclasses.replace(self, weights=super().thinned(*arguments, **keywords).weights)

@@ -6,13 +6,16 @@ directed link: `[N, N]`, like `W`, for a dense matrix, and `[E]` for a sparse on
 """
 
 import abc
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 import scipy.sparse
 
-from ddjax.backend.sharding import map_column_shards
+from ddjax.backend import sharding
+from ddjax.backend.exchange import put_rows
+from ddjax.stacked import expand_like
 from ddjax.types import PyTree
 
 
@@ -120,7 +123,14 @@ class Network(abc.ABC):
 
 
 class MixingMatrix(Network):
-    """Mixing matrix `W` of one round, or of every round if it is used as a static topology."""
+    """Mixing matrix `W` of one round, or of every round if it is used as a static topology.
+
+    Attributes:
+      reach: largest distance between two linked devices around the ring of device numbers, such as 1 for a ring or a
+        path; 0 if it is large or unknown.
+    """
+
+    reach: int = 0
 
     @abc.abstractmethod
     def multiply(self, x: jax.Array) -> jax.Array:
@@ -182,6 +192,26 @@ class MixingMatrix(Network):
         senders = (number[:, None] + number) % self.devices
         return [Inboxes(number, senders, jax.numpy.take_along_axis(self.dense(), senders, 1))]
 
+    def _uses_halo(self) -> bool:
+        """Return whether the shards of the current mesh need only the rows near their borders from each other."""
+        return sharding.prefers_halo(self.devices, sharding.shard_count(), self.reach, self.reach)
+
+    def _map_senders(self, function: Callable, x: jax.Array, senders: jax.Array, *arguments: PyTree) -> PyTree:
+        """Compute `function(x, senders, *arguments)` by device; it reads `x` only at the neighbours `senders`."""
+        if self._uses_halo():
+            return sharding.map_neighborhoods(function, x, self.reach, senders, *arguments)
+        return sharding.map_device_shards(function, x, senders, *arguments)
+
+    def _map_inboxes(self, function: Callable[..., jax.Array], x: jax.Array) -> jax.Array:
+        """Compute the new values `[N, …]` with `function(x, senders [n, d], weights [n, d]) → [n, …]`."""
+        groups = self.inboxes()
+        if len(groups) == 1 or self._uses_halo():
+            return self._map_senders(function, x, *merge_inboxes(groups))
+        mixed = x
+        for devices, senders, weights in groups:
+            mixed = put_rows(mixed, devices, sharding.map_device_shards(function, x, senders, weights))
+        return mixed
+
     @abc.abstractmethod
     def take(self, turn: jax.Array) -> "MixingMatrix":
         """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
@@ -192,8 +222,26 @@ class MixingMatrix(Network):
 
     def product_with(self, leaf: jax.Array) -> jax.Array:
         """Multiply `W` by an array `[N, …]`."""
-        return map_column_shards(lambda matrix, part: matrix.multiply(part), self, leaf)
+        return sharding.map_column_shards(lambda matrix, part: matrix.multiply(part), self, leaf)
 
     def at_round(self, key: jax.Array, round: jax.Array) -> NetworkRound:
         """Return this matrix for every round."""
         return NetworkRound(self, self)
+
+
+def merge_inboxes(groups: list[Inboxes]) -> tuple[jax.Array, jax.Array]:
+    """Return the senders and the weights `[N, d]` of all devices, in the order of the devices."""
+    shape = sum(len(group.devices) for group in groups), max(group.senders.shape[1] for group in groups)
+    senders = jax.numpy.indices(shape, groups[0].senders.dtype)[0]
+    weights = jax.numpy.zeros(shape, groups[0].weights.dtype)
+    for group in groups:
+        width = group.senders.shape[1]
+        senders = senders.at[group.devices, :width].set(group.senders)
+        weights = weights.at[group.devices, :width].set(group.weights)
+    return sharding.replicate_stacked((senders, weights))
+
+
+def sum_inboxes(x: jax.Array, senders: jax.Array, weights: jax.Array) -> jax.Array:
+    """Add up the weighted rows of `x` that `senders` `[n, d]` names, in one loop; `d` must be small."""
+    terms = [expand_like(weight, x) * x[sender] for sender, weight in zip(senders.T, weights.T, strict=True)]
+    return jax.tree.reduce(jax.numpy.add, terms)

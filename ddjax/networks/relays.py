@@ -18,13 +18,13 @@ class Relays(NamedTuple):
 
     Attributes:
       parents: `[n]` the parent of each member, as an index into the list of members; 0 for the root.
-      order: `[n]` indices of the members, farthest from the root first, and the root last.
+      distances: `[n]` number of links between each member and the root.
       up: number of messages toward the root on each link, int32.
       down: number of messages from the root on each link, int32.
     """
 
     parents: jax.Array
-    order: jax.Array
+    distances: jax.Array
     up: jax.Array
     down: jax.Array
 
@@ -97,7 +97,7 @@ def find_relay_paths(matrix: MixingMatrix, members: np.ndarray) -> Relays:
     places[members] = np.arange(len(members))
     return Relays(
         parents=jnp.asarray(places)[parent][members],
-        order=jnp.argsort(-distance[members]),
+        distances=distance[members],
         up=up * count_relayed(upward)[senders],
         down=down * jnp.minimum(count_relayed(downward), 1)[receivers],
     )

@@ -141,6 +141,7 @@ class TopologyEntry(Entry):
 TOPOLOGIES: Registry[TopologyEntry] = Registry("topology")
 
 PRODUCTS = ("dense", "gather", "shift")  # see `strategies.choose_mixing_strategy`
+_LISTED_SENDERS = 16  # per device, up to which the product with a redrawn graph is an unrolled sum
 
 
 def build_topology(
@@ -316,7 +317,10 @@ def _drawn_weights(request: Request) -> str:
 def _relabeled_topology(base: "nx.Graph", request: Request) -> Topology:
     weights = _drawn_weights(request)
     matrix = mixing_matrix(base, weights)
-    return Topology("", weights, Relabeled(matrix.toarray()), [matrix])
+    senders = None
+    if is_sparse(matrix) and matrix.nnz <= _LISTED_SENDERS * request.devices and not request.product:
+        senders = matrix.indices.reshape(request.devices, -1)
+    return Topology("", weights, Relabeled(matrix.toarray(), senders), [matrix])
 
 
 def one_peer_exponential(request: Request) -> Topology:

@@ -25,7 +25,6 @@ _CLASSES = 256  # a soft decision counts once per this many classes, and at leas
 _IMAGES = 64  # examples at a time in the CPU kernels, whose activations take up to a megabyte per example
 _VALUES = 2**23  # of the inputs that a CPU evaluates at a time
 _MANY = 64  # devices from which blocks of devices save more time than their compilation takes
-_SAMPLE = 8  # examples from which the memory of an evaluation is estimated
 
 
 @dataclasses.dataclass(frozen=True)
@@ -329,12 +328,13 @@ def _choose_block_size(function: Callable, devices: int, *examples: jax.Array) -
     fitting = min(_BLOCK // devices, _VALUES // max(1, math.prod(examples[0].shape[1:])))
     block = min(size, max(16, fitting))
     if (platform := sharding.mesh_platform()) != "cpu":
-        sample = [jax.ShapeDtypeStruct((_SAMPLE, *example.shape[1:]), example.dtype) for example in examples]
+        # With only a few examples, a copy of the parameters would count as memory that each example needs.
+        sample = [jax.ShapeDtypeStruct(example.shape, example.dtype) for example in examples]
         peak = peak_bytes(
             open_program(jax.make_jaxpr(function)(*sample)), sharding.shard_count(), byte_counter_for(platform)
         )
         # A block takes half of the memory that a chunk of devices may take in a round; a larger block is no faster.
-        block = strategies.chunk_size_that_fits(platform, size, 2 * peak / sharding.shard_count() / _SAMPLE)
+        block = strategies.chunk_size_that_fits(platform, size, 2 * peak / sharding.shard_count() / size)
     elif block > _IMAGES:
         # Slices have the very types of the blocks, so that the evaluation can reuse this trace of the models.
         program = jax.make_jaxpr(lambda *arrays: function(*(array[:_IMAGES] for array in arrays)))(*examples)

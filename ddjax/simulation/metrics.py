@@ -20,7 +20,6 @@ from ddjax.types import Algorithm, Problem, working_dtype
 
 # Ending of the names of scores on a test set → the attribute of `Measures` with its main score.
 MAIN_SCORES = {"": "score", "_extra": "extra_score", "_private": "private_score"}
-_VECTOR = 16  # numbers in the widest vector register of a CPU
 
 
 class Measures(NamedTuple):
@@ -288,7 +287,7 @@ def _sum_over_examples(examine: Callable[..., Measures], problem: Problem, block
     if packs and are_alike:
         first = tests
         count = math.ceil((tests + references) / block)
-        block = min(block, _VECTOR * math.ceil((tests + references) / count / _VECTOR))
+        block = min(block, sharding.VECTOR * math.ceil((tests + references) / count / sharding.VECTOR))
 
     def examine_block(take: Callable[[jax.Array], jax.Array], start: jax.Array) -> Measures:
         places = start + jnp.arange(block)

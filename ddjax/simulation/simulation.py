@@ -16,6 +16,7 @@ from ddjax.backend.footprint import operation_count
 from ddjax.backend.memo import is_sharing
 from ddjax.backend.mistakes import check_repeatable, explain_mistakes
 from ddjax.backend.placement import group_sizes, place_problem
+from ddjax.backend.state_layout import StateLayout
 from ddjax.backend.unstable import (
     open_program,
 )
@@ -272,7 +273,6 @@ class Simulation:
         check_message_kinds(info.messages, self.message_bytes)
         self.timing = timing and self._place(timing)
         self.shapes = Snapshot(state, info.messages, _infer_totals_shapes(info, timing), 0.0)
-        self.layout = sharding.stacked_shardings(self.mesh, state)
         self._compile(self.traced)
 
     @property
@@ -319,19 +319,20 @@ class Simulation:
     def _compile(self, traced: jax.stages.Traced) -> None:
         """Set up the jitted programs around the `traced` round; each is compiled when it is first called."""
         make = self._make
-        layout = self.layout
+        rules = StateLayout(self.mesh, {sum(self._groups), *self._groups}, self._current.extras.get("shared", ()))
+        layout = self.layout = rules.between_calls(self.shapes.state)
         replicated = sharding.replicated_sharding(self.mesh)
         # Tracing a round again would take as long as the first time.
         round = _reuse_trace(traced) if unstable.jaxpr_as_fun.find() else make.round
 
         def init(key, problem, hyperparameters):
-            return make(hyperparameters).init(jax.random.fold_in(key, 0), problem)
+            return rules.constrain(make(hyperparameters).init(jax.random.fold_in(key, 0), problem))
 
         def measure(state, problem, hyperparameters, weights):
-            return evaluate_algorithm(make(hyperparameters), state, problem, weights)
+            return evaluate_algorithm(make(hyperparameters), rules.constrain(state), problem, weights)
 
         def apply(function, state, problem, hyperparameters, *arguments):
-            return function(make(hyperparameters), state, problem, *arguments)
+            return function(make(hyperparameters), rules.constrain(state), problem, *arguments)
 
         step = make_step(round, self.message_bytes)
 
@@ -344,9 +345,11 @@ class Simulation:
 
             def run_round(carry):
                 state, totals = carry
-                return step(key, state, totals, problem, hyperparameters, timing)
+                state, totals = step(key, rules.constrain(state), totals, problem, hyperparameters, timing)
+                return rules.constrain(state), totals
 
-            return jax.lax.while_loop(continues, run_round, (state, totals))
+            state, totals = jax.lax.while_loop(continues, run_round, (rules.constrain(state), totals))
+            return rules.constrain(state), totals
 
         platform = sharding.mesh_platform(self.mesh)
         operations = operation_count(open_program(traced))
@@ -356,6 +359,7 @@ class Simulation:
         measure_options = strategies.evaluation_compiler_options(platform, operations)
         watch_options = measure_options | strategies.one_shot_compiler_options(platform, level=0)
         loop_options = strategies.loop_compiler_options(platform, operations, devices)
+        loop_options |= strategies.sharded_compiler_options(platform, len(self.mesh.local_devices))
 
         self._core = Core(make.source, make, make.compiles_values, step, loop_options, {})
         compiled = partial(Program, mesh=self.mesh)
@@ -425,7 +429,6 @@ class Simulation:
         clone._current = algorithm
         clone._make = dataclasses.replace(self._make, source=algorithm, is_faulty=False, built=None)
         clone.shapes = self.shapes._replace(state=state)
-        clone.layout = sharding.stacked_shardings(self.mesh, state)
         clone._compile(clone._trace(state))
         return clone
 

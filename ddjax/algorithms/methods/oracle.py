@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.learning import Population
 from ddjax.learning.gradients import compute_chosen_gradients, compute_gradients, draw_positions
 from ddjax.stacked import expand_like, fill_missing, flatten_stacked, subtract, unflatten_stacked
@@ -78,10 +79,10 @@ class ModelOracle(Oracle):
         def expand(leaf: jax.Array) -> jax.Array:
             """Give all devices a row, which is zero unless it is needed."""
             if not isinstance(ids, slice):
-                leaf = jnp.zeros((len(x), *leaf.shape[1:]), leaf.dtype).at[ids].set(leaf)
+                leaf = put_rows(jnp.zeros((len(x), *leaf.shape[1:]), leaf.dtype), ids, leaf)
             return leaf if needed is None else jnp.where(expand_like(needed, leaf), leaf, 0)
 
-        points = jax.tree.map(lambda leaf: leaf[ids], insert_parameters(self._population, x, params))
+        points = take_rows(insert_parameters(self._population, x, params), ids)
         arguments = self._population, self.key, points, self._problem, draw
         if positions is None:
             gradients, losses = jax.tree.map(lambda leaf: leaf[:, None], compute_gradients(*arguments, full, ids))

@@ -20,6 +20,7 @@ from ddjax.experiments.construction import (
     execution,
     factory,
     inputs,
+    meshes,
     optimizers,
     pretrained,
     weights,
@@ -167,7 +168,8 @@ def build(
 
     Args:
       settings: settings of the experiment.
-      mesh: mesh on which to run; all accelerators if `None`. A run uses at most one CPU device per simulated device.
+      mesh: mesh on which to run; all accelerators if `None`. A run uses at most one CPU device per simulated device,
+        and fewer if a server samples only a few small models and `host_devices` is not set.
       like: simulation whose compiled programs are reused if this experiment would compile the same ones. This is
         usually so if the two experiments differ only in seed, hyperparameters and data.
       entering: function that is called with `data` when loading begins, and with `compiling` when compilation begins.
@@ -240,7 +242,7 @@ def _build_resolved(
     topology = factory.build_run_topology(resolved, mixer)
     groups = device_groups(settings)
     profiles = load_profiles(effective.clock, settings.devices, settings.seed)
-    mesh = _choose_mesh(mesh, settings, is_pooled="pooled" in entry.traits)
+    mesh = meshes.choose_mesh(mesh, settings, is_pooled="pooled" in entry.traits)
     capacity.check_memory_before_loading(resolved, topology, groups)
 
     entering("data")
@@ -280,6 +282,7 @@ def _build_resolved(
             hyperparameters["polyak_limit"] *= default_rate.limit_factor
 
     assembler = _Assembler(requested, settings, shapes, facts, groups, hyperparameters, step_size, profiles, mesh, like)
+    assembler = assembler.fit_mesh(resolved, problem)
     if settings.epsilon:
         problem = assembler.calibrate_noise(resolved, problem)
     experiment = assembler.assemble(resolved, topology, problem, None)
@@ -315,6 +318,11 @@ class _Assembler(NamedTuple):
     def _build_population(self, resolved: ResolvedSettings) -> Population:
         arguments = self.shapes, self.facts["outputs"], self.groups, self.hyperparameters
         return factory.build_population(resolved, *arguments, black=self._black)
+
+    def fit_mesh(self, resolved: ResolvedSettings, problem: Problem) -> "_Assembler":
+        """Return an assembler whose mesh has no more host devices than a round keeps busy."""
+        build_population = functools.partial(self._build_population, resolved)
+        return self._replace(mesh=meshes.fit_mesh_to_clients(self.mesh, resolved, problem, build_population))
 
     def calibrate_noise(self, resolved: ResolvedSettings, problem: Problem) -> Problem:
         """Return the problem with the parameters of DP-SGD."""
@@ -412,16 +420,6 @@ class _Assembler(NamedTuple):
         network = sharding.place_on_mesh(graph.network, sharding.replicated_sharding(self.mesh))
         placed = experiment.problem._replace(network=network)
         return self.assemble(changed, graph, problem._replace(network=graph.network), placed)
-
-
-def _choose_mesh(mesh: jax.sharding.Mesh | None, settings: Settings, is_pooled: bool) -> jax.sharding.Mesh:
-    if settings.debug:
-        return sharding.make_device_mesh(jax.local_devices()[:1])
-    mesh = mesh or sharding.make_device_mesh()
-    if sharding.mesh_platform(mesh) != "cpu" or mesh.is_multi_process:
-        return mesh
-    devices = 1 if is_pooled else settings.devices
-    return sharding.make_device_mesh(list(mesh.devices.flat)[:devices])  # the kernels use the remaining cores
 
 
 def _record_pretrained_models(settings: Settings, facts: data.Metadata) -> None:

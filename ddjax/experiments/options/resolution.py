@@ -398,7 +398,7 @@ def _find_server_conflicts(resolved: ResolvedSettings) -> Iterator[str]:
         if settings.over_selection and settings.client_fraction == 1:
             yield "--over_selection draws additional devices, so it needs --participation below 1"
     attack = ATTACKS.parse(settings.liars).entry if settings.liars and "liars" in used else None
-    if attack and attack.fewest > (senders := _count_senders(resolved)):
+    if attack and attack.fewest > (senders := count_senders(resolved)):
         yield (
             f"--byzantine={settings.liars} imitates the honest messages of the same round, so it needs {attack.fewest} "
             f"senders in a round, but {settings.algorithm} has {senders}"
@@ -414,8 +414,8 @@ def _find_server_conflicts(resolved: ResolvedSettings) -> Iterator[str]:
         yield from (f"the guarantee of --client_epsilon does not cover {text}" for text in uncovered if uncovered[text])
 
 
-def _count_senders(resolved: ResolvedSettings) -> int:
-    """Return the number of messages that an attack sees at once."""
+def count_senders(resolved: ResolvedSettings) -> int:
+    """Return the number of messages that a server or an attack sees at once."""
     entry, settings, used = resolved
     if "asynchronous" in entry.traits:
         return settings.buffer_size if "buffer_size" in used else 1

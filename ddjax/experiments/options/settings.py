@@ -982,7 +982,7 @@ class Settings:
     )
     host_devices: int = _execution(
         0,
-        "Number of JAX host devices into which a CPU is divided to work in parallel; 0 means one per core.",
+        "Number of JAX host devices into which a CPU is divided to work in parallel; 0 means up to one per core.",
         minimum=0,
         sweep=Sweep.WHOLE,
     )
