@@ -32,6 +32,7 @@ import numpy as np
 import pytest
 from testlib.reuse import reuse_programs
 from testlib.small import small_problem
+from testlib.tiers import deselect
 
 from ddjax import Simulation, registry
 from ddjax.backend import host
@@ -56,14 +57,6 @@ _PASSED = Path(os.environ["DDJAX_PASSED_TESTS"]) if "DDJAX_PASSED_TESTS" in os.e
 _passed = []
 
 
-_TESTS = Path(__file__).parent
-_QUICK = {_TESTS / line for line in (_TESTS / "quick.txt").read_text().splitlines() if not line.startswith("#")}
-
-
-def pytest_addoption(parser):
-    parser.addoption("--full", action="store_true", help='with -m "", run all cases of the generated checks')
-
-
 def pytest_configure(config):
     """Let workers, the processes that they start and later calls of pytest share their compiled programs."""
     if not hasattr(config, "cache"):
@@ -74,29 +67,9 @@ def pytest_configure(config):
     jax.config.update("jax_compilation_cache_dir", str(folder))
 
 
-def _is_quick(config):
-    """Return whether the command chooses no tests itself, by a path, by -k or by -m."""
-    is_default = config.option.markexpr == "not slow and not release" and not config.option.keyword
-    return is_default and config.args_source is pytest.Config.ArgsSource.TESTPATHS
-
-
-def pytest_report_header(config):
-    return 'only the files in tests/quick.txt; pytest -m "" runs all files' if _is_quick(config) else []
-
-
-def pytest_ignore_collect(collection_path, config):
-    return (_is_quick(config) and collection_path.match("test_*.py") and collection_path not in _QUICK) or None
-
-
 def pytest_collection_modifyitems(config, items):
     passed = set(_PASSED.read_text().splitlines()) if _PASSED and _PASSED.exists() else set()
-
-    def is_wanted(item):
-        is_in_sample = not item.get_closest_marker("full")
-        return item.nodeid not in passed and (is_in_sample or config.getoption("full"))
-
-    config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
-    items[:] = filter(is_wanted, items)
+    deselect(config, items, lambda item: item.nodeid in passed)
 
 
 def pytest_runtest_logfinish():

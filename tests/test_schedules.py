@@ -64,7 +64,7 @@ def test_a_run_may_continue_to_other_rounds_unless_its_schedule_is_stretched(spe
         check_resume(longer, config)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_run_that_continues_to_other_rounds_equals_an_undisturbed_run(tmp_path):
     whole, cut = tmp_path / "whole", tmp_path / "cut"
     flags = [*FAST, "--learning_rate_schedule=inverse_time:4", "--consensus_step_size_schedule=inverse_power:0.5:3"]

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import nnx
+from testlib.samples import sample
 from testlib.small import compressor, normalized
 
 import ddjax
@@ -35,7 +36,7 @@ def mixer(name):
     return MIXERS[name].build(*arguments)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(  # the slow ones have the form of `geometric_median`
     "name",
     [pytest.param(name, marks=[pytest.mark.slow] if name in ("median", "trimmed_mean") else []) for name in MIXERS],
@@ -73,10 +74,6 @@ def algorithm(name, population):
 # Here these equal `dsgd` or `fedavg`, because their names only change the devices.
 SAME = ("local_dsgd", "dfedsam", "fedsam")
 NAMES = [entry.name for entry in ALGORITHMS.entries() if "pooled" not in entry.traits and entry.name not in SAME]
-# These have the form of `dsgd`, `fedavg` or `fedproto`, and their own loops.
-ALIKE = ("exact_diffusion", "quasi_global_momentum", "fedprox", "ditto", "ditto_neighbors", "fedrep", "deprl")
-ALIKE += ("fedavgm", "fedadam", "fedyogi", "feddyn", "fednova", "moon", "fedper", "dfedavgm", "fedtgp", "fed_distill")
-ALIKE += ("fedgh", "lg_fedavg", "fml", "feddf", "cmfd")
 OTHER_MODELS = {"fedrep": "mlp", "fedper": "mlp", "moon": "mlp", "deprl": "mlp", "fedbn": "normalized"}
 OTHER_MODELS |= {"ffa_lora": "low_rank", "fedsa_lora": "low_rank"}
 
@@ -93,9 +90,7 @@ def low_rank(input_shape, outputs, activation, rngs):
     return LowRank()
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.slow, pytest.mark.full] if name in ALIKE else []) for name in NAMES]
-)
+@pytest.mark.parametrize("name", sample(NAMES, 2, slow=4, part="training"))
 def test_every_algorithm_passes(name):
     stochastic = "column" if name == "push_sum" else "doubly"
     topology = "binary_tree" if name == "relaysgd" else "ring"
@@ -115,7 +110,7 @@ ALIKE_MODELS = {"mlp_512_512", "lenet", "lenet_group_norm", "fedavg_cnn", "cnn_3
 ALIKE_MODELS |= {"resnet14", "resnet14_batch_norm", "resnet20", "resnet18", "resnet18_batch_norm"}
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     "name", [entry.name for entry in MODELS.entries() if not entry.tokens and entry.name not in ALIKE_MODELS]
 )
@@ -125,7 +120,7 @@ def test_every_model_of_numbers_passes(name, monkeypatch):
     check_model(name, (8, 8))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("name", [entry.name for entry in MODELS.entries() if entry.tokens or entry.on_tokens])
 def test_every_model_of_token_ids_passes(name):
     check_model(name, (6,), tokens=5)
@@ -136,8 +131,7 @@ def test_every_dataset_passes(spec):
     check_dataset(spec)
 
 
-@pytest.mark.release
-@pytest.mark.slow
+@pytest.mark.second_tier("accelerators")
 def test_mixers_and_algorithms_pass_on_two_shards():
     """`corlsr` solves a system on the host; called from a compiled program, the host waited forever."""
     program = (

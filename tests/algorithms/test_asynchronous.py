@@ -236,6 +236,7 @@ def test_a_server_ignores_late_devices_but_counts_what_they_cost(awaited, second
 SMALL = {"devices": 6, "models": "linear", "rounds": 6, "eval_every": 3, "precision": "float64", "verbose": False}
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     "options",
     [

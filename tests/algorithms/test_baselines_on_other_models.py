@@ -42,7 +42,7 @@ def test_a_model_that_ends_without_a_dense_layer_has_no_features():
     assert learner.features(learner.init(jax.random.key(0)).params, np.ones((2, 5), "f")) is None
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_run_resumes_to_the_bit_and_its_models_predict_its_score(tmp_path):
     x, y = load_digits(return_X_y=True)
     x = (x / 16).astype("f")

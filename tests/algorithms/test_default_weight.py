@@ -20,6 +20,7 @@ def correlated_classes(count):
     return x.astype(np.float32), y
 
 
+@pytest.mark.second_tier("training")
 def test_the_default_helps_where_the_constant_weight_harms():
     settings = {"dataset": correlated_classes(1200), "models": "mlp_16", "devices": 8, "examples_per_device": 30}
     settings |= {"reference_size": 128, "rounds": 200, "eval_every": 200, "host_devices": 1, "verbose": False}
@@ -63,6 +64,7 @@ def test_the_limit_follows_momentum_a_schedule_and_local_steps_as_in_a_loop():
     np.testing.assert_allclose(result, w, atol=2e-6)
 
 
+@pytest.mark.second_tier("training")
 def test_a_run_function_keeps_a_given_weight_constant_and_differentiates_the_limit():
     settings = base_settings("distillation", learning_rate=2.0, verbose=None, host_devices=None)
     key = jax.random.key(0)
@@ -99,6 +101,7 @@ def test_a_settings_object_says_that_its_weight_is_constant():
         build(Settings(models="linear", devices=2))
 
 
+@pytest.mark.second_tier("training")
 def test_a_report_names_the_optimizer_and_not_the_limit_that_follows_from_it():
     results = ddjax.sweep(**base_settings("distillation", rounds=1, optimizer=["sgd", "adam"]))
     first, second = ddjax.report(results).table().index.str.lower()

@@ -174,7 +174,7 @@ def test_the_duals_of_linear_devices_add_up_to_zero(options):
     assert np.abs(duals.sum(0)).max() < 1e-4 * np.abs(duals).max()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_an_attack_reaches_devices_that_send_differences():
     honest, attacked = (
         ddjax.train(**SMALL, models="linear", mixing="choco", verbose=False, **attack).summary["accuracy_mean"]

@@ -237,6 +237,7 @@ def test_only_what_the_devices_need_counts_as_a_broadcast(function, numbers, dev
     assert [outline.sizes[kind] / 4 for kinds in outline.plan.implicit.values() for kind in kinds] == numbers
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     "settings",
     [

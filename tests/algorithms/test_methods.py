@@ -156,6 +156,7 @@ def make_local_descent():
     return local_descent
 
 
+@pytest.mark.second_tier("training")
 def test_parameters_are_listed_computed_and_tuned(tmp_path):
     """On ½ ‖θ − θ*‖², a round multiplies the distance by 1 − relaxation (1 − (1 − η)³)."""
     settings = {"algorithm": make_local_descent(), "dataset": "quadratic:1:2:1:1", "devices": N, "target_error": 1e-9}
@@ -219,7 +220,7 @@ class NormalizedCNN(nnx.Module):
         return self.head(nnx.relu(self.norm(self.conv(x[..., None]))).reshape(len(x), -1))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_method_trains_a_cnn_as_the_core_does_and_resumes(tmp_path):
     @ddjax.method(state="m")
     def heavy_ball(s, net, step_size, inertia=0.9):
@@ -237,7 +238,7 @@ def test_a_method_trains_a_cnn_as_the_core_does_and_resumes(tmp_path):
     assert resumed.summary["bytes_sent_total"] == 40 * 2 * N * 2 * (40 + 8 + 650)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_methods_keep_their_own_defaults_in_a_sweep():
     @ddjax.method
     def damped(s, net, step_size, relaxation=0.25):

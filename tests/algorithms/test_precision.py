@@ -36,7 +36,7 @@ class Elementwise(nnx.Module):
 
 DENSE = {"krum": {"topology": "complete", "devices": 6}}
 OF_ALGORITHMS = [{"algorithm": name} for name in ALGORITHMS if "lora" not in name]
-CASES = sample(OF_ALGORITHMS, 0, slow=12, always=({"algorithm": "distillation"}, {"algorithm": "fedavg"}))
+CASES = sample(OF_ALGORITHMS, 0, slow=12)
 CASES += [
     {"algorithm": "dsgd", "mixing": name.replace("_mean", "_mean:1"), **DENSE.get(name, {})}
     for name in MIXERS

@@ -63,6 +63,7 @@ def test_the_fit_is_ridge_regression_and_a_step_that_overshoots_is_shortened():
         np.testing.assert_allclose(fit_outputs(model, target, jax.random.key(0), 20, 0.1), length * ridge, 1e-4)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(("outputs", "parameters", "rank"), [(30, 3, 3), (3, 30, 3), (30, 20, 5)])
 def test_the_fit_survives_more_iterations_than_the_rank_and_a_target_of_zero(outputs, parameters, rank):
     rng = np.random.default_rng(0)
@@ -165,7 +166,7 @@ def test_all_messages_of_a_round_hold_the_same_random_parameters():
     close(all_parameters(state)[changed], all_parameters(dense)[changed])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("spec", ["sign", "top_classes:3"])
 def test_equal_students_are_the_average_model_and_a_biased_compressor_gets_a_warning(spec):
     with pytest.warns(UserWarning, match=f"{spec.partition(':')[0]} shrinks messages"):

@@ -300,7 +300,7 @@ def test_a_backdoor_stamps_half_of_the_byzantine_examples_and_all_test_examples_
     np.testing.assert_array_equal(tests, expected)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_model_replacement_strengthens_a_backdoor_and_clipping_weakens_it():
     rates = [
         ddjax.train(**BACKDOOR, algorithm="fedavg", byzantine=spec, update_clipping_norm=norm).summary[

@@ -59,6 +59,7 @@ def retrieval_loss(outputs, y):
     return cross_entropy(outputs @ y.T, jnp.arange(len(y)))
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("model", "loss", "y"),
     [(Towers(), contrastive, LABELS), (linen.Dense(1), cox, {"time": X[:, 0], "event": X[:, 1] > -0.5})],
@@ -123,6 +124,7 @@ def test_joint_scores_follow_their_definitions_on_all_test_sets():
     assert evaluation.further_scores["recall_private"][2] == approx(recall(held, held).mean())
 
 
+@pytest.mark.second_tier("integration")
 def test_metrics_equal_those_of_the_exported_models():
     y = (MANY[:, 0] + MANY[:, 1] ** 2 > 1).astype(int)
     metrics = {
@@ -147,6 +149,7 @@ def test_a_sweep_names_the_trials_whose_score_is_undefined():
     assert results["learning_rate"].eq(0.1).all()
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     "draw", [{"batch_size": 0}, {}, {"local_epochs": 2}, {"local_epochs": 1, "micro_batch": 2}, {"epsilon": 5}]
 )
@@ -174,6 +177,7 @@ class Tagger(linen.Module):
         return {"features": linen.sigmoid(features), "logits": linen.Dense(3)(features)}
 
 
+@pytest.mark.second_tier("integration")
 def test_distillation_of_named_logits_does_not_depend_on_the_length_of_the_padding(capsys):
     def loss(outputs, y):
         return cross_entropy(outputs["logits"], y).mean(1, where=y > 0)
@@ -199,6 +203,7 @@ def test_the_soft_decisions_of_each_position_have_the_temperature():
     assert_close([task.decision(X, 4), *task.compared(X, 4)], [expected, np.log(expected), expected])
 
 
+@pytest.mark.second_tier("integration")
 def test_a_built_in_model_keeps_its_scaling_and_augmentation_with_one_hot_labels():
     settings = FEDAVG | {"models": "linear", "augment": "flip"}
     expected = ddjax.train(**settings, dataset=split(IMAGES, LABELS))

@@ -53,7 +53,7 @@ def from_args(rngs):
     return nnx.Sequential(nnx.Linear(4, ARGS.width, rngs=rngs), nnx.Linear(ARGS.width, 4, rngs=rngs))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_concurrent_calls_give_their_sequential_results():
     calls = [{"dataset": (X, Y % classes), "optimizer": optax.sgd(classes / 10)} for classes in (2, 3, 4, 3)]
     before = [dict(kind._entries) for kind in registry._registries]
@@ -64,7 +64,7 @@ def test_concurrent_calls_give_their_sequential_results():
     np.testing.assert_equal(together, [weights(train(**call)) for call in calls])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("place", ["file", "helper", "folder"])
 def test_each_run_has_the_model_that_its_file_defined(place):
     runs = []
@@ -79,6 +79,7 @@ def test_each_run_has_the_model_that_its_file_defined(place):
     assert [len(run.predict(X)) for run in runs] == [120, 120]
 
 
+@pytest.mark.second_tier("integration")
 def test_a_module_that_registers_an_algorithm_can_be_reloaded(monkeypatch):
     monkeypatch.syspath_prepend(Path.cwd())
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
@@ -100,7 +101,7 @@ def test_an_identity_covers_the_attributes_that_the_code_reads(monkeypatch):
     assert identify(from_args) != before
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("function", [ddjax.train, ddjax.sweep])
 @pytest.mark.parametrize("change", ["code", "data"])
 def test_stored_results_are_not_returned_after_a_change(function, change, monkeypatch):
@@ -118,7 +119,7 @@ def test_stored_results_are_not_returned_after_a_change(function, change, monkey
         function(**settings)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_an_early_stop_is_not_called_complete():
     run = train(output_dir="run", callbacks=[lambda metrics: jnp.asarray(metrics["round"] >= 2)])
     assert run.summary["rounds"] == 2
@@ -142,7 +143,7 @@ def test_settings_take_the_keywords_of_train():
 SCHEDULE = optax.piecewise_constant_schedule(0.1, {5: 0.0})
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("objects", "plain"),
     [
@@ -161,6 +162,7 @@ def test_an_object_trains_like_its_plain_form(objects, plain):
     np.testing.assert_allclose(*(np.concatenate([*each.values()], None) for each in (got, wanted)), atol=1e-6)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_zero_that_stands_for_another_number_is_named():
     with pytest.warns(UserWarning, match="not for zero") as warned:
         train(algorithm="fedsam", learning_rate=0, sam_radius=0, weight_decay=0, rounds=0)

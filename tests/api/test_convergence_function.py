@@ -79,7 +79,7 @@ def test_the_report_has_the_exponent_and_the_table(tuned, folder):
         tuned.scaling_figure()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_study_continues_but_not_with_another_target(tuned, folder, tmp_path):
     shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
     removed, stored = (tmp_path / "cells").iterdir()
@@ -103,7 +103,7 @@ def test_a_search_reports_edges_and_misses(rounds, note):
     assert bool(note) == bool(text)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_the_optimum_of_logistic_regression_is_that_of_scikit_learn_on_all_examples():
     x = np.random.default_rng(0).normal(1, 1, (80, 3))
     y = (x[:, 0] > x[:, 1] ** 2).astype(int)
@@ -117,7 +117,7 @@ def test_the_optimum_of_logistic_regression_is_that_of_scikit_learn_on_all_examp
     assert scaffold < 1e-9 < 1e-2 < fedavg
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_users_loss_may_be_negative_and_have_a_pytree_of_parameters():
     def loss(params, data):
         return ((params["w"] - data["center"]) ** 2).sum() / 2 - 7
@@ -133,7 +133,7 @@ def test_a_users_loss_may_be_negative_and_have_a_pytree_of_parameters():
     assert result.runs["minimum"].item() == pytest.approx(1 / 3 - 7)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_gradient_noise_has_the_stated_variance_and_is_independent_between_devices():
     """With the identity as Hessian and a step size of 1, the distance to the optimum is the mean noise."""
     result = study(

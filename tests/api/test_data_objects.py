@@ -27,6 +27,7 @@ def form(kind, rows):
     return FRAME.iloc[rows]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("kind", ["arrays", "pytorch", "dataframe", "huggingface"])
 def test_each_device_holds_its_own_dataset(kind):
     data = {"train": [form(kind, slice(n * 4, n * 4 + 4)) for n in range(12)], "test": form(kind, slice(48, 60))}
@@ -38,7 +39,7 @@ def test_each_device_holds_its_own_dataset(kind):
     assert wrapped.digest == wrap_dataset(data, str).digest != wrap_dataset(data["train"], str).digest
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("kind", ["dataframe", "huggingface"])
 def test_a_table_trains_and_predicts(kind):
     settings = {"algorithm": "fedavg", "devices": 2, "models": "linear", "rounds": 1, "verbose": False}

@@ -75,6 +75,7 @@ def predicted(run, device):
     return run.predict(X, device).filter(like="probability").to_numpy()
 
 
+@pytest.mark.second_tier("integration")
 def test_variables_predict_in_the_users_own_code_and_start_another_run():
     settings = RUN | {"models": [Net, Shifted, (init, apply)], "algorithm": "distillation", "devices": 3}
     run = ddjax.train(**settings, reference_batch_size=8, compressor="top_classes:2")
@@ -90,6 +91,7 @@ def test_variables_predict_in_the_users_own_code_and_start_another_run():
     assert second.metrics["disagreement"][0] == pytest.approx(run.summary["disagreement"])
 
 
+@pytest.mark.second_tier("integration")
 def test_an_included_linen_model_resumes_with_compression_and_loads(tmp_path):
     (file := tmp_path / "nets.py").write_text(SOURCE)
     settings = RUN | {"include": file, "models": "wide", "algorithm": "choco", "compressor": "top_k:0.5"}
@@ -121,6 +123,7 @@ def test_a_run_whose_constant_an_earlier_version_trained_opens_and_continues(tmp
     assert abs(after["out"]["kernel"] - before["out"]["kernel"]).max() > 1e-3
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("privacy", [{"epsilon": 8.0}, {"client_epsilon": 8.0}])
 def test_private_training_leaves_constants_alone(privacy):
     pytest.importorskip("dp_accounting")
@@ -131,6 +134,7 @@ def test_private_training_leaves_constants_alone(privacy):
         ddjax.train(**RUN, models=Net, **privacy)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_sweep_takes_pairs_jax_arrays_and_any_mapping():
     class Grid:  # like a ConfigDict, which is no `Mapping`
         def items(self):
@@ -160,6 +164,7 @@ def test_modules_that_differ_have_different_digests():
     assert len({digest(optax.MultiSteps(optax.sgd(rate), k), "optimizer") for rate in (1, 2) for k in (2, 3)}) == 4
 
 
+@pytest.mark.second_tier("integration")
 def test_a_linen_embedding_gets_integers_as_token_ids():
     class Bag(linen.Module):
         @linen.compact
@@ -172,6 +177,7 @@ def test_a_linen_embedding_gets_integers_as_token_ids():
     assert run.summary["accuracy_mean"] == 1
 
 
+@pytest.mark.second_tier("docs")
 @pytest.mark.parametrize("library", ["equinox", "haiku", "keras"])
 def test_a_recipe_learns_digits(library, tmp_path, monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "jax")
@@ -191,6 +197,7 @@ def test_a_recipe_learns_digits(library, tmp_path, monkeypatch):
     np.testing.assert_allclose(nnx.softmax(logits), run.models["average"](digits), atol=1e-4)
 
 
+@pytest.mark.second_tier("integration")
 def test_examples_have_the_channel_axis_that_the_model_needs(tmp_path):
     class Gray(linen.Module):
         @linen.compact

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.usefixtures("sketched")
 study = partial(ddjax.convergence, algorithm="fedavg", dataset="quadratic:0:10:4:1", devices=4, rounds=3, verbose=False)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_function_gets_the_constants_that_it_names_and_keeps_what_it_has_bound():
     rates = [
         lambda L=1: 1 / L,
@@ -25,6 +26,7 @@ def test_a_function_gets_the_constants_that_it_names_and_keeps_what_it_has_bound
     np.testing.assert_allclose(study(learning_rate=rates).runs["step_size"], [1 / 4, 1 / 8, 1 / 40, 1 / 12, 1 / 16])
 
 
+@pytest.mark.second_tier("integration")
 def test_formulas_come_from_flag_files_and_can_be_excluded(tmp_path):
     def half(L):
         return 0.5 / L
@@ -48,7 +50,7 @@ def test_the_closed_form_and_the_derived_settings_use_the_value_of_a_formula(tmp
     assert formula["derived"] == number["derived"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_stable_formula_is_accepted_where_a_third_would_be_unstable():
     settings = {"algorithm": "distillation", "dataset": "synthetic_regression", "topology": "hypercube"}
     settings |= {"devices": 64, "learning_rate": 0.01}
@@ -57,6 +59,7 @@ def test_a_stable_formula_is_accepted_where_a_third_would_be_unstable():
     assert study(**settings, consensus_step_size="0.1/N").runs["consensus_step_size_value"].item() == 0.1 / 64
 
 
+@pytest.mark.second_tier("integration")
 def test_a_formula_with_the_smoothness_of_a_device_loss_gets_a_note():
     loss = ddjax.DeviceLoss(lambda x, c: jnp.sqrt(1 + ((x - c) ** 2).sum()), [-5.0, 5.0], np.array([4.0]), True)
     runs = ddjax.convergence(loss=loss, algorithm="fedavg", learning_rate=["1/L", "1/N"], rounds=3, verbose=False).runs

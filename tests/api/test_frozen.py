@@ -61,6 +61,7 @@ def label_body(params):
     return {name: "still" if name == "body" else "moves" for name in params}
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -77,6 +78,7 @@ def test_frozen_parameters_never_move(settings):
     assert run.summary["parameters_per_device"] == 4 * 3 + 3
 
 
+@pytest.mark.second_tier("integration")
 def test_an_nnx_filter_freezes_and_a_mask_may_cover_all_parameters():
     module = Stack(nnx.Rngs(0))
     definition, params = nnx.split(module)
@@ -102,6 +104,7 @@ def test_labels_may_be_written_for_the_params_of_a_pair_or_for_the_earlier_tree(
     assert "frozen keeps them constant" in capsys.readouterr().out
 
 
+@pytest.mark.second_tier("integration")
 def test_a_bound_module_with_annotations_and_parameters_in_bfloat16():
     model = Net(jnp.bfloat16)
     start = model.init(jax.random.key(1), X)
@@ -110,6 +113,7 @@ def test_a_bound_module_with_annotations_and_parameters_in_bfloat16():
     assert run.variables()["params"]["top"]["kernel"].dtype == jnp.bfloat16
 
 
+@pytest.mark.second_tier("integration")
 def test_a_method_may_have_a_parameter_named_frozen():
     @ddjax.method
     def thawing(s, net, step_size, frozen=0.0):
@@ -129,6 +133,7 @@ def test_a_language_model_learns_the_next_ids_of_a_tokenizer(tmp_path):
     np.testing.assert_array_equal(run.predict(ids[:7])["class"], ids[:7, -1] % 7 + 1)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_run_traces_its_model_at_most_six_times():
     calls = []
 
@@ -163,6 +168,7 @@ class Normalized(linen.Module):
         return linen.Dense(3, name="top")(x)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

@@ -25,6 +25,7 @@ def stored(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.second_tier("integration")
 def test_tuning_minimizes_the_cost_that_the_table_shows():
     """On ½ ‖θ − θ*‖², `k` local steps of size ½ divide the suboptimality ½ by `4ᵏ`, so the target needs 11 steps."""
 
@@ -41,6 +42,7 @@ def test_tuning_minimizes_the_cost_that_the_table_shows():
     assert "tuned for rounds" in fastest.latex("gradient_evaluations")
 
 
+@pytest.mark.second_tier("integration")
 def test_a_formula_knows_the_dimension_and_the_variance_of_the_compressor():
     rates = ["1/(P + omega)", lambda P, omega=2: 1 / (P * omega)]  # a default of its own stays
     settings = {"algorithm": "diana", "dataset": "quadratic:1:12", "rounds": 20}
@@ -50,6 +52,7 @@ def test_a_formula_knows_the_dimension_and_the_variance_of_the_compressor():
         study(**settings | {"algorithm": "ef21"}, learning_rate="1/(1 + omega)")
 
 
+@pytest.mark.second_tier("integration")
 def test_formulas_know_a_named_compressor_and_give_whole_steps_and_zero():
     """L = 1 and μ = 1/4, and keeping 2 of 10 numbers has ω = 4."""
 
@@ -66,6 +69,7 @@ def test_formulas_know_a_named_compressor_and_give_whole_steps_and_zero():
     assert [*result.curves.query("round == 1").gradient_evaluations] == [8 * 4, 8 * 4, 8 * 5]
 
 
+@pytest.mark.second_tier("integration")
 def test_equal_devices_stay_out_of_the_power_law_in_float32():
     datasets = [f"quadratic:{heterogeneity}" for heterogeneity in (0, 1, 10)]
     result = study(algorithm="dsgd", dataset=datasets, learning_rate=0.5, rounds=20, precision="float32")
@@ -79,6 +83,7 @@ def test_a_legend_reads_as_in_a_paper():
     assert legend_title("mine, compressor=own:3") == "mine, compressor = own:3"
 
 
+@pytest.mark.second_tier("integration")
 def test_a_table_for_latex_names_compressors_as_papers_do():
     result = study(
         algorithm="ef21", dataset="quadratic", compressor=["top_k:1", "top_k:2"], learning_rate=0.1, rounds=2
@@ -97,6 +102,7 @@ def test_a_logarithmic_axis_has_one_notation():
     ]
 
 
+@pytest.mark.second_tier("integration")
 def test_a_report_keeps_the_title_of_a_method_that_it_does_not_import(tmp_path):
     file = tmp_path / "titled.py"
     file.write_text(
@@ -109,7 +115,7 @@ def test_a_report_keeps_the_title_of_a_method_that_it_does_not_import(tmp_path):
     assert [*ddjax.report(tmp_path / "run").table().index] == ["Plain GD"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("name", "settings", "warning"),
     [("marina", {}, "two full gradients"), ("votes", {"include": "votes.py"}, "ignored dtypes")],
@@ -136,6 +142,7 @@ def test_a_stored_study_says_what_has_changed(stored):
     assert "tuned for rounds" in repr(result)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_stored_sweep_keeps_ef21_with_all_devices_and_gains_partial_participation(stored):
     settings = {"dataset": "iris.csv", "target_column": "species", "models": "linear", "devices": 4, "rounds": 4}
     results = ddjax.sweep(algorithm=["ef21", "fedavg"], participation=0.5, **settings, sweep_dir="sweep", verbose=False)
@@ -144,6 +151,7 @@ def test_a_stored_sweep_keeps_ef21_with_all_devices_and_gains_partial_participat
     assert sorted(results.query("algorithm == 'ef21' and round == 4").bytes_sent_total) == expected
 
 
+@pytest.mark.second_tier("integration")
 def test_a_table_says_which_algorithm_ran_with_all_devices():
     settings = {"dataset": "quadratic", "devices": 4, "learning_rate": 0.1, "rounds": 4, "verbose": False}
     with pytest.warns(UserWarning, match="diana cannot apply"):

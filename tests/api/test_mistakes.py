@@ -111,6 +111,7 @@ def test_a_counter_that_changes_nothing_yet_is_reported():
         build(**SMALL)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_branch_on_an_added_setting_gives_the_same_in_train_and_sweep():
     def mine(population, mu):
         return build_fedavg(population, "mine", Variant(aggregate=lambda up: up.losses**mu if mu > 0 else up.ids))
@@ -135,6 +136,7 @@ def test_a_users_setting_replaces_a_newer_setting_of_ddjax():
     assert (Settings(algorithm="mine").deadline_, Settings(algorithm="fedavg").deadline) == (3, 0)
 
 
+@pytest.mark.second_tier("integration")
 def test_debug_shows_real_arrays_and_gives_the_same_results(capsys):
     def term(batch, arrays):
         print(f"term {batch.loss.mean()}")
@@ -166,6 +168,7 @@ def test_debug_allows_python_numbers_and_names_the_first_nan():
         ddjax.train(**SMALL, verbose=False, debug=True)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("options", "text"), [
     ({"algorithm": "fedprox"}, "fedprox equals fedavg"),
     ({"algorithm": "dfedavgm"}, "dfedavgm equals dsgd"),
@@ -187,6 +190,7 @@ def test_a_run_warns_of_settings_that_defeat_its_algorithm(options, text):
     assert [text in message for message in weaknesses] == [True] * bool(text)
 
 
+@pytest.mark.second_tier("integration")
 def test_recommended_settings_fill_only_what_the_user_leaves_open():
     options = {"devices": 3, "models": "linear", "rounds": 0, "recommended": True, "verbose": False}
     table = ddjax.sweep(**options, algorithm=["fedavg", "feddyn"], weight_decay=0.0).set_index("algorithm")
@@ -207,6 +211,7 @@ def test_an_entry_and_its_function_must_agree_on_the_settings():
         build(**SMALL, proximal_weight=0.5)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_report_is_not_called_compressed(capsys):
     ddjax.train(**SMALL | {"algorithm": "qffl", "compressor": "sign"})
     printed = capsys.readouterr().out

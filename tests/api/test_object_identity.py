@@ -120,7 +120,7 @@ def test_a_field_that_no_code_reads_may_change():
     assert hashes(ModelConfig(3, 1), read := lambda config: config.width) == hashes(ModelConfig(3, 2), read)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_sweep_notices_a_changed_slot(tmp_path):
     def sweep(config):
         ddjax.sweep(
@@ -172,6 +172,7 @@ def test_an_identity_looks_into_the_objects_of_libraries(make):
     assert compare_code(Code("loss", "mine", second), record, "").refusal
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("values", "message"),
     [([*map(HIDDEN["jit"], (1, 2))], "has changed"), ([(n for n in ())] * 2, "generator, which cannot be compared")],

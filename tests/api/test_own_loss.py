@@ -108,6 +108,7 @@ def assert_close(actual, expected):
         np.testing.assert_allclose(first, second, rtol=1e-4, atol=2e-6)
 
 
+@pytest.mark.second_tier("integration")
 def test_transformer_with_masks_label_smoothing_and_a_frozen_embedding():
     model = Transformer()
     start = initialize(model, TEXTS)
@@ -132,6 +133,7 @@ def test_transformer_with_masks_label_smoothing_and_a_frozen_embedding():
     assert_close(run.examples(TEXTS), TEXTS)
 
 
+@pytest.mark.second_tier("integration")
 def test_segmentation_with_fedavg_and_the_dice_score(capsys):
     model = UNet()
     start = initialize(model, IMAGES)
@@ -147,6 +149,7 @@ def test_segmentation_with_fedavg_and_the_dice_score(capsys):
     assert "[B, 4, 4, 3], assumed to be logits of 3 classes; task='regression' says" in capsys.readouterr().out
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("task", ["classification", "regression"])
 def test_two_architectures_distill_segmentations(task):
     models, reference, weight = (UNet(2), UNet(3)), 255 - IMAGES[:4], 0.5
@@ -183,6 +186,7 @@ def test_two_architectures_distill_segmentations(task):
     assert run.summary["bytes_sent_per_device"] == ROUNDS * 4 * (4 * 4 * 3) * 4
 
 
+@pytest.mark.second_tier("integration")
 def test_multi_label_task_in_micro_batches_with_local_test_sets():
     def loss(logits, tags):  # which is not finite for an example without tags, as zero padding would be
         return optax.sigmoid_binary_cross_entropy(logits, tags) / tags.sum(1, keepdims=True)
@@ -224,6 +228,7 @@ def test_autoencoder_with_several_outputs_resumes_and_predicts(tmp_path):
         ddjax.train(**RUN | settings | {"rounds": 4, "loss": lambda outputs, y: outputs["code"]}, resume=True)
 
 
+@pytest.mark.second_tier("integration")
 def test_dp_sgd_clips_the_gradients_of_an_own_loss_without_the_frozen_layer():
     pytest.importorskip("dp_accounting")
     settings = {"algorithm": "local", "dataset": [(X[:18], TAGS[:18])], "models": "mlp_4", "evaluate_on": "training"}

@@ -18,6 +18,7 @@ from ddjax.mixing import COMPRESSORS
 SMALL = {"models": "linear", "devices": 4, "rounds": 5, "eval_every": 2, "examples_per_device": 30, "seed": 3}
 
 
+@pytest.mark.second_tier("integration")
 def test_the_function_gives_the_metrics_of_train_under_jit_and_vmap():
     settings = SMALL | {"algorithm": "choco", "participation": 1.0, "private_test": 0.2}
     batch = jax.jit(jax.vmap(lambda run, key, rate: run(key, learning_rate=rate), (None, 0, 0)))
@@ -29,7 +30,7 @@ def test_the_function_gives_the_metrics_of_train_under_jit_and_vmap():
         np.testing.assert_allclose(values[0], expected[name], rtol=1e-4, atol=1e-7, err_msg=name)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("settings", "name"),
     [({"algorithm": "fedavg", "local_epochs": 1}, "learning_rate"), ({"participation": 0.5}, "distillation_weight")],
@@ -51,6 +52,7 @@ def test_what_would_have_no_effect_is_refused():
         ddjax.make_run_function(**SMALL, algorithm="dsgd")(jax.random.key(0), distillation_weight=1.0)
 
 
+@pytest.mark.second_tier("integration")
 def test_forward_mode_works_inside_jit_on_sparse_features_with_adam_and_8_bits():
     x = (np.random.default_rng(0).random((200, 12)) < 0.15) * (np.arange(12) < 11.0) * 1.0  # one feature never occurs
     settings = {"algorithm": "fedadam", "optimizer": "adam", "compressor": "uint8", "server_epsilon": 0.1, "rounds": 4}
@@ -76,6 +78,7 @@ def test_a_run_without_a_derivative_warns_only_if_it_is_differentiated():
         jax.eval_shape(jax.grad(loss), 0.1)
 
 
+@pytest.mark.second_tier("integration")
 def test_the_default_generator_may_change_between_runs():
     for name in ("threefry2x32", "rbg"):
         with jax.default_prng_impl(name):
@@ -103,12 +106,14 @@ def check_derivative(optimizer, compress, jumps, change, tolerance):
         )
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("name", OPTIMIZERS.own)
 def test_derivatives_through_every_optimizer(float64, name):
     jumps = name in ("lion", "sign_sgd", "signum", "yogi")
     check_derivative(OPTIMIZERS[name].build, lambda key, x: x, jumps, 1e-5, 1e-3)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("name", COMPRESSORS.own)
 def test_derivatives_through_every_compressor(float64, name):
     compress = COMPRESSORS.parse(name + {"random_k": ":90"}.get(name, ":2" * len(COMPRESSORS[name].arguments))).build()[

@@ -15,7 +15,7 @@ from ddjax.registry import Entry
 train = functools.partial(ddjax.train, algorithm="fedavg", devices=4, models="linear", rounds=2, verbose=False)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_objects_give_the_numbers_of_names(tmp_path):
     named = train(server_optimizer="sgd", server_learning_rate=3.0).metrics["loss"]
     function = train(server_optimizer=lambda rate: optax.sgd(2 * rate), server_learning_rate=1.5)

@@ -66,7 +66,7 @@ def test_the_penalties_equal_those_inside_a_loss(name):
     assert_same_curves(run(loss=make_loss(), weight_decay=0.3, nonconvex_penalty=0.2), run(loss=inside))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_distillation_has_the_penalty_and_no_noise_in_its_projection():
     run = partial(study, devices=4, models="least_squares", weight_decay=0.1)
     curves = run(algorithm="distillation", consensus="tracking", learning_rate=0.01, rounds=10_000).curves
@@ -78,7 +78,7 @@ def test_distillation_has_the_penalty_and_no_noise_in_its_projection():
     assert dual < 3 * tracking
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_the_optimum_with_an_l1_penalty_is_that_of_the_lasso():
     result = study(**TABLE, algorithm="extra", l1_penalty=0.6, rounds=400)
     expected = Lasso(0.3, fit_intercept=False, tol=1e-14).fit(X, Y).coef_
@@ -88,7 +88,7 @@ def test_the_optimum_with_an_l1_penalty_is_that_of_the_lasso():
     assert result.table().iloc[0, 1:].str.startswith("below").all()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_problem_depends_neither_on_its_labels_nor_on_its_neighbour(tmp_path):
     dump_svmlight_file(X, np.sign(Y), path := str(tmp_path / "signs.libsvm"))
     runs = study(**TABLE | {"dataset": ["quadratic:10", path]}).runs
@@ -96,7 +96,7 @@ def test_a_problem_depends_neither_on_its_labels_nor_on_its_neighbour(tmp_path):
     assert runs["initial_distance"][1] == pytest.approx(np.linalg.norm(np.linalg.lstsq(X, np.sign(Y))[0]))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_centralized_is_gradient_descent_on_the_objective_and_the_noise_of_its_rivals():
     clients = [(X[:80], Y[:80]), (X[80:90], -Y[80:90]), (X[90:], Y[90:] + 3)]
     run = partial(study, dataset=[clients], models="least_squares", gradient_noise=1.0)
@@ -105,7 +105,7 @@ def test_centralized_is_gradient_descent_on_the_objective_and_the_noise_of_its_r
     np.testing.assert_allclose(pooled.curves[columns], complete.curves[columns])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_flat_minimum_is_found_and_a_start_at_the_optimum_does_not_diverge():
     flat = ddjax.DeviceLoss(lambda x, c: ((x - c) ** 4).sum(), [np.ones(3)] * 4, np.zeros(3), True)
     assert study(loss=flat).runs["minimum"].item() < 1e-12
@@ -115,6 +115,7 @@ def test_a_flat_minimum_is_found_and_a_start_at_the_optimum_does_not_diverge():
     assert 0 < warm.runs["rounds_to_target"].item() < 999
 
 
+@pytest.mark.second_tier("integration")
 def test_linear_convergence_gets_its_rate_although_it_ends_in_rounding(tmp_path):
     result = study(dataset="quadratic:1:2:1:1", devices=4, rounds=5000, points=40, output_dir=tmp_path)
     (curve,) = json.loads((tmp_path / "summary.json").read_text())["curves"]
@@ -132,14 +133,14 @@ def test_the_interval_of_three_seeds_covers_the_true_slope():
     assert np.mean([fit.low <= -1 <= fit.high for fit in fits]) == pytest.approx(0.95, abs=0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_the_effect_of_smoothness_is_not_credited_to_heterogeneity():
     result = study(dataset=["quadratic:1:10:1", "quadratic:2:10:10"], devices=4, target_error=1e-3)
     assert result.exponents().empty
     assert "also differ in L" in repr(result)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_average_consensus_is_measured_at_the_devices():
     """On a ring of four, each eigenvalue of the mixing matrix but the first has the modulus ⅓."""
     loss = ddjax.DeviceLoss(lambda x, _: 0, [()] * 4, [*CENTERS], convex=True, device_starts=True)
@@ -153,7 +154,7 @@ def test_average_consensus_is_measured_at_the_devices():
     assert "only the mean model" in run().runs["note"].item()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_listed_step_sizes_equal_single_runs_even_if_one_diverges():
     run = partial(study, dataset="quadratic", devices=4, learning_rate=[0.1, 30.0, 0.5], target_error=1e-4)
     with pytest.warns(UserWarning):  # noqa: PT030
@@ -163,7 +164,7 @@ def test_listed_step_sizes_equal_single_runs_even_if_one_diverges():
     np.testing.assert_allclose(together.curves["objective"], alone.curves["objective"])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_further_gradients_of_a_custom_step_are_counted():
     def step(tools, device, carried):
         return jax.lax.fori_loop(0, 3, lambda _, x: tools.update(device, tools.gradient_at(x.params)), device), carried
@@ -173,7 +174,7 @@ def test_further_gradients_of_a_custom_step_are_counted():
     assert study(algorithm=entry, **TABLE).curves["examples"].max() == 100 * 100 * 4
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_study_with_derived_rounds_grows_by_seeds(tmp_path):
     run = partial(study, algorithm="local", devices=4, learning_rate=None, rounds=None, output_dir=tmp_path)
     assert run().runs["step_size"].tolist() * 3 == run(seeds=3).runs["step_size"].tolist()
@@ -224,7 +225,7 @@ def test_sparse_products_equal_dense_ones_under_vmap(reason, transposed, monkeyp
         np.testing.assert_allclose(result, operand @ (dense if transposed else dense.mT), atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("models", "classes"), [("logistic", 2), ("linear", 3), ("least_squares", 9)])
 def test_a_sparse_study_equals_the_dense_one(models, classes, capsys):
     y = np.arange(120) % classes
@@ -237,7 +238,7 @@ def test_a_sparse_study_equals_the_dense_one(models, classes, capsys):
         assert thin.runs["global_smoothness"].item() == pytest.approx(expected, rel=1e-3)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_large_sparse_file_trains_resumes_and_predicts_as_a_dense_one(tmp_path, monkeypatch):
     dump_svmlight_file(SPARSE, np.arange(120) % 2, path := str(tmp_path / "wide.libsvm"))
     train = partial(

@@ -28,7 +28,7 @@ def test_python_returns_the_table_of_the_command(capsys):
     pd.testing.assert_frame_equal(results, pd.read_parquet("command/results.parquet"), check_exact=True)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_sweep_of_objects_grows_but_does_not_mix_changed_ones(capsys):
     def model(width):
         def Net(num_classes, rngs):
@@ -46,7 +46,7 @@ def test_a_sweep_of_objects_grows_but_does_not_mix_changed_ones(capsys):
         ddjax.sweep(**settings | {"models": [model(5), "linear"]})
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_runs_that_diverge_cause_a_warning():
     settings = SMALL | {"algorithm": "local", "dataset": "synthetic_regression", "learning_rate": [0.01, 1e9]}
     with pytest.warns(UserWarning, match="1 of 2 runs diverged"):

@@ -60,7 +60,7 @@ def test_python_gives_the_numbers_and_the_files_of_the_command(capsys):
     assert sorted(os.listdir("python")) == sorted(os.listdir("command"))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_flax_class_trains_predicts_and_resumes():
     settings = SMALL | {"dataset": (X[:160], Y[:160], X[160:], Y[160:]), "models": Small, "algorithm": "fedavg"}
     whole = ddjax.train(**settings | {"rounds": 12})
@@ -76,7 +76,7 @@ def test_a_flax_class_trains_predicts_and_resumes():
         ddjax.load_run("run").predict(X)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_pytorch_class_and_dataset_predict_as_in_pytorch():
     torch = pytest.importorskip("torch")
 
@@ -91,7 +91,7 @@ def test_a_pytorch_class_and_dataset_predict_as_in_pytorch():
     np.testing.assert_allclose(run.predict(images)["probability_1"], net(images).softmax(1)[:, 1].detach(), atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_list_gives_each_device_its_dataset_or_its_model():
     parts = [(X[:50], Y[:50]), (X[50:120], Y[50:120]), (X[120:150], Y[120:150])]
     seen = []
@@ -107,7 +107,7 @@ def test_a_list_gives_each_device_its_dataset_or_its_model():
     assert {"accuracy_mean_Small", "accuracy_mean_linear"} < run.summary.keys()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_an_optimizer_and_a_graph_equal_their_names():
     named = ddjax.train(**SMALL, algorithm="dsgd", optimizer="adam", learning_rate=0.01, topology="star")
     objects = {"optimizer": optax.adam(0.01), "topology": nx.relabel_nodes(nx.star_graph(3), "abcd".__getitem__)}
@@ -116,7 +116,7 @@ def test_an_optimizer_and_a_graph_equal_their_names():
     assert run.summary["learning_rate"] is None
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_callback_logs_every_evaluation_and_can_stop_the_run():
     logged = []
     run = ddjax.train(**SMALL, metrics="f1_macro", callbacks=[lambda metrics: logged.append(metrics) or "a handle"])
@@ -150,7 +150,7 @@ def test_an_interrupt_returns_what_was_done_and_resumes():
     pd.testing.assert_frame_equal(numbers(resumed), numbers(ddjax.train(**SMALL)), check_exact=True)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_the_precision_is_that_of_the_command_during_the_run_only():
     during = []
     record = [lambda metrics: during.append((jax.config.jax_default_matmul_precision, jax.config.jax_enable_x64))]

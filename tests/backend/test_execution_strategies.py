@@ -81,6 +81,7 @@ def test_jax_multiplies_in_the_precision_that_is_named(platform, precision, bits
         assert set(algorithm) == {{24: lax.Precision.HIGHEST, 11: lax.Precision.HIGH, 8: lax.Precision.DEFAULT}[bits]}
 
 
+@pytest.mark.second_tier("training")
 def test_a_chunk_does_not_copy_the_optimizer_states_of_all_devices(optimized):
     settings = {"algorithm": "local", "dataset": "synthetic_classification", "models": "linear", "optimizer": "adam"}
     program = build(**settings, devices=48, device_chunk=4).simulation.lower().compile().as_text()

@@ -33,7 +33,7 @@ def in_this_process(monkeypatch):
     monkeypatch.setattr(jobs, "ProcessPoolExecutor", lambda count, context: ThreadPoolExecutor(count))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("in_this_process")
 def test_what_a_run_leaves(tmp_path, capsys):
     output = tmp_path / "new" / "rows.json"
@@ -102,7 +102,7 @@ class Own(nn.Module):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("in_this_process")
 def test_an_included_module_runs_in_ddjax_and_in_pytorch(tmp_path):
     pytest.importorskip("torch")
@@ -276,14 +276,14 @@ def as_torch(params, like):
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("work", "model"),
     [
         ("distillation", "linear"),
         ("distillation", "mlp"),
         ("distillation", "cnn"),
-        pytest.param("distillation", "resnet14", marks=[pytest.mark.slow, pytest.mark.release]),
+        ("distillation", "resnet14"),
         ("fedavg", "mlp"),
         ("dsgd", "mlp"),
     ],

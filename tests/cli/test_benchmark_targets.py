@@ -321,7 +321,7 @@ def test_memory_of_a_gpu_is_what_jax_takes(monkeypatch):
         targets.TARGETS.parse("h100:1").build()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_measured_evaluation(tmp_path):
     output = tmp_path / "rows.json"
     flags = ["--models=linear", "--devices=4", "--repeats=2", "--seconds=0.001", "--test_examples=50"]
@@ -332,8 +332,8 @@ def test_a_measured_evaluation(tmp_path):
     assert row["ratio_to_torch"] is row["ratio_to_parts"] is row["topology"] is None
 
 
+@pytest.mark.second_tier("accelerators")
 @pytest.mark.tpu
-@pytest.mark.slow
 @pytest.mark.skipif(
     not importlib.util.find_spec("libtpu"), reason="the extra tpu is not installed, so no TPU is compiled for"
 )
@@ -372,8 +372,8 @@ def test_tpus_are_compiled_for(optimized, tmp_path, capfd):
     assert row["temporary_bytes"] is None
 
 
+@pytest.mark.second_tier("accelerators")
 @pytest.mark.tpu
-@pytest.mark.slow
 @pytest.mark.skipif(not importlib.util.find_spec("libtpu"), reason="the extra tpu is not installed")
 def test_a_batch_on_a_tpu_holds_the_models_of_each_run_but_the_data_once(optimized, tmp_path):
     flags = ["--target=v5e:1", "--work=dsgd", "--models=linear", "--devices=64", "--runs_at_once=8"]

@@ -100,6 +100,7 @@ def test_the_phases_of_a_clock_add_up():
     assert clock.seconds() == {"starting": 6.0, "working": 0.0, "drawing": 6.5, "total": 12.5}
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("fresh_programs")
 def test_the_time_of_a_run_is_accounted_for(tmp_path, capsys, monkeypatch):
     """Training is a part of its own, also in a resumed run, which accounts only for itself.
@@ -211,6 +212,7 @@ def lines_of(*flags):
     return list(message_lines(built, min(B, len(built.problem.reference))))
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("untraced")
 @pytest.mark.parametrize("name", MESSAGES)
 def test_the_messages_of_an_algorithm_say_what_they_hold(name):
@@ -221,6 +223,7 @@ def test_the_messages_of_an_algorithm_say_what_they_hold(name):
         assert line.split()[1:3] == [f"{count:,}", "bytes" if count > 1 else "byte"]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("untraced")
 @pytest.mark.parametrize(
     ("flags", "words"),
@@ -395,7 +398,7 @@ def test_a_long_wait_is_shown_until_it_ends(in_terminal, monkeypatch):
     assert ("\n" in screen.getvalue()) != in_terminal
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_run_names_each_of_its_waits():
     activities = []
     with observe_waits(lambda activity: contextlib.nullcontext(activities.append(activity))):

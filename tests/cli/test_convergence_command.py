@@ -43,8 +43,7 @@ def table(path):
         return list(csv.DictReader(file))
 
 
-@pytest.mark.release
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("pictures")
 def test_least_squares_ends_where_theory_says(tmp_path, monkeypatch, capsys):
     """Tracking ends at the solution, as fast as theory predicts; the other forms end at the predicted bias."""
@@ -93,7 +92,7 @@ def test_least_squares_ends_where_theory_says(tmp_path, monkeypatch, capsys):
     assert over["slopes"]["consensus_error"]["value"] == pytest.approx(np.polyfit(gaps, left, 1)[0])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("optimized")
 def test_diminishing_steps_remove_the_bias_of_the_gradient_form(tmp_path):
     """ζ falls like 1/t; so do bias and distance, on any graph; squares fall like 1/t²."""
@@ -146,7 +145,6 @@ def test_mistakes_are_one_line(tmp_path, capsys, flags, message):
     assert not out.exists()
 
 
-@pytest.mark.release
 @pytest.mark.slow
 def test_algorithms_side_by_side(tmp_path):
     """Each algorithm has its own measures: one model of all data, isolated devices, a server; a graph only if used."""

@@ -101,6 +101,7 @@ def test_images_in_any_form(tmp_path, models):
         np.testing.assert_allclose(x[:6], expected, atol=1e-5)
 
 
+@pytest.mark.second_tier("integration")
 def test_silence_after_a_sound_changes_nothing(tmp_path, models):
     sounds = RNG.normal(0, 0.1, (4, 8000)).astype(np.float32)
     sounds[:, 3200:] = 0
@@ -151,7 +152,7 @@ def test_networks_of_a_file_and_mistakes(tmp_path, models, capsys):
     assert "exists; name a new file" in one_line(capsys)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_each_model_reads_its_own_tokens(tmp_path, models):
     shutil.copytree(models / "text", models / "other")
     (tmp_path / "vocab.txt").write_text("\n".join(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "dog", "cat", "a"]))
@@ -177,7 +178,7 @@ def test_each_model_reads_its_own_tokens(tmp_path, models):
         load_device_dataset(dataclasses.replace(settings, reference_dataset="noise"))
 
 
-@pytest.mark.release
+@pytest.mark.second_tier("integration")
 def test_devices_train_a_pretrained_network_further(tmp_path, models, capsys):
     y = np.arange(24) % 2
     np.savez(tmp_path / "texts", x_train=TEXTS * 4, y_train=y, x_test=TEXTS, y_test=y[:6])

@@ -18,6 +18,7 @@ def write(*words):
     return new.main(["ddjax new", *words])
 
 
+@pytest.mark.second_tier("integration")
 def test_the_folder_works_from_another_one(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert write("papers/Rare-SGD") == 0
@@ -35,6 +36,7 @@ def test_the_folder_works_from_another_one(tmp_path, monkeypatch, capsys):
     assert [run.values["pull"] for run in runs] == [0, 0.5, None]
 
 
+@pytest.mark.second_tier("integration")
 def test_its_tests_pass(tmp_path, monkeypatch):
     assert write(str(tmp_path / "Lazy SGD")) == 0
     monkeypatch.syspath_prepend(tmp_path / "lazy_sgd")

@@ -266,7 +266,7 @@ SMALL = ["--devices=4", "--models=linear", "--rounds=2", "--eval_every=1", "--ex
 SMALL += ["--reference_size=12", "--eval_examples=10", "--reference_batch_size=4"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @few
 @given(command_lines())
 def test_a_command_line_is_run_or_refused(flags):
@@ -309,7 +309,7 @@ FLAG_LINES = [
 ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "latin-1"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @given(
     st.lists(st.one_of(st.sampled_from(FLAG_LINES), st.text(max_size=12)), max_size=6),
     st.sampled_from(ENCODINGS),

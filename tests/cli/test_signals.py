@@ -37,8 +37,9 @@ def signalled(process, number):
     process.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @posix_only
+@pytest.mark.usefixtures("fresh_programs")
 def test_a_run_that_is_ended_goes_on_to_the_bit(tmp_path, capsys, start):
     """The first process writes to a terminal without Greek, and is killed. The second, whose output nobody reads,
     ignores SIGHUP, and is interrupted."""
@@ -115,7 +116,7 @@ with signals.handle_signals("stuck", ends=True), signals.defer_signals():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @posix_only
 def test_a_command_that_is_stuck_still_ends_with_the_code_of_its_signal(launch):
     process = launch([sys.executable, "-c", STUCK])

@@ -10,7 +10,7 @@ from testlib.commands import call, rows, summary
 
 from ddjax.experiments.figures import run_figures
 
-pytestmark = pytest.mark.usefixtures("reused_programs")
+pytestmark = [pytest.mark.usefixtures("reused_programs"), pytest.mark.second_tier("integration")]
 
 SMALL = ["--devices=4", "--models=linear", "--rounds=60", "--eval_every=30"]
 RNG = np.random.default_rng(0)
@@ -23,7 +23,6 @@ def trained(tmp_path, name, *flags):
     return rows(out)
 
 
-@pytest.mark.slow
 def test_a_missing_value_costs_one_row(tmp_path):
     """One missing value among 400 numbers: the target is still learned, up to the noise of that row."""
     a, b = RNG.normal(size=(2, 400))
@@ -38,7 +37,6 @@ def test_a_missing_value_costs_one_row(tmp_path):
     assert found["question"] < 0.02
 
 
-@pytest.mark.slow
 def test_rare_columns_do_not_blow_up(tmp_path):
     """Twelve columns that are 1 in one row of 500, beside one informative column."""
     a = RNG.normal(size=500)
@@ -51,7 +49,6 @@ def test_rare_columns_do_not_blow_up(tmp_path):
     assert float(found[-1]["mse_max"]) < 0.02
 
 
-@pytest.mark.slow
 def test_a_small_table_trains_with_the_default_flags(tmp_path):
     """The reference minibatch is at most the reference set, and the step size fits the data."""
     a = 1000 * RNG.normal(size=40)
@@ -62,7 +59,6 @@ def test_a_small_table_trains_with_the_default_flags(tmp_path):
     assert summary(out)["mse_mean"] < 0.1
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("pictures")
 def test_results_do_not_depend_on_what_draws(tmp_path, monkeypatch, capsys):
     """Results exist even if drawing fails; figures need neither a display nor a user's style that needs TeX."""

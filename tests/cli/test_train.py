@@ -20,6 +20,7 @@ from ddjax.experiments.figures.network_figure import graph_figure, read_run
 pytestmark = pytest.mark.usefixtures("reused_programs")
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("pictures")
 def test_what_a_run_leaves(tmp_path, capsys):
     out = tmp_path / "run"
@@ -57,7 +58,7 @@ def test_what_a_run_leaves(tmp_path, capsys):
     assert "2,560 bytes (2.56 kB) to a neighbour: 64 soft decisions of 10 classes; 0.98 of" in printed
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_mixed_network_has_a_column_for_each_model(tmp_path):
     """Devices of a model need not be adjacent; a single model has no column of its own."""
     mixed = "linear:1+mlp:1+linear:2"
@@ -89,7 +90,7 @@ def test_targets_are_the_first_row_that_meets_them(tmp_path):
     assert met["bytes_sent_total"] == int(table[at]["bytes_sent_total"])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_resumed_run_writes_the_same_table(tmp_path):
     whole = tmp_path / "whole"
     flags = [*FAST, "--message_loss=0.3", "--churn=4:2", "--participation=0.8", "--message_delay=2"]
@@ -101,7 +102,7 @@ def test_a_resumed_run_writes_the_same_table(tmp_path):
     assert links(cut) == links(whole)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     "flags",
     [
@@ -285,6 +286,7 @@ def finished(tmp_path_factory):
     return out
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
@@ -390,6 +392,7 @@ def test_a_missing_tensorboard_leaves_the_tables_of_a_resumed_run_whole(tmp_path
     assert rows(out) == before
 
 
+@pytest.mark.second_tier("integration")
 def test_a_last_step_that_breaks_the_model_is_noticed(tmp_path, capsys):
     """The loss before the step was finite; the soft decisions after it are not."""
     out = tmp_path / "run"
@@ -432,7 +435,7 @@ def test_files_of_one_name_are_told_apart_by_their_folders():
     assert run_figures._label_curves(runs) == ["D-SGD", "local, dataset=digits"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("pictures")
 def test_a_diverging_run_keeps_what_was_written_and_exits_with_3(tmp_path, capsys):
     out = tmp_path / "run"
@@ -461,7 +464,7 @@ def trained(*flags):
     return end.score, end.bytes.total
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("optimized")
 def test_the_default_settings_learn():
     """Digits, 16 devices on a ring: far above isolated training, near D-SGD, at a tenth of its bytes.
@@ -478,6 +481,7 @@ def test_the_default_settings_learn():
     assert sent["local"] == 0
 
 
+@pytest.mark.second_tier("integration")
 def test_what_cannot_fit_is_refused_before_a_file_is_written(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("ddjax.simulation.memory.available_run_memory", lambda: 10_000)
     assert call("--rounds=2", f"--output_dir={tmp_path / 'run'}") == 2

@@ -56,8 +56,7 @@ def list_cases():
 CASES = dict(list_cases())
 
 
-@pytest.mark.slow
-@pytest.mark.full
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("algorithm", CASES)
 def test_every_setting_of_an_algorithm_has_an_effect(algorithm):
     assert not [name for name in CASES[algorithm] if is_ignored(algorithm, name)]
@@ -109,7 +108,7 @@ def test_the_settings_of_a_component_have_an_effect(algorithm, chooser, choice, 
     assert not [name for name in names if is_ignored(algorithm, name, **{chooser: choice})]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("algorithm", ["dsgd", "distillation", "fedavg", "fedmd"])
 def test_every_attack_and_aggregation_rule_changes_the_program(algorithm):
     choices = [("liars", spec) for spec in _name_entries(ATTACKS)]
@@ -150,7 +149,7 @@ def test_every_attack_changes_the_messages(algorithm):
     assert not find_idle_attacks(algorithm)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_the_check_finds_collusion_without_honest_messages():
     with pytest.raises(InputError, match="needs 2 senders in a round, but fedasync has 1"):
         build(**base_settings("fedasync", liars="collude:0.25"))

@@ -74,9 +74,7 @@ def find_faults(base, experiment, neutral=NEUTRAL):
     return faults or ({"all together": jointly} if jointly else {})
 
 
-@pytest.fixture(
-    scope="module", params=sample(distinct_algorithms(), 1, slow=3, always=("distillation", "fedavg", "dsgd", "qffl"))
-)
+@pytest.fixture(scope="module", params=sample(distinct_algorithms(), 1, slow=3, always=("qffl",)))
 def base_run(request):
     return build_base(request.param)
 
@@ -98,12 +96,12 @@ def test_each_run_of_a_batch_has_the_numbers_of_that_run_alone(base_run):
         assert not list_changed_columns(expected, measure(run, evaluation))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_the_check_finds_a_value_that_is_not_neutral():
     assert "loss" in find_faults(*build_base("fedavg"), {"compressor": {"compressor": "sign"}})["compressor"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_the_check_finds_an_optimizer_that_keeps_the_initial_rate():
     def mine(population, rate):
         return build_fedavg(population, "mine", Variant(aggregate=lambda up: Weights(up.losses ** (100 * rate(0)))))
@@ -115,6 +113,7 @@ def test_the_check_finds_an_optimizer_that_keeps_the_initial_rate():
 _CLIPPED = {"liars": "backdoor:0.25:50", "update_clipping_norm": 0.1}
 
 
+@pytest.mark.second_tier("training")
 def test_updates_are_clipped_before_a_robust_rule():
     assert not find_faults(*build_base("fedavg", **_CLIPPED), {"mixing": NEUTRAL["mixing"]})
 
@@ -157,7 +156,7 @@ def test_a_users_copy_of_fedavg_has_its_programs(name):
     assert (mine and find_difference(theirs, mine)) == (theirs and "")
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     "features",
     [

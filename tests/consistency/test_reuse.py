@@ -13,6 +13,7 @@ from ddjax.experiments import build
 from ddjax.experiments.construction.blueprint import Blueprint
 
 _FIRST = ("fedavg", "distillation")
+_ALWAYS = ("devices", "seed", "learning_rate", "compressor", "consensus", "client_epsilon", "delta")
 
 
 def find_faults(name, count=1):
@@ -31,8 +32,8 @@ def find_faults(name, count=1):
     return {algorithm: part for algorithm, part in differences.items() if part}
 
 
-@pytest.mark.parametrize("count", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.full])])
-@pytest.mark.parametrize("name", sample(CHECKED, 4, slow=36, always=("delta",)))
+@pytest.mark.parametrize("count", [1, pytest.param(2, marks=pytest.mark.second_tier("exhaustive"))])
+@pytest.mark.parametrize("name", sample(CHECKED, 4, slow=36, always=_ALWAYS))
 def test_the_second_run_equals_that_run_alone(name, count):
     assert not find_faults(name, count)
 
@@ -49,7 +50,7 @@ def test_runs_share_their_programs_where_they_can(name):
     assert build(like=before.simulation, **second | {"weight_decay": 0.2}).simulation.traced is before.simulation.traced
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_sweep_over_delta_gives_each_run_its_own_noise(tmp_path):
     pytest.importorskip("dp_accounting")
     keywords = base_settings("fedavg", client_epsilon=8.0, verbose=False)

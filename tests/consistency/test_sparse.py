@@ -81,6 +81,7 @@ def test_the_defaults_of_an_algorithm_are_no_obstacle():
     assert {text.partition("=")[0] for text in texts} == {"--algorithm", "--clock"}
 
 
+@pytest.mark.second_tier("training")
 def test_the_check_finds_a_setting_that_changes_the_row_numbers(monkeypatch):
     monkeypatch.setattr(sparse, "_SPARSE_SETTINGS", {*sparse._SPARSE_SETTINGS, "feature_shift"})
     assert find_difference(base_settings("dsgd", **DATA, feature_shift="noise:0.5"), monkeypatch) > 1e-3

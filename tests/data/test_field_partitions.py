@@ -171,7 +171,7 @@ def test_mistakes_in_a_file_are_named(name, content, message):
         divide(name)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_resume_accepts_a_moved_file_and_refuses_a_changed_one(capsys):
     parts = np.arange(400).reshape(4, 100)
     write_json(parts.tolist())
@@ -185,7 +185,7 @@ def test_a_resume_accepts_a_moved_file_and_refuses_a_changed_one(capsys):
     assert rows(Path("run"))[-1]["round"] == "9"
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_growing_sweep_refuses_a_changed_file(capsys):
     parts, flags = np.arange(400).reshape(4, 100), [*FAST, "--partition=indices:a.json", "--sweep_dir=sweep"]
     write_json(parts.tolist())

@@ -256,6 +256,7 @@ def test_other_reference_data_are_looked_at():
         made(pixels, reference_dataset=wide, reference_source="it.npz")
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("head", "cities", "said"),
     [
@@ -317,6 +318,7 @@ def test_devices_can_know_different_parts_of_the_reference_set():
             made(reference_known=share)
 
 
+@pytest.mark.second_tier("integration")
 def test_classes_can_be_uneven_in_the_reference_set():
     dataset = small(examples=6000)
     even, uneven = (

@@ -187,6 +187,7 @@ def test_one_refusal_names_all_unusable_columns():
         load_dataset(table, target_column="y", ignore_columns="id")
 
 
+@pytest.mark.second_tier("integration")
 def test_pixels_that_stay_bytes_give_the_same_numbers(monkeypatch):
     x = np.random.default_rng(0).integers(256, size=(60, 5, 5), dtype=np.uint8)
     settings = {"dataset": (x, np.arange(60) % 2), "models": "linear", "devices": 2, "rounds": 3, "algorithm": "dsgd"}

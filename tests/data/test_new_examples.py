@@ -117,6 +117,7 @@ def test_texts(tmp_path):
     assert same_rows(read_new_examples(tmp_path / "new.npz", metadata, ReadOptions()).x, x_test)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("dtype", ["int16", "int32", "float32"])
 def test_audio(tmp_path, dtype):
     x, y = RNG.uniform(-0.9, 0.9, (20, 800)), np.arange(20) % 2

@@ -62,7 +62,7 @@ def test_wrong_token_ids_are_refused(x, size, message):
         ddjax.load_dataset("data.npz")
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("model", ["Characters", "activities"])
 def test_trained_models_predict_as_in_pytorch(model, capsys):
     torch = pytest.importorskip("torch")

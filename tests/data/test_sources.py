@@ -331,6 +331,7 @@ def test_sounds_and_owners_in_an_archive(tmp_path):
         load_dataset(archive(tmp_path, **arrays, owner=np.arange(3)))
 
 
+@pytest.mark.second_tier("integration")
 def test_sounds_of_wide_or_unsigned_integers_have_their_full_scale():
     sounds = RNG.integers(-20_000, 20_000, (3, 400)).astype(np.int16)
     np.testing.assert_array_equal(log_mel(sounds.astype(np.int64), 8000), log_mel(sounds, 8000))

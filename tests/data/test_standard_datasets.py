@@ -301,7 +301,7 @@ def test_shakespeare_is_tested_on_text_that_no_training_example_predicts():
     assert decode(dataset.x_test[0] - 1) == texts["FOOL"][559:639]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("name", "write"), [("femnist:4", write_femnist), ("shakespeare", write_shakespeare)])
 def test_devices_train_on_the_examples_of_their_owners(name, write):
     write()

@@ -172,7 +172,7 @@ def frames(draw):
     return pd.DataFrame(columns), how | {"decimal": decimal, "lineterminator": ending}, encoding
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @given(frames())
 def test_any_small_table_is_the_same_however_a_program_writes_it(tmp_path_factory, drawn):
     frame, how, encoding = drawn

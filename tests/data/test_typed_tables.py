@@ -122,7 +122,7 @@ def test_limits_are_checked_before_reading(tmp_path):
         load_dataset(tmp_path / "a.parquet", target_column="y", input_key="text")
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the size of the address space")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the address space")
 def test_the_limit_of_the_address_space_counts():
@@ -136,7 +136,7 @@ def test_the_limit_of_the_address_space_counts():
     assert "InputError: b needs at least 0.3 GB of memory" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_dataframe_costs_little_more_than_its_arrays():
     x, y = RNG.normal(size=(100_000, 20)), RNG.integers(0, 2, 100_000)
     frame = pd.DataFrame(x).assign(y=y)

@@ -19,7 +19,7 @@ import ddjax
 from ddjax.backend.remote import Remote
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.second_tier("cluster"),
     pytest.mark.skipif("DDJAX_TEST_CLUSTER" not in os.environ, reason="it needs the cluster of .ci/with_cluster"),
 ]
 GPUS, ARRAY, STATUS, LONG_RUN, _, POD = blocks(ROOT / "docs/clusters.md", "bash")

@@ -67,13 +67,13 @@ def test_the_table_of_supported_features_has_every_algorithm():
     assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == sorted(ALGORITHMS.own)
 
 
-@pytest.mark.parametrize("algorithm", sample(ALGORITHMS.own, 0, slow=8, always=("distillation",)))
+@pytest.mark.parametrize("algorithm", sample(ALGORITHMS.own, 0, slow=8))
 def test_an_algorithm_supports_the_features_of_its_row(algorithm):
     row = runpy.run_path(str(ROOT / "docs/support.py"))["support_row"](algorithm)
     assert row in (ROOT / "docs/reference/support.md").read_text().splitlines(), "run docs/generate_reference.py"
 
 
-@pytest.mark.parametrize("name", ["settings", "hooks", pytest.param("support", marks=pytest.mark.full)])
+@pytest.mark.parametrize("name", ["settings", "hooks", pytest.param("support", marks=pytest.mark.second_tier("docs"))])
 def test_a_generated_page_is_up_to_date(name):
     page = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["PAGES"][name]()
     assert (ROOT / f"docs/reference/{name}.md").read_text().startswith(page), "run docs/generate_reference.py"

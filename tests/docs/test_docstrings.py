@@ -58,7 +58,7 @@ def start(package):
     return names
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("docs")
 @pytest.mark.parametrize("name", DESCRIBED)
 def test_the_example_of_a_function_or_class_runs(name):
     described = DESCRIBED[name]

@@ -6,6 +6,8 @@ import pandas as pd
 import pytest
 from testlib.manual import ROOT
 
+pytestmark = pytest.mark.second_tier("docs")
+
 TINY = {
     "convergence_study": ["--algorithms=dsgd", "--target_error=0.01"],
     "device_counts": ["--rounds=2"],
@@ -14,7 +16,6 @@ TINY = {
 }
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("script", sorted(ROOT.glob("examples/*.py")), ids=lambda script: script.stem)
 def test_an_example_finishes_its_runs_and_draws_its_figure(script, tmp_path, launch):
     process = launch(
@@ -26,7 +27,6 @@ def test_an_example_finishes_its_runs_and_draws_its_figure(script, tmp_path, lau
     assert (tmp_path / "figure.png").stat().st_size
 
 
-@pytest.mark.slow
 def test_a_forgotten_flag_name_is_refused(tmp_path, launch):
     process = launch([sys.executable, ROOT / "examples/different_architectures.py", "photos"], cwd=tmp_path)
     _, errors = process.communicate()

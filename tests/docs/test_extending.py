@@ -33,7 +33,7 @@ def test_an_example_of_a_released_manual_still_runs(path, tmp_path, monkeypatch)
     assert call(*flags, "--rounds=4", "--devices=4", "--models=linear", f"--output_dir={tmp_path}") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("docs")
 def test_the_new_weighting_beats_averaging_under_attack():
     code = SKELETONS["trust"][0]
     assert len(code.splitlines()) <= 15
@@ -49,7 +49,7 @@ def test_the_aggregation_rule_ignores_outliers_and_missing_messages():
     np.testing.assert_allclose(names["nearest_half"](values, np.array([1, 1, 1, 1, 1, 0])), [1, 0])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("docs")
 def test_the_server_algorithm_follows_its_equations(tmp_path):
     """One step on all examples of a device makes the mean update a step of gradient descent on the pooled data."""
     (tmp_path / "lookahead.py").write_text(SKELETONS["lookahead"][0])
@@ -83,7 +83,7 @@ def test_the_server_algorithm_follows_its_equations(tmp_path):
         np.testing.assert_allclose(actual, theta, atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("docs")
 def test_moon_of_the_manual_has_the_numbers_of_moon(tmp_path, monkeypatch):
     code, command = SKELETONS["my_moon"]
     assert len(code.splitlines()) <= 40

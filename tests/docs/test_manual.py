@@ -125,7 +125,7 @@ def run_command(command, arguments, shipped):
         return importlib.import_module(f"ddjax.cli.{command}").main([command, *arguments])
 
 
-@pytest.mark.release
+@pytest.mark.second_tier("docs")
 @pytest.mark.usefixtures("folder", "sketched")
 @pytest.mark.parametrize("page", WITH_STEPS, ids=page_id)
 def test_a_page_runs(page, monkeypatch, launch):
@@ -161,7 +161,7 @@ def test_a_page_runs(page, monkeypatch, launch):
                 assert run_command(command, arguments, shipped) == 0, text
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("docs")
 @pytest.mark.usefixtures("folder")
 @pytest.mark.parametrize("page", [ROOT / "docs/experiments.md"], ids=page_id)
 def test_an_absl_script_adds_a_flag_to_those_of_a_sweep(page, launch):

@@ -197,7 +197,7 @@ def test_axes_can_be_zipped_and_excluded_and_only_static_values_need_programs():
     assert len({run.program for run in cells("--algorithm=static", "--rate=1,2")}) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_run_resumes_with_its_value_and_opens_without_the_file(capsys):
     assert call(*FLAGS, "--algorithm=fedprox", "--proximal_weight=3", "--output_dir=builtin") == 0
     ddjax.train(flagfile="pull.flags", **SMALL | {"rounds": 1}, checkpoint_every=1, output_dir="run", verbose=False)
@@ -218,7 +218,7 @@ def test_a_run_resumes_with_its_value_and_opens_without_the_file(capsys):
     assert rows(Path("run")) == rows(Path("builtin"))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_sweep_has_the_column_and_its_report_needs_no_file(sketched):
     options = {"include": "pull.py", "algorithm": ["fedprox", "pulled"], "output_dir": "sweep", "verbose": False}
     table = ddjax.sweep(**options, **SMALL, pull=[0.1, 3], proximal_weight=[0.1, 3], host_devices=1)
@@ -231,7 +231,7 @@ def test_a_sweep_has_the_column_and_its_report_needs_no_file(sketched):
     assert "pull=3" in next(Path("sweep").rglob("*.html")).read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("sketched")
 def test_a_setting_is_tuned_on_dask_workers():
     pytest.importorskip("distributed")
@@ -241,7 +241,7 @@ def test_a_setting_is_tuned_on_dask_workers():
     assert pd.read_csv("sweep/selection.csv")["pull"].tolist() == [0]  # 100 reverses the first step
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("sketched")
 def test_a_study_compares_values(capsys):
     flags = ["--algorithm=dsgd", "--mixing=hopping", "--hops=1,2", "--learning_rate=0.01", "--rounds=4", "--devices=4"]

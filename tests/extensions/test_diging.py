@@ -17,7 +17,7 @@ def _included():
     include_files([str(FILE)])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("float64")
 def test_diging_reaches_the_pooled_solution_where_dsgd_stays_biased():
     problem = regression()

@@ -53,7 +53,7 @@ def trimmed_loop(x, w, trimmed=1):
     return out
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_trimmed_mean_is_the_loop():
     check_mixer(MIXERS.parse("trimmed_mean:1").build, topology="star", loop=trimmed_loop)
 
@@ -72,6 +72,7 @@ def lossy(probability, spec="ring", **kwargs):
     return as_network(build_topology(f"lossy:{probability}:{spec}", DEVICES, **kwargs).network)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("product", ["dense", "gather"])
 def test_messages_are_lost_as_often_as_asked_and_counted_where_they_are_sent(product):
     """2,000 rounds of 12 links: within 5 standard errors (wrong once in a million). Rows still sum to 1."""
@@ -107,7 +108,7 @@ def test_what_cannot_do_with_losses_refuses_them(settings, message):
 # DIGing.
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_diging_passes_the_checks():
     check_algorithm(lambda population: ALGORITHMS["diging"].build(population, ddjax.weighted_average()))
 
@@ -115,8 +116,7 @@ def test_diging_passes_the_checks():
 # All of them, by flags, in a sweep.
 
 
-@pytest.mark.release
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_sweep_over_parts_of_a_user(tmp_path):
     out = tmp_path / "sweep"
     flags = [*FAST[:-2], "--devices=6", *(f"--include={HERE / name}.py" for name in FILES)]
@@ -179,7 +179,7 @@ def test_arguments_of_a_users_part_are_checked_like_ours(tmp_path, capsys, flags
     assert message in one_line(capsys)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_an_include_by_flag_registers_in_a_fresh_process():
     flags = [f"--include={HERE / name}.py" for name in ("trimmed_mean", "lossy")]
     script = HERE.parents[1] / "scripts/train.py"
@@ -218,7 +218,7 @@ def test_settings_that_an_entry_cannot_have_are_named(settings, message):
         build(Settings(devices=4, models="linear"))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_changed_file_is_another_run_and_another_sweep(tmp_path, capsys):
     path, out = tmp_path / "mine.py", tmp_path / "run"
     path.write_text("x = 1\n")

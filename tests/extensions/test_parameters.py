@@ -43,6 +43,7 @@ def make_scaled():
     return scaled
 
 
+@pytest.mark.second_tier("integration")
 def test_parameters_may_have_the_names_of_settings_that_the_run_does_not_need():
     grid = [{}, {"temperature": 1.0}, {"delta": 2, "K": 1, "mixing": 0.5}, {"consensus_step_size": "1/N"}]
     result = study(algorithm=make_scaled(), grid=grid)
@@ -60,6 +61,7 @@ def test_settings_keep_a_parameter_apart_from_the_builtin_setting():
         build(algorithm="fedavg", delta=4)
 
 
+@pytest.mark.second_tier("integration")
 def test_two_methods_give_one_name_two_types_and_two_defaults():
     @ddjax.method
     def repeated(s, net, step_size, k=2):
@@ -79,6 +81,7 @@ def test_two_methods_give_one_name_two_types_and_two_defaults():
         ddjax.train(algorithm=repeated, k=0.5)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_method_keeps_its_parameters_after_another_one_has_taken_its_name():
     first = make_scaled()
 
@@ -157,7 +160,7 @@ ALGORITHMS.add(FEDERATED("mine", mine, parameters={"check_every": Parameter("Str
 """
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_declared_parameter_is_a_flag_that_is_checked_stored_and_resumed(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     Path("mine.py").write_text(FILE)
@@ -173,7 +176,7 @@ def test_a_declared_parameter_is_a_flag_that_is_checked_stored_and_resumed(tmp_p
     assert ddjax.load_run("run").summary["loss"] == ddjax.load_run("twin").summary["loss"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_pure_function_varies_a_parameter_and_not_the_setting_of_its_name():
     run = ddjax.make_run_function(algorithm=make_scaled(), eval_every=2, **SMALL)
     first, second = (run(jax.random.key(0), **values)["loss"][-1] for values in ({"temperature": 4.0}, {"delta": 1.0}))
@@ -199,7 +202,7 @@ def test_the_settings_of_a_method_follow_from_what_it_calls():
     assert build(algorithm=indirect, models="linear", topology="complete").topology.spectral_gap == pytest.approx(1)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_tracing_a_method_does_not_start_jax():
     program = """
 import jax, ddjax
@@ -246,6 +249,7 @@ def test_a_wrong_declaration_is_refused_at_once(name, message):
         )
 
 
+@pytest.mark.second_tier("integration")
 def test_a_parameter_changes_nothing_in_the_commands_of_other_algorithms():
     make_scaled()
     ALGORITHMS.add(FEDERATED("mine", lambda population, autotune=1: None, parameters={"autotune": Parameter("")}))

@@ -66,7 +66,7 @@ def one_by_one(gradient, params, problem, n, key, protection):
     return jax.tree.unflatten(structure, ends), norms
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("model", ["mlp", Twice, WithSoftmax])
 def test_a_step_is_that_of_a_loop_over_examples(model):
     make = build_model(model, (DIMENSIONS,), CLASSES) if model == "mlp" else model
@@ -90,6 +90,7 @@ def test_a_step_is_that_of_a_loop_over_examples(model):
     assert 0 < np.concatenate(norms).mean() < 1  # some gradients are clipped
 
 
+@pytest.mark.second_tier("training")
 def test_without_noise_and_clipping_a_step_is_ordinary():
     problem = small_problem()
     ordinary, protected = (make_learners(batch_size=0, protected=value) for value in (False, True))
@@ -111,6 +112,7 @@ def budget(counts, steps, epsilon, delta, batch_size=0):
     return calibrate_dp_noise(problem, population, rounds=steps, epsilon=epsilon, delta=delta).protection
 
 
+@pytest.mark.second_tier("training")
 def test_noise_is_that_of_the_accountant():
     # Examples in dp_accounting/pld/pld_privacy_accountant_test.py: three steps, with and without sampling.
     assert budget([5], 3, 1.0, 0.15594, batch_size=1).noise_multiplier[0] == pytest.approx(0.5, rel=5e-3)
@@ -121,7 +123,7 @@ def test_noise_is_that_of_the_accountant():
     assert norm.cdf(mu / 2 - 2 / mu) - np.exp(2) * norm.cdf(-mu / 2 - 2 / mu) == pytest.approx(1e-5, rel=0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_each_device_has_the_same_budget():
     counts = np.geomspace(20, 2000, 12).astype(int)
     protection = jax.tree.map(np.asarray, budget(counts, 200, 4.0, 1e-5, batch_size=16))
@@ -131,6 +133,7 @@ def test_each_device_has_the_same_budget():
     assert (protection.epsilon <= 4).all()
 
 
+@pytest.mark.second_tier("training")
 def test_other_changes_cost_what_the_accountant_says():
     """A run on digits with `ε` = 8 and 64 of 180 examples per step, computed with the library alone."""
     rate, steps = 64 / 180, 1000

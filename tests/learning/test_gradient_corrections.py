@@ -44,6 +44,7 @@ def test_a_proximal_term_is_that_of_a_loop_in_numpy():
         close(joined(phase.gradients[0])[n], np.mean(gradients, 0), 1e-5)  # before they were corrected
 
 
+@pytest.mark.second_tier("training")
 def test_correcting_nothing_changes_nothing(problem):
     population = make_learners(local_steps=2)
     _, plain, without = trained(population, problem)
@@ -53,7 +54,7 @@ def test_correcting_nothing_changes_nothing(problem):
     assert jax.tree.map(jnp.shape, phase.gradients[0]) == jax.tree.map(jnp.shape, plain)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_corrections_leave_running_statistics_alone(problem):
     learner = ddjax.supervised_learner(
         lambda rngs: normalized((DIMENSIONS,), CLASSES, None, rngs), optax.sgd(RATE, momentum=0.9)
@@ -69,6 +70,7 @@ def test_corrections_leave_running_statistics_alone(problem):
     close(stopped, start, 1e-6)
 
 
+@pytest.mark.second_tier("training")
 def test_the_mean_gradient_is_over_the_steps_that_were_taken():
     """With epochs a device of few examples takes fewer steps; under plain SGD its way is `−η` times their sum."""
     problem = small_problem()
@@ -80,7 +82,7 @@ def test_the_mean_gradient_is_over_the_steps_that_were_taken():
     close(way, total, 1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_corrections_are_given_group_by_group_and_those_who_rest_stay(problem):
     population, active = make_learners(("linear", "mlp")), np.arange(DEVICES) % 2 == 0
 
@@ -113,6 +115,7 @@ def test_an_update_is_an_optax_step(optimizer):
     jax.tree.map(np.testing.assert_array_equal, moved.optimizer, state)
 
 
+@pytest.mark.second_tier("training")
 def test_a_gradient_is_that_of_the_objective(problem):
     learner = make_learners().groups[0].learner
 

@@ -31,6 +31,7 @@ def saved(path, **changes):
     return load_weights(str(path))
 
 
+@pytest.mark.second_tier("training")
 def test_names_lead_back_to_the_parameters_of_stacked_devices():
     stacked = jax.vmap(GROUP.learner.init)(jax.random.split(jax.random.key(0), 3)).params
     named = by_name(stacked)
@@ -66,7 +67,7 @@ def test_models_that_a_run_has_kept(tmp_path):
         load_weights(str(tmp_path / "two.safetensors"))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_network_trained_in_pytorch_predicts_the_same(tmp_path):
     """With its running statistics."""
     torch = pytest.importorskip("torch")
@@ -84,7 +85,7 @@ def test_a_network_trained_in_pytorch_predicts_the_same(tmp_path):
     np.testing.assert_allclose(outputs, trained.eval()(x).detach(), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_tied_weights_in_bfloat16(tmp_path):
     """`save_model` keeps the first name in the alphabet, and PyTorch the first that the constructor defines."""
     torch = pytest.importorskip("torch")

@@ -37,6 +37,7 @@ def test_a_step_is_that_of_the_formula():
     assert lacking
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("classes", "divergence", "least"),
     [(2, None, 0.15), (150, None, 0.002), (2, losses.kl, 0.001), (2, losses.cross_entropy, 0.001)],
@@ -54,6 +55,7 @@ def test_a_missing_class_is_not_free_in_distillation(classes, divergence, least)
     np.testing.assert_allclose(loss, np.log1p((classes - 1) * least) + entropy, atol=1e-6)
 
 
+@pytest.mark.second_tier("training")
 def test_equal_shares_adjust_nothing():
     """Adding one number to all logits leaves the softmax as it is."""
     model = build_model("linear", (DIMENSIONS,), CLASSES)

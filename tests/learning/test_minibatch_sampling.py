@@ -11,6 +11,7 @@ from ddjax.backend import sharding
 from ddjax.learning.draws import argsort_uniform, take_steps
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("size", [1, 60, 600])
 def test_positions_of_ascending_draws_are_those_of_a_stable_sort(size, dtype):
@@ -40,7 +41,7 @@ def test_a_device_takes_its_own_number_of_steps(monkeypatch, platform):
         assert (carry[n], sums[0][n], sums[1][n]) == (value, sum(before), sum(range(count)))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_small_device_reports_the_soft_decisions_before_its_last_step():
     """It has one minibatch with all its examples, so passes are steps; other devices take at least three per pass."""
     problem = small_problem()

@@ -80,7 +80,7 @@ def test_what_does_not_suit_next_tokens():
         build_model("mlp", (5,), VOCABULARY, tokens=True, next_token=True)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_devices_learn_how_texts_go_on(tmp_path):
     """After a letter, the next one of the alphabet follows; perplexity is compared with a loop over examples."""
     letters = "abcdefghij"

@@ -76,6 +76,7 @@ def assert_same(params, expected):
         np.testing.assert_allclose(params[name], expected[name], atol=2e-5)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("name", WRAPPED)
 def test_steps_whose_count_a_round_sets_are_those_of_a_plain_loop(name):
     optimizer = WRAPPED[name]()
@@ -87,7 +88,7 @@ def test_steps_whose_count_a_round_sets_are_those_of_a_plain_loop(name):
     assert_same(jax.jit(lambda: jax.lax.fori_loop(0, 8, step, restart(START)).params)(), plain_loop(optimizer, 8))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("algorithm", "local_steps", "optimizer"),
     [
@@ -100,14 +101,14 @@ def test_a_run_takes_the_steps_of_a_plain_loop(algorithm, local_steps, optimizer
     assert_same(run.variables(), plain_loop(optimizer, 6))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_schedule_of_the_weight_decay_continues_when_fedavg_restarts_the_optimizer():
     run = train(optax.chain(optax.add_decayed_weights(RATE), optax.sgd(0.1)), local_steps=1, rounds=6)
     decay = optax.inject_hyperparams(optax.add_decayed_weights)(RATE)
     assert_same(run.variables(), plain_loop(optax.chain(decay, optax.sgd(0.1)), 6))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_schedule_of_rounds_counts_rounds_inside_multisteps():
     run = train(
         lambda rate: optax.MultiSteps(optax.sgd(rate), 2), learning_rate=0.1, learning_rate_schedule="steps:0.5:1+2"

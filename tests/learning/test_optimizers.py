@@ -10,8 +10,9 @@ from testlib.small import close, jit, rounds
 
 from ddjax.learning import OPTIMIZERS
 
+pytestmark = pytest.mark.second_tier("training")
 
-@pytest.mark.slow
+
 def test_learning_rate_schedule_counts_rounds_not_steps():
     from ddjax.experiments import Settings, build
 

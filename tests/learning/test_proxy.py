@@ -12,6 +12,8 @@ from ddjax.learning import with_proxy
 from ddjax.learning.proxy import get_proxies
 from ddjax.testing import check_algorithm
 
+pytestmark = pytest.mark.second_tier("training")
+
 
 def represented(population, proxy):
     groups = [group._replace(learner=with_proxy(group.learner, proxy)) for group in population.groups]
@@ -22,7 +24,6 @@ def exchanging(population, consensus="tracking"):
     return make_distillation(population, consensus, parameters_every=3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["gradient", "neighbors"])  # the tests below have tracking
 def test_proxies_learn_like_devices_without_other_models(consensus, problem):
     alone = make_learners()
@@ -33,7 +34,6 @@ def test_proxies_learn_like_devices_without_other_models(consensus, problem):
     close((proxies, state.estimate), (expected.devices[0], expected.estimate))
 
 
-@pytest.mark.slow
 def test_a_model_takes_plain_steps_towards_the_targets_of_the_network(float64):
     problem, population = small_problem(), make_learners()
     represents = represented(population, population.groups[0].learner)
@@ -48,7 +48,6 @@ def test_a_model_takes_plain_steps_towards_the_targets_of_the_network(float64):
         close(joined(state.devices[0].params.model)[n], model, 1e-9)
 
 
-@pytest.mark.slow
 def test_a_run_with_proxies_can_be_interrupted_and_sharded():
     def make(population):
         return exchanging(represented(population, population.groups[0].learner))

@@ -43,6 +43,7 @@ def test_adamw_shrinks_parameters_beside_the_step():
         build_optimizer("adafactor", lambda count: 0.1, 0.3)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("shape", [(3, 4), (3, 4, 2)])
 def test_images_are_cropped_from_a_black_margin_and_flipped(shape):
     """Each is one of the 3 · 3 · 2 images that a plain loop finds, and all of these occur."""
@@ -64,7 +65,7 @@ def test_images_are_cropped_from_a_black_margin_and_flipped(shape):
     np.testing.assert_array_equal(y, np.arange(400))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("algorithm", ["distillation", "async_distillation", "dual_distillation", "feddf"])
 def test_reference_images_are_augmented_like_private_ones(algorithm):
     """If every training image is mirrored, the run equals a run without augmentation on mirrored images."""
@@ -92,7 +93,7 @@ def test_what_cannot_be_augmented_is_refused():
         learner.gradient(jax.random.key(0), params, (problem.x[:2], problem.y[:2], None))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_the_command_trains_as_papers_do(tmp_path, capsys):
     """And says so."""
     flags = [*FAST, "--host_devices=1", "--optimizer=momentum", "--weight_decay=5e-4", "--augment=crop:1+flip"]

@@ -125,7 +125,7 @@ def test_distillation_ends_at_the_closed_form(consensus, spec):
     assert distance(settle(problem, consensus, WEIGHT, 20_000), expected) < 1e-8
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.usefixtures("float64")
 @pytest.mark.parametrize("case", ["no weight", "no links"])
 def test_isolated_devices_end_at_least_squares(case):
@@ -139,7 +139,7 @@ def test_isolated_devices_end_at_least_squares(case):
         assert distance(found[n], np.linalg.lstsq(with_bias(a), y)[0]) < 1e-8
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.usefixtures("float64")
 def test_gradient_consensus_of_a_constant_step_stays_biased():
     """So what `tracking` reaches is not what any form would."""
@@ -175,6 +175,7 @@ def test_measures_of_numbers_against_numpy():
     assert measures.ensemble_score == pytest.approx(((s.mean(0) - y) ** 2).sum(-1).mean(), rel=1e-5)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("size", [1e25, np.nan])
 def test_an_error_that_is_not_finite_names_its_device(size):
     problem = make_problem()
@@ -216,7 +217,7 @@ SYSTEMS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.usefixtures("float64")
 @pytest.mark.parametrize("flags", SYSTEMS, ids=" ".join)
 def test_every_array_of_a_round_in_double_precision_is_of_it(flags):
@@ -265,7 +266,7 @@ def test_messages_in_double_precision_have_eight_bytes_a_number():
 TINY = ["--devices=4", "--models=linear", "--rounds=4", "--eval_every=2", "--learning_rate=0.01"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.usefixtures("pictures")
 def test_train_leaves_mse_in_place_of_accuracy(tmp_path, capsys):
     out = tmp_path / "run"
@@ -290,7 +291,7 @@ def test_train_leaves_mse_in_place_of_accuracy(tmp_path, capsys):
     assert rows(out) == whole
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_train_on_a_table(tmp_path):
     """A target that is linear in its columns, by enough rounds on one device, is predicted."""
     rng = np.random.default_rng(0)
@@ -333,7 +334,7 @@ def test_mistakes_are_one_line(tmp_path, capsys, flags, message):
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_sweep_in_double_precision_has_the_numbers_of_single_runs(tmp_path):
     flags = [*TINY, "--dataset=synthetic_regression", "--precision=float64"]
     assert sweep(*flags, "--seeds=2", "--host_devices=1", f"--sweep_dir={tmp_path / 'sweep'}") == 0

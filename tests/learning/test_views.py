@@ -67,6 +67,7 @@ def errors(problem, theta):
     return [np.mean((with_bias(x[:, view]) @ theta[v] - y) ** 2) for v, view in enumerate(VIEWS)]
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.usefixtures("float64")
 def test_distillation_of_two_views_ends_at_co_regularized_least_squares():
     problem = two_views()
@@ -87,8 +88,7 @@ def test_views_gain_from_each_other():
         assert np.mean(errors(problem, co_regularized(problem))) < np.mean(errors(problem, alone))
 
 
-@pytest.mark.release
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_views_by_flag(tmp_path, capsys):
     flags = ["--devices=4", "--models=linear:2+mlp:2", "--feature_views=2", "--rounds=5", "--eval_every=5"]
     assert call(*flags, f"--output_dir={tmp_path / 'a'}") == 0

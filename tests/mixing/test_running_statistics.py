@@ -95,7 +95,7 @@ def test_no_algorithm_compresses_statistics(case):
     np.testing.assert_allclose(results[0][name], results[1][name], rtol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_one_bit_per_parameter_learns_with_batch_norm():
     MODELS.add(ModelEntry("normalized", normalized))
     flags = SMALL | {"algorithm": "fedavg", "examples_per_device": 100, "local_epochs": 1, "rounds": 100}

@@ -10,8 +10,10 @@ import pytest
 from testlib.small import compressor, jit, make_learners, rounds, small_problem
 
 import ddjax
+from ddjax.backend import strategies
 from ddjax.networks import build_topology
 from ddjax.networks.relays import find_relay_paths
+from ddjax.networks.topology import Request, topology_from_graphs
 from ddjax.testing import check_mixer
 
 KEY = jax.random.key(0)
@@ -57,6 +59,29 @@ def test_compression_loses_nothing_for_good(make, spec):
         mean += change.mean(0)
         x, state, _ = mix(jax.random.key(turn), x + change, state, network)
     np.testing.assert_allclose(x, np.tile(mean, (6, 1)), atol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("width", [1, 3])
+def test_compressed_sums_equal_a_loop_over_the_devices(monkeypatch, float64, width):
+    """In a binary tree, device `n` sends to `(n − 1) // 2`. A block of three splits both levels and siblings."""
+    monkeypatch.setattr(strategies, "choose_sender_block", lambda *arguments: width)
+    x = np.random.default_rng(0).normal(size=(12, 4, 3))
+    rounding = compressor("bits:2")
+    mixer = ddjax.tree(rounding)
+    network = topology_from_graphs([networkx.full_rary_tree(2, 12)], Request(12)).network.at_round(KEY, 0)
+    mean, state, _ = jit(mixer.mix)(KEY, x, mixer.init(x, 2), network)
+
+    compress = jit(lambda n, x: rounding.compress(jax.random.fold_in(jax.random.split(KEY, 12)[n], 0), x))
+    sums = x.copy()
+    for n in range(11, 0, -1):
+        message = np.asarray(compress(n, sums[n]))
+        sums[n] -= message
+        sums[(n - 1) // 2] += message
+    step = np.asarray(compress(0, sums[0] / 12))
+    sums[0] -= 12 * step
+    np.testing.assert_allclose(mean, np.broadcast_to(step, x.shape), atol=1e-12)
+    np.testing.assert_allclose(state.rows[1], sums, atol=1e-12)
 
 
 def test_a_nearly_constant_message_is_compressed_to_numbers():

@@ -32,7 +32,7 @@ class Classifier(torch.nn.Module):
         return self.out(self.network(x).last_hidden_state.mean(1))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_gradients_of_adapters_are_those_of_peft():
     learner = supervised_learner(build_model(Classifier, (7,), 3, tokens=True, adapters="lora:2"), optax.sgd(1.0))
     rng = np.random.default_rng(1)
@@ -100,7 +100,7 @@ def nested():
     return nn.Sequential(nn.Sequential(load(nn.Linear(4, 4)), nn.Tanh()), load(nn.Linear(4, 4)), nn.Linear(4, 3))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("make", "shape", "adapters"), [(Awkward, (4, 4), 15), (Classifier, (7,), 1), (nested, (4,), 2)]
 )

@@ -49,7 +49,7 @@ def avoid_kinks(module, x):
         module(x)
 
 
-@pytest.mark.release
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("name", NAMES)
 def test_gradients_in_float32_equal_those_of_pytorch_in_float64(name):
     torch.manual_seed(0)

@@ -9,6 +9,7 @@ from testlib.small import close
 from ddjax.models.dense import kernel_matmul
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("axes", [(0, None), (0, 0), (None, 0), (2, None)])
 def test_stacked_multiplications_have_the_values_and_derivatives_of_plain_ones(axes):
     rng = np.random.default_rng(0)

@@ -147,6 +147,7 @@ def compare_with_plain_linen(model, plain, batch=(X, Y, None), examples=(X, Y), 
     assert_close((end, outputs), linen_loop(start, init, train, lambda v: plain.apply(v, batch[0], False), optimizer))
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     "model",
     [Train, Keywords(), Deterministic, Deterministic(True), Field, Configured(Config()), Mutable, Several,
@@ -157,15 +158,18 @@ def test_each_convention_of_linen_learns_as_a_plain_loop(model):
     compare_with_plain_linen(model, Train())
 
 
+@pytest.mark.second_tier("training")
 def test_padding_does_not_count_in_linens_batch_norm():
     compare_with_plain_linen(Train, Train(), (X, Y, jnp.array([1.0, 1, 1, 1, 0, 0])), (X[:4], Y[:4]))
 
 
+@pytest.mark.second_tier("training")
 def test_a_mask_written_for_linens_parameters_fits():
     mask = jax.tree.map(lambda leaf: leaf.ndim > 1, jax.eval_shape(Train().init, KEY, X)["params"])
     compare_with_plain_linen(Train, Train(), optimizer=optax.adamw(0.1, weight_decay=0.5, mask=mask))
 
 
+@pytest.mark.second_tier("training")
 def test_other_collections_of_linen_change_as_in_a_plain_loop():
     class Stateful(linen.Module):
         @linen.compact
@@ -206,6 +210,7 @@ class Bridged(nnx.Module):
         return self.inner(x, train, mutable=train and ["batch_stats"]), x
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("model", [Nnx, Bridged, Nnx(nnx.Rngs(1))])
 def test_nnx_trains_only_its_parameters_as_a_plain_loop_does(model):
     start, end, outputs = learn(model)
@@ -228,6 +233,7 @@ def test_nnx_trains_only_its_parameters_as_a_plain_loop_does(model):
     assert_close(outputs, module(X, train=False)[0])
 
 
+@pytest.mark.second_tier("training")
 def test_spectral_norm_of_nnx_learns_as_in_a_loop_over_split_states():
     def model(rngs):
         return nnx.SpectralNorm(nnx.Linear(4, 3, rngs=rngs), rngs=rngs)
@@ -243,6 +249,7 @@ def test_spectral_norm_of_nnx_learns_as_in_a_loop_over_split_states():
     assert_close(end, linen_loop(start, lambda: like, train, lambda variables: None)[0])
 
 
+@pytest.mark.second_tier("training")
 def test_a_pair_with_a_state_learns_as_a_plain_loop():
     def apply(params, state, x, training):
         return (x - state) @ params[0] + params[1], 0.5 * (state + x.mean(0)) if training else state
@@ -309,6 +316,7 @@ def test_a_cnn_learns_as_a_plain_loop_without_xlas_pooling():
     assert learner.normalization == {"BatchNorm_0"}
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     "function",
     [

@@ -112,6 +112,7 @@ TRANSFORMATIONS = {
 }
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("case", TRANSFORMATIONS)
 def test_transformations_give_what_xla_gives_and_use_only_the_kernels(case):
     arrays = normal(1, 3, 3, 3, 9), normal(0, 2, 6, 6, 3)
@@ -145,6 +146,7 @@ def draw_convolution(rng):
     return normal(0, *x), normal(1, *kernel).transpose([f"{spatial}IO".index(axis) for axis in order]), options
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("seed", range(int(os.environ.get("CONVOLUTIONS", 40))))
 def test_random_convolutions_are_computed_or_refused_as_by_xla(seed):
     x, kernel, options = draw_convolution(np.random.default_rng(seed))
@@ -184,6 +186,7 @@ def test_the_library_refuses_arrays_that_do_not_fit_the_geometry():
             call_kernel("convolve", *wrong).block_until_ready()
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(("channels", "size", "side"), [(16, 3, 16), (144, 3, 8), (5, 5, 13)])
 def test_the_number_of_threads_changes_no_bit(channels, size, side):
     def compute():
@@ -257,7 +260,7 @@ def run_program(program, **variables):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_without_a_compiler_a_run_says_so_and_uses_plain_jax(tmp_path):
     flags = "--models=cnn", "--devices=2", "--rounds=1", "--algorithm=local", "--host_devices=1"
     done = run_program(["-m", "ddjax", "train", *flags, f"--output_dir={tmp_path}"], CXX="missing-compiler")
@@ -265,9 +268,9 @@ def test_without_a_compiler_a_run_says_so_and_uses_plain_jax(tmp_path):
     assert "convolutions as matrix multiplications, because there is no C++ compiler" in done.stdout
 
 
-@pytest.mark.release
+@pytest.mark.second_tier("training")
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the options are for x86")
-@pytest.mark.parametrize("without", ["-mno-avx512f", pytest.param("-mno-avx", marks=pytest.mark.full)])
+@pytest.mark.parametrize("without", ["-mno-avx512f", "-mno-avx"])
 def test_narrower_vectors_give_the_same(without, tmp_path):
     tests = ["-m", "pytest", "-n0", "-q", __file__, "-k", "OIHW or pooling or normalization"]
     done = run_program(tests, CXX=f"c++ {without}", JAX_COMPILATION_CACHE_DIR=str(tmp_path))
@@ -318,6 +321,7 @@ def test_no_library_is_loaded_from_a_folder_that_others_can_write_to(builds):
     assert compiled[0].is_relative_to(path.parent / "home" / "ddjax")
 
 
+@pytest.mark.second_tier("training")
 def test_a_run_keeps_the_users_cache_folder_and_records_its_convolution(builds, tmp_path):
     ddjax.train(models="cnn", algorithm="local", devices=2, rounds=1, output_dir=tmp_path / "run", verbose=False)
     assert jax.config.jax_compilation_cache_dir == str(tmp_path)

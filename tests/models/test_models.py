@@ -12,6 +12,7 @@ from ddjax.models import build_model, layers, parse_models
 from ddjax.models.convolution import conv_general_dilated
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("kernel", "strides", "padding", "batch", "channels", "options"),
     [
@@ -67,6 +68,7 @@ def test_other_layouts_fall_back_to_xla(kwargs):
     np.testing.assert_allclose(conv_general_dilated(x, k, (1, 1), "SAME", **kwargs), expected, atol=1e-5)
 
 
+@pytest.mark.second_tier("training")
 def test_convolution_under_vmap_and_scan():
     x = jax.random.normal(jax.random.key(0), (2, 5, 7, 7, 3))
     k = jax.random.normal(jax.random.key(1), (2, 3, 3, 3, 4))
@@ -82,6 +84,7 @@ def test_convolution_under_vmap_and_scan():
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-3), mapped, expected)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("offset", [0.0, 30.0])
 def test_group_norm_is_that_of_flax(offset):
     keys = jax.random.split(jax.random.key(0), 4)
@@ -101,6 +104,7 @@ def test_group_norm_is_that_of_flax(offset):
         np.testing.assert_allclose(a, b, rtol=1e-3, atol=2e-3)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("name", "shape", "parameters"),
     [
@@ -136,6 +140,7 @@ def test_architecture_has_the_promised_size(name, shape, parameters):
     assert out.shape == (2, 10)
 
 
+@pytest.mark.second_tier("training")
 def test_activation_is_used():
     x = jax.random.normal(jax.random.key(0), (2, 8))
     gelu, relu = (build_model("mlp", (8,), 3, activation)(nnx.Rngs(0))(x) for activation in ("gelu", "relu"))

@@ -9,6 +9,7 @@ from ddjax.errors import InputError
 from ddjax.models.normalization import BatchNorm, batch_norm, normalize_channels, weighted_examples
 
 
+@pytest.mark.second_tier("training")
 def test_padding_counts_neither_in_the_output_nor_in_the_running_statistics():
     rng = np.random.default_rng(0)
     x, weight = rng.normal(3, 2, (5, 2, 4, 3)).astype(np.float32), np.array([1, 0, 1, 1, 0])
@@ -30,6 +31,7 @@ def test_padding_counts_neither_in_the_output_nor_in_the_running_statistics():
         )
 
 
+@pytest.mark.second_tier("training")
 def test_one_value_beside_padding_tells_nothing_about_the_variance():
     with weighted_examples(jnp.array([1.0, 0.0])):
         y, mean, variance = batch_norm(jnp.full((2, 2), 3.0), None, None, jnp.zeros(2), jnp.full(2, 0.5))

@@ -47,19 +47,21 @@ def test_words_are_marked_once_with_the_norm_8():
     np.testing.assert_allclose(jax.jit(mark_words)(TOKENS), expected, rtol=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_padding_changes_nothing():
     for name in ("linear", "mlp", "embedding_bag"):
         padded = np.pad(TOKENS, ((0, 0), (0, 4)))
         np.testing.assert_allclose(outputs(name, padded), outputs(name, TOKENS), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.second_tier("training")
 def test_a_transformer_attends_to_no_padding():
     """What stands in the embedding of no token does not matter."""
     before, after = (outputs("transformer", TOKENS, unused) for unused in (0.0, 100.0))
     np.testing.assert_allclose(after, before, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.second_tier("training")
 def test_only_some_models_see_the_order():
     tokens = np.stack([TOKENS[0], TOKENS[1], TOKENS[1, ::-1]])
     for name, sees in (("embedding_bag", False), ("linear", False), ("mlp_8_4", False), ("transformer", True)):
@@ -74,6 +76,7 @@ def test_what_takes_no_token_ids_says_what_does():
         build_model("cnn", (5,), 4, tokens=True)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(("shape", "views"), [((7,), 3), ((6, 8), 2), ((6, 9, 3), 4)])
 def test_views_cover_the_columns_once(shape, views):
     axis = 0 if len(shape) == 1 else 1

@@ -58,6 +58,7 @@ def test_models_of_numbers_refuse_token_ids(name):
         jax.eval_shape(lambda: build_model(name, (6, 6), 2)(nnx.Rngs(0))(jnp.zeros((1, 6, 6), jnp.int32)))
 
 
+@pytest.mark.second_tier("training")
 def test_a_model_of_tokens_refuses_numbers():
     model = build_model("tiny_transformer", (6,), 2)(nnx.Rngs(0))
     with pytest.raises(InputError, match=re.escape("inputs are float32 [examples, 6]")):

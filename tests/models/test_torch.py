@@ -106,7 +106,7 @@ class Drawn(nn.Module):
         return self.loaded(x)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_devices_start_as_the_constructor_draws():
     make = build_model(lambda: Drawn(5), (5,), 3)
     one, other = (by_name(nnx.to_pure_dict(nnx.state(make(nnx.Rngs(seed))))) for seed in (0, 1))
@@ -163,7 +163,7 @@ def test_what_cannot_be_converted_is_refused_with_its_line(network, shape, messa
     assert capfd.readouterr().err == ""
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_networks_of_a_file_are_models(tmp_path):
     """Classes and functions in PyTorch and Flax, but not a name that the file registers itself."""
     content = """
@@ -212,7 +212,7 @@ class Chance(nn.Module):
         return F.dropout(x, 0.25, self.training) * self.weight
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_dropout_draws_in_training_only():
     ours = converted(Chance, (3,))
     x = np.full((4000, 3), 3, "float32")
@@ -247,7 +247,7 @@ def resnet():
     return nn.Sequential(*stem, *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(8, 3))
 
 
-@pytest.mark.release
+@pytest.mark.second_tier("training")
 def test_ten_steps_of_a_resnet_are_those_of_pytorch(float64):
     """With momentum, weight decay and BatchNorm, in double precision, because rounding errors grow."""
     torch.manual_seed(0)

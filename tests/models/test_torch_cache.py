@@ -138,7 +138,7 @@ def assert_trains_like_pytorch(module):
     np.testing.assert_allclose(statistics["norm.running_var"], module.norm.running_var, atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_stored_conversion_takes_new_parameters_and_a_damaged_one_is_replaced(cache, monkeypatch):
     torch.manual_seed(0)
     assert_trains_like_pytorch(Net())

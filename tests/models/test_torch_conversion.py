@@ -59,7 +59,7 @@ class Around(nn.Module):
         return self.head(self.between(self.body(x)))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_activations_and_norms_have_the_slopes_of_pytorch_also_at_their_kinks():
     names = (
         "ELU CELU SELU GELU SiLU Mish ReLU ReLU6 LeakyReLU Hardtanh Hardsigmoid Hardswish Hardshrink Softshrink "
@@ -116,7 +116,7 @@ def test_no_grad_and_a_custom_backward_shape_the_gradients():
     assert_like_pytorch(Around(change_gradients, 13), 2 * normal(5, 6))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("between", [lambda x: x.view(len(x), -1), lambda x: 2 * x if x.size(0) > 4 else x])
 def test_a_program_may_depend_on_the_batch_size(between):
     assert_like_pytorch(Around(between), normal(5, 6))
@@ -186,7 +186,7 @@ def test_pools_equal_those_of_pytorch_and_do_not_grow_with_their_windows(name, a
     assert len(jax.make_jaxpr(pool)(values).eqns) < 40
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_mistranslation_is_refused_with_the_first_layer_that_differs(monkeypatch):
     monkeypatch.setitem(OPERATIONS, "tanh.default", lambda x: jnp.tanh(1.001 * x))
     layers = nn.Linear(6, 6), nn.BatchNorm1d(6), nn.Dropout(), nn.Tanh(), nn.Linear(6, 3), nn.Tanh()
@@ -222,7 +222,7 @@ def test_the_check_accepts_randomness_and_dependence_on_the_dtype_and_leaves_the
     assert not any(part.training or "forward" in vars(part) for part in network.modules())
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_the_check_accepts_random_slopes_in_a_module_that_runs_only_in_float32():
     class Slopes(nn.RReLU):
         def forward(self, x):
@@ -244,7 +244,7 @@ class Signals(nn.Module):
         return self.head(self.conv(x).mean(2))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_constructor_gets_the_channels_of_a_signal_and_keeps_its_width():
     make = build_model(Signals, (2, 10), 3)
     ours, other = make(nnx.Rngs(0)), parameters(make(nnx.Rngs(1)))
@@ -272,7 +272,7 @@ def test_a_network_that_does_not_suit_the_data_is_refused(network, shape, messag
         convert(network, shape)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_an_id_beyond_an_embedding_gives_no_number():
     outputs = convert(tokens_of_two_kinds, (6,), tokens=True)(jnp.array([[1] * 6, [2] * 6]))
     np.testing.assert_array_equal(np.isnan(outputs).all(1), [False, True])

@@ -55,6 +55,7 @@ def learn(model, classes=10):
     return learner, learner.init(jax.random.key(0))
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("model", "more", "head"),
     [
@@ -80,6 +81,7 @@ def test_the_head_is_the_last_multiplication_and_what_follows(model, more, head)
     ] == head.split()
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("model", "classes", "decide"),
     [
@@ -95,6 +97,7 @@ def test_soft_decisions_are_the_probabilities_that_the_model_means(model, classe
     np.testing.assert_allclose(learner.predict(device, X), decide(model(torch.tensor(X))).detach(), atol=1e-6)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     "wrap",
     [
@@ -117,6 +120,7 @@ def test_a_wrapped_module_trains_like_the_plain_one(wrap):
         np.testing.assert_allclose(got, wanted, atol=1e-6)
 
 
+@pytest.mark.second_tier("training")
 def test_a_trained_module_gets_its_inputs_unchanged():
     module, x, y = nn.Linear(64, 10), torch.tensor(X * 100), torch.tensor(Y)
     with torch.no_grad():  # the nearest class mean
@@ -128,6 +132,7 @@ def test_a_trained_module_gets_its_inputs_unchanged():
     assert fresh.facts["standardized"]["inputs"]["how"] == "columns"
 
 
+@pytest.mark.second_tier("training")
 def test_integers_are_token_ids_for_a_model_with_an_embedding():
     ids = torch.tensor(Y)[:, None] + torch.tensor([1, 1, 10])
     model = nn.Sequential(nn.Embedding(25, 4), nn.Flatten(), nn.Linear(12, 10))
@@ -139,6 +144,7 @@ def normalized():
     return nn.Sequential(nn.Flatten(), nn.Linear(16, 6), nn.BatchNorm1d(6), nn.ReLU(), nn.Linear(6, 3, bias=False))
 
 
+@pytest.mark.second_tier("training")
 def test_batch_norm_refuses_a_single_value_per_channel():
     with pytest.raises(ddjax.InputError, match="batch_size"):
         build(**base_settings("fedavg", models=normalized, batch_size=1))
@@ -151,7 +157,6 @@ REFUSED = {"co_regularization", "corlsr", "ffa_lora", "fedsa_lora"}
 STATEFUL = ("ad_psgd", "async_distillation", "dual_distillation", "fml", "moon")
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("algorithm", sample(ALGORITHMS.own, 0, slow=1, always=(*STATEFUL, *REFUSED)))
 def test_every_algorithm_survives_an_interruption_or_is_refused(algorithm, tmp_path):
     def interrupt(metrics):

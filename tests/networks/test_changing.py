@@ -12,6 +12,7 @@ from ddjax.networks import as_network, build_topology
 KEY = jax.random.key(7)  # of `rounds`
 
 
+@pytest.mark.second_tier("training")
 def test_a_cycle_goes_through_its_matrices(problem):
     population = make_learners()
     first, second = (matrix_of(build_topology(name, DEVICES).network) for name in ("ring", "star"))
@@ -36,6 +37,7 @@ def test_one_peer_exponential_averages_exactly_after_one_cycle(devices):
     assert built.spectral_gap == pytest.approx(1)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("spec", ["random_matching", "fresh_random_regular:3", "fresh_erdos_renyi:0.4"])
 def test_drawn_graphs_are_doubly_stochastic_and_differ(spec):
     network = ddjax.make_problem(
@@ -78,7 +80,7 @@ def test_disagreement_shrinks_at_the_spectral_gap_of_drawn_graphs(spec):
     assert abs(left.mean() - (1 - built.spectral_gap) ** 2) < 5 * left.std() / np.sqrt(2000) + slack
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_changing_networks_are_the_same_for_every_algorithm_and_cut():
     """A run over random matchings gives the same numbers wherever it is cut; two systems see the same links."""
     problem = small_problem("random_matching")

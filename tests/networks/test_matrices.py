@@ -52,7 +52,7 @@ def by_link(matrix, values):
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("spec", SPECS)
 def test_products_and_links_are_those_of_the_dense_matrix(spec):
     dense, sparse = both(spec)
@@ -96,7 +96,7 @@ def test_hubs_do_not_widen_all_rows():
     assert sum(slots.size for slots in free.slots) < 4 * len(free.weights)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("spec", ["directed_exponential", "alternating:star+ring"])
 @pytest.mark.parametrize("name", ["average", "row_average", "choco", "push_sum", "gossip", "adaptive", "encoded"])
 def test_every_mixer_does_the_same_on_either_form(name, spec):
@@ -138,7 +138,7 @@ def test_push_sum_averages_where_only_columns_sum_to_one(tmp_path):
     close(mixed, np.tile(np.mean(x, 0), (4, 1)), 1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("spec", ["barabasi_albert:2", "one_peer_exponential"])
 def test_pushes_go_to_the_same_out_neighbours_in_either_form(spec):
     dense, sparse = both(spec)
@@ -168,7 +168,7 @@ ALGORITHMS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(("name", "spec"), [("tracking", "star"), ("gossip", "one_peer_exponential")])
 def test_whole_runs_are_equal_in_either_form(name, spec):
     """Twelve rounds: states to 1e-4, bytes and rows of links exactly."""
@@ -219,7 +219,7 @@ def sizes(jaxpr):
                 yield from sizes(inner)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("name", ["dsgd", "choco", "push_sum", "gossip", "distillation"])
 def test_a_round_of_ten_thousand_devices_makes_no_array_of_their_pairs(name):
     """On a ring nothing is larger than 60 numbers a device, the soft decisions on the reference set."""
@@ -264,7 +264,7 @@ def test_products_that_do_not_exist_are_named(spec, product, message):
         build_topology(spec, 8, product=product)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("devices", [1, 2])
 def test_the_smallest_networks(devices):
     matrix = build_topology("ring", devices, product="gather").network

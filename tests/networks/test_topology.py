@@ -90,6 +90,7 @@ def test_iterated_eigenvalues_are_the_dense_ones(spec, tmp_path, monkeypatch):
         assert built.largest_consensus_step_size() == pytest.approx(limit, rel=1e-6)
 
 
+@pytest.mark.second_tier("training")
 def test_a_gap_that_cannot_be_found_is_unknown(tmp_path):
     """A path of 3,000 devices: Lanczos' method does not tell its eigenvalues apart in the time it has."""
     path = tmp_path / "graph.txt"

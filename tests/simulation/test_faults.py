@@ -86,15 +86,13 @@ REFUSED = {
 
 # Their messages pass where those of another system do.
 ALIKE = {"fedprox", "local_dsgd", "quasi_global_momentum", "server_distillation", "ds_fl", "idkd", "def_kt"}
-ALIKE |= {"ditto_neighbors", "fedrep", "deprl", "fedbn", "dsgd"}
+ALIKE |= {"ditto_neighbors", "fedrep", "deprl", "fedbn"}
 ALIKE |= {"fedavgm", "fedyogi", "fedsam", "dfedsam", "dfedavgm", "fedper", "ffa_lora", "fedsa_lora"}
 SYSTEMS = [entry.name for entry in ALGORITHMS.entries() if "pooled" not in entry.traits and entry.name not in ALIKE]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", sample(SYSTEMS, 0, slow=12, always=(*REFUSED, "distillation", "fedavg", "gradient_tracking"))
-)
+@pytest.mark.parametrize("name", sample(SYSTEMS, 0, slow=12, always=(*REFUSED, "gradient_tracking")))
 def test_every_system_runs_with_every_fault_or_says_why_not(name):
     population = make_learners(optimizer=optax.sgd(VALUES["learning_rate"]), batch_size=0)
     heard = make_server_receiver(ATTACKS["constant"].build(0.2), jnp.arange(DEVICES) == 1, None)
@@ -127,7 +125,7 @@ def test_every_system_runs_with_every_fault_or_says_why_not(name):
 # Limit cases, and a plain loop.
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_no_fault_changes_nothing_and_full_loss_isolates_devices():
     system = ddjax.dsgd(make_learners(batch_size=0), ddjax.weighted_average())
     ring, alone = as_network(build_topology("ring", DEVICES).network), as_network(np.eye(DEVICES))
@@ -171,7 +169,7 @@ def test_dsgd_with_faults_is_the_plain_loop():
     close(joined(states[-1].devices[0].params), np.array(models), 1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_devices_train_and_links_are_used_at_their_rates():
     network = as_network(build_topology("ring", DEVICES).network)
     devices, links = (draw_rates(network, 0.5, 0.5, 1, by_link=by_link) for by_link in (False, True))
@@ -195,7 +193,7 @@ def test_devices_train_and_links_are_used_at_their_rates():
         counting.check(on(Faulty(network, training_rates=np.full(DEVICES, np.nan))))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_running_statistics_are_averaged_and_an_absent_device_keeps_its_own():
     MODELS.add(ModelEntry("normalized", normalized))
     population, problem = make_learners(("normalized",)), on(faulty("ring", participation=0.7))
@@ -210,7 +208,7 @@ def test_running_statistics_are_averaged_and_an_absent_device_keeps_its_own():
         np.testing.assert_allclose(after.devices[0].params["layers"][1][name], statistics, atol=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_participation_draws_the_devices_of_fedavg():
     population, ring = make_learners(batch_size=0), as_network(build_topology("ring", DEVICES).network)
     server = run(ddjax.fedavg(population, fraction=0.5), on(ring))[0][-1]
@@ -224,7 +222,7 @@ def test_participation_draws_the_devices_of_fedavg():
 # What mixing keeps.
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_tracking_keeps_the_mean():
     rates = {"training_rates": np.arange(DEVICES) / DEVICES, "link_rates": np.full((DEVICES, DEVICES), 0.5)}
     problem = on(faulty(**EVERY, **rates))
@@ -237,6 +235,7 @@ def test_tracking_keeps_the_mean():
     close(states[-1].estimate.mean(0), states[-1].previous.mean(0))
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("product", ["dense", "gather"])
 def test_push_sum_loses_no_mass_on_a_directed_graph(product):
     network, mixer = faulty("directed_exponential", "column", product, message_loss=0.3), ddjax.push_sum()
@@ -248,6 +247,7 @@ def test_push_sum_loses_no_mass_on_a_directed_graph(product):
     close(x, jnp.broadcast_to(start.mean(0), x.shape))
 
 
+@pytest.mark.second_tier("training")
 def test_links_and_arrays_lose_the_same_messages():
     for stochastic in ("doubly", "column"):
         found = [

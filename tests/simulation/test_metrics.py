@@ -43,6 +43,7 @@ def draw_devices(population):
     return jax.tree.map(lambda leaf: rng.normal(0, 0.3, leaf.shape).astype(leaf.dtype), population.shapes)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("kind", ["own models", "a shared model", "only predict"])
 def test_blocks_of_devices_give_the_metrics_of_numpy(kind, monkeypatch):
     """Each group has 7 devices, which blocks of 2 or 3 do not divide; a whole block is Byzantine and not finite."""

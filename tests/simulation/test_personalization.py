@@ -11,6 +11,7 @@ from ddjax.errors import InputError
 from ddjax.simulation.personal import personalize
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("make", [ddjax.fedavg, ddjax.local])
 def test_devices_go_on_from_their_models_or_from_the_servers(make):
     problem, population, key, steps = small_problem(), make_learners(local_steps=2), jax.random.key(5), 3

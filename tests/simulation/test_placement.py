@@ -32,6 +32,7 @@ def test_flat_examples_are_read_as_the_array_is(shape):
     np.testing.assert_array_equal(jax.jit(jax.vmap(lambda rows: lying[rows]))(rows), x[rows])
 
 
+@pytest.mark.second_tier("training")
 def test_examples_are_used_as_an_array_is():
     x = np.arange(12, dtype=np.float32).reshape(3, 2, 2)
     lying = jax.device_put(as_flat_examples(x))
@@ -57,7 +58,7 @@ def test_examples_are_used_as_an_array_is():
     assert not hasattr(lying, "colour")
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_an_algorithm_predicts_on_the_examples_of_a_placed_problem():
     problem = image_problem()
     algorithm = ddjax.dsgd(make_learners(("mlp",), 4, (8, 8)), ddjax.weighted_average())
@@ -104,6 +105,7 @@ def test_examples_end_where_they_end():
     np.testing.assert_array_equal(list(as_flat_examples(x)), x)
 
 
+@pytest.mark.second_tier("training")
 def test_programs_are_lowered_by_shape():
     problem = image_problem()
     algorithm = ddjax.dsgd(make_learners(("mlp",), 4, (8, 8)), ddjax.weighted_average())
@@ -214,7 +216,7 @@ except ValueError as error:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("accelerators")
 def test_on_several_shards_examples_lie_with_their_devices_and_sums_are_the_same():
     flags = f"{os.environ.get('XLA_FLAGS', '')} --xla_force_host_platform_device_count=4"
     variables = {"PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}", "XLA_FLAGS": flags}

@@ -87,10 +87,10 @@ def run(arguments, **variables):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("accelerators")
 @pytest.mark.parametrize("arguments", [
     ("dense", "distillation", "fedavg", "idkd"),
-    pytest.param(("gather", "gossip", "gradient_tracking", "relaysgd"), marks=pytest.mark.release),
+    ("gather", "gossip", "gradient_tracking", "relaysgd"),
     ("gather", "fedbuff", "ad_psgd", "async_distillation", "one client", "ifca"),
 ])  # fmt: skip
 def test_several_shards_give_the_numbers_of_one(arguments):
@@ -101,6 +101,7 @@ def test_several_shards_give_the_numbers_of_one(arguments):
     assert out.strip() == "the same", errors
 
 
+@pytest.mark.slow
 def test_a_stored_tree_of_five_devices_continues_on_two_shards(tmp_path, monkeypatch):
     folder = copied("1189b81d", "train/tree", tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -147,7 +148,7 @@ def run_two_processes(command, port, caches):
     return outputs
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("accelerators")
 def test_two_processes_give_the_numbers_of_one(tmp_path, capsys, port):
     """Nine devices on two processes of two shards; process 0 alone writes and speaks."""
     flags = ["--devices=9", "--models=linear", "--rounds=40", "--eval_every=20", "--checkpoint_every=20", "--clock=lan"]
@@ -169,7 +170,7 @@ def test_two_processes_give_the_numbers_of_one(tmp_path, capsys, port):
     assert "resumed    at round 40" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("accelerators")
 def test_two_processes_autotune_together(tmp_path, port):
     """Only process 0 writes its cache, and neither process waits for the other in vain."""
     flags = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=2", "--dataset=synthetic_classification"]

@@ -40,7 +40,7 @@ def tracking():
     return ddjax.Simulation(make_distillation(make_learners(optimizer=optax.adam(0.01)), "tracking"), small_problem())
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_run_cut_in_two_is_the_same_to_the_bit(tracking):
     whole, totals = tracking.advance(KEY, tracking.init(KEY), tracking.zeros(), 20)
     first, so_far = tracking.advance(KEY, tracking.init(KEY), tracking.zeros(), 7)
@@ -91,7 +91,7 @@ def test_an_interrupted_run_goes_on_between_two_evaluations_to_the_bit(tracking,
         equal(results(evaluation), results(before))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_checkpoint_without_memory_of_compression_goes_on(tmp_path):
     """Up to commit de43cb1, devices compressed what they sent, and the server did not; `uint8` loses little."""
     ends = []
@@ -153,6 +153,7 @@ def test_one_compilation_for_any_number_of_rounds(problem, loops):
     assert len(traces) == len(loops) == 1
 
 
+@pytest.mark.second_tier("training")
 def test_bytes_are_exact_integers():
     """Directed edges × rounds × payload, past what 32 bits hold."""
     problem = small_problem("star")
@@ -190,7 +191,7 @@ def with_losses(scripted, losses, steps=1):
     return scripted.with_problem(small_problem(), script)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_loss_that_is_not_finite_stops_the_run_in_its_round(scripted):
     run = ddjax.iterate(with_losses(scripted, [1] * 5 + [np.nan] * 38), key=KEY, rounds=40, eval_every=4)
     assert [next(run)[1].round, next(run)[1].round] == [0, 4]
@@ -226,6 +227,7 @@ def test_a_recording_stops_where_a_run_diverges(scripted):
     np.testing.assert_array_equal(found, [4, 5, np.nan, np.nan])
 
 
+@pytest.mark.second_tier("training")
 def test_a_program_that_was_compiled_is_not_compiled_again(problem, caplog):
     """So that the time that it takes does not include compilation."""
     simulation = ddjax.Simulation(make_distillation(make_learners()), problem)
@@ -285,7 +287,7 @@ def test_bad_lengths_are_refused(simulation):
         next(ddjax.iterate(simulation, key=KEY, rounds=3, eval_every=0))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_compiled_simulation_takes_other_problems_and_hyperparameters(problem, loops):
     """Nothing is traced anew, and the numbers are those of a simulation in which they are constants."""
     traces = []

@@ -170,7 +170,7 @@ def test_a_round_by_hand():
     np.testing.assert_allclose(timing.after(times, served, SIZES)[:, 0], [5.3 + 1 + 3 + 6 + 0.2, 9.4], rtol=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("product", ["dense", "gather"])
 def test_messages_on_a_tree_wait_for_one_another(product):
     """On a path of four devices, a sum passes three links and the mean comes back on them, 1 s and 0.3 s each."""

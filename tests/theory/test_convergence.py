@@ -98,7 +98,7 @@ def test_targets_follow_as_predicted(consensus):
     np.testing.assert_allclose(least_squares.target_matrix(consensus, matrix, 0.3) @ s, z, atol=1e-10)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_gradients_are_those_of_the_normal_equations(float64):
     """`2 [(H_n + ρ G) θ_n − A_nᵀ y_n / m_n − ρ Xᵀ z_n / R]` on unequal devices, and `step` follows them."""
     problem, weight = regression(partition="quantity"), 0.7
@@ -202,7 +202,7 @@ def test_distance_of_averaging_counts_what_all_data_together_determine():
     assert least_squares.relative_distance(moved[None], common, directions)[0] == pytest.approx(expected)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("consensus", ["tracking", "gradient", "neighbors"])
 def test_the_slowest_direction_shrinks_by_the_factor_said(consensus):
     """The recursion of coefficients as a loop in NumPy, on a ring, until one direction is left."""
@@ -248,7 +248,7 @@ def test_quantities_of_averaging_are_those_of_the_mean_loss(float64):
     np.testing.assert_allclose(found.consensus_error, ((theta - mean) ** 2).sum((1, 2)), rtol=1e-8)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_targets_that_no_device_keeps_are_those_of_the_mixer(problem):
     """`neighbors` of `W s`, server distillation of the average itself; of any other mixer nothing is said."""
     population = make_learners(distillation_weight=2.0)
@@ -271,7 +271,7 @@ def test_targets_that_no_device_keeps_are_those_of_the_mixer(problem):
     np.testing.assert_array_equal(unknown.gradient_norm_sq, found.gradient_norm_sq)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_mixed_network_is_measured_device_by_device(problem):
     """Two architectures, unequal data: every device alone, with the learner's own loss on its own examples."""
     groups = []
@@ -297,7 +297,7 @@ def test_a_mixed_network_is_measured_device_by_device(problem):
             n += 1
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_recording_stops_where_a_loss_is_no_longer_finite(problem):
     population = make_learners(optimizer=optax.sgd(float("nan")))
     simulation = ddjax.Simulation(make_distillation(population), problem)
@@ -307,7 +307,7 @@ def test_recording_stops_where_a_loss_is_no_longer_finite(problem):
     assert state.round < 10
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_recording_changes_no_number(problem):
     simulation = ddjax.Simulation(make_distillation(make_learners()), problem)
 
@@ -325,6 +325,7 @@ def test_recording_changes_no_number(problem):
 # End points.
 
 
+@pytest.mark.second_tier("training")
 def test_minima_and_saddles_are_told_apart(float64):
     scales = jnp.array([5.0, 1.0, 0.5])
     bowl = endpoint.classify_stationary_point(lambda p: (scales * p["w"] ** 2).sum() / 2 + 1, {"w": jnp.zeros(3)})
@@ -367,7 +368,7 @@ def test_no_verdict_without_knowledge(float64):
     assert shelf.verdict == "undecided"
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_curvature_of_a_network_is_that_of_its_whole_hessian(float64):
     """Regularized loss of an MLP's device, all layers with their own VJPs, against JAX's dense Hessian."""
     problem = regression()

@@ -83,7 +83,7 @@ def test_modes_shrink_as_predicted(consensus, eigenvalue):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_step_that_suits_a_ring_diverges_on_a_directed_ring():
     scale, pull = (0.1, 2.0), 2.0
     modes = {

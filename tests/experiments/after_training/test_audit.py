@@ -12,7 +12,7 @@ from ddjax.experiments.after_training.canaries import canary_epsilon_bound
 FAST_LEARNING = ["--learning_rate=0.3", "--distillation_weight=1", "--rounds=200"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("flags", "advantage", "epsilon"),
     [

@@ -59,7 +59,7 @@ def test_medians_and_noise_do_not_follow_from_the_examples_of_new_devices(tmp_pa
     np.testing.assert_allclose(noise.mean(0), private.mean(0), rtol=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("algorithm", ["dsgd", "fedavg", "distillation", "ditto", "ditto_neighbors"])
 def test_new_devices_get_the_mean_of_their_neighbours(algorithm):
     """There are as many new devices as others, so that new device `n` joins next to device `n` of a ring of four."""
@@ -94,7 +94,7 @@ def test_new_devices_get_the_mean_of_their_neighbours(algorithm):
         assert last.average_score is None
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_distillation_that_averages_parameters_has_an_average_model():
     """On a complete graph, all devices have this model after an exchange."""
     *_, before, last = build(settings(*FAST, "--topology=complete", "--parameters_every=6")).run()

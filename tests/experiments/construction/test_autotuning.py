@@ -125,7 +125,7 @@ def test_given_settings_stay_and_the_cache_follows_the_program(timed, cache):
     assert len([*cache.iterdir()]) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_timing_leaves_no_trace_in_the_results(monkeypatch):
     """Every candidate really runs, and wins."""
     compare = autotuning._Search._compare
@@ -139,7 +139,7 @@ def test_timing_leaves_no_trace_in_the_results(monkeypatch):
     np.testing.assert_allclose([last.loss, last.seconds["lan"]], [expected.loss, expected.seconds["lan"]], rtol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_resumed_run_keeps_its_strategies(timed, cache, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(autotuning, "_try_strategies", lambda s: s.challenge(device_chunk=1, mixing_product="gather"))
     folder, by_hand = tmp_path / "tuned", tmp_path / "by_hand"
@@ -159,7 +159,7 @@ def test_a_resumed_run_keeps_its_strategies(timed, cache, tmp_path, monkeypatch,
     assert {timing.mixing_product for timing in timed} == {"gather"}
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_sweep_times_each_program_once(timed, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(host, "cache_folder", lambda: None)
     flags = [*FLAGS, "--device_chunk=2", "--seeds=2", f"--sweep_dir={tmp_path / 'sweep'}"]

@@ -1,12 +1,14 @@
 """Attacks on the data of Byzantine devices."""
 
 import numpy as np
+import pytest
 from testlib.perceptron import KEY, SMALL
 from testlib.small import close, jit
 
 from ddjax.experiments import Settings, build
 
 
+@pytest.mark.second_tier("integration")
 def test_label_flipping_changes_the_labels_of_the_byzantine_devices_only():
     honest, attacked = (
         build(Settings(**SMALL, algorithm="fedavg", models="linear", liars=attack))

@@ -32,7 +32,7 @@ def test_nothing_is_generated_for_a_run_that_cannot_fit(monkeypatch):
     assert loaded == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("algorithm", "model"), [("distillation", "linear"), ("dsgd", "mlp"), ("centralized", "mlp")])
 def test_the_early_estimate_agrees_with_the_problem_and_the_state(algorithm, model, monkeypatch):
     settings = Settings(
@@ -82,7 +82,7 @@ def count_frozen_layers():
     return len({x.unsafe_buffer_pointer() for x in jax.live_arrays() if x.shape == (1201, 1201)})
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("is_tight", [False, True], ids=["a full cache", "a full accelerator"])
 def test_frozen_parameters_of_finished_runs_give_way(is_tight, monkeypatch, tmp_path):
     def report_memory(device):
@@ -99,6 +99,7 @@ def test_frozen_parameters_of_finished_runs_give_way(is_tight, monkeypatch, tmp_
     assert count_frozen_layers() == 0
 
 
+@pytest.mark.second_tier("integration")
 def test_the_estimate_includes_frozen_parameters():
     simulation = build(**FROZEN | {"models": "mlp_1200_1200"}).simulation
     assert memory.estimate_run_memory(simulation)[0] == pytest.approx(4 * 1200 * 1200, rel=0.05)

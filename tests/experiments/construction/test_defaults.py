@@ -20,6 +20,7 @@ def draw_images(*shape):
     return np.random.default_rng(0).integers(256, size=(40, *shape), dtype=np.uint8), LABELS[:40]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("settings", "rate"),
     [
@@ -44,12 +45,14 @@ def test_an_outlier_lowers_the_rate_until_no_step_overshoots():
     assert "outliers" in experiment.default_rate.note
 
 
+@pytest.mark.second_tier("integration")
 def test_a_linear_model_learns_from_the_ends_of_texts():
     run = ddjax.train(**SMALL, dataset=(TEXTS, LABELS), partition="iid", rounds=20, verbose=False)
     assert run.summary["accuracy_mean"] == 1
     assert run.examples(TEXTS[:2]).shape == (2, 128)
 
 
+@pytest.mark.second_tier("integration")
 def test_max_length_cuts_texts_and_refuses_other_inputs(tmp_path):
     pd.DataFrame({"text": TEXTS, "label": LABELS}).to_csv(tmp_path / "texts.csv", index=False)
     settings = SMALL | {"dataset": tmp_path / "texts.csv", "input_key": "text", "models": "transformer"}

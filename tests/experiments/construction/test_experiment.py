@@ -17,7 +17,7 @@ from ddjax.experiments.options.resolution import resolve_settings
 SMALL = Settings(devices=4, models="linear", rounds=6, eval_every=3)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_run_from_python_is_that_of_the_command(tmp_path):
     """To the bit, on one shard."""
     out = tmp_path / "run"
@@ -28,6 +28,7 @@ def test_a_run_from_python_is_that_of_the_command(tmp_path):
     assert [str(evaluation.score.mean()) for evaluation in history] == [row["accuracy_mean"] for row in table]
 
 
+@pytest.mark.second_tier("integration")
 def test_double_precision_lasts_as_long_as_the_experiment_has_its_turn():
     wide = dataclasses.replace(SMALL, dataset="synthetic_regression", precision="float64", learning_rate=0.01)
     for snapshot, _ in build(wide).iterate():
@@ -80,7 +81,7 @@ def test_every_setting_has_a_role_a_section_and_a_sentence():
         field.check(field.default)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_mixing_is_a_choice_for_parameters_too():
     """`choco` is `dsgd` over the mixer of that name."""
     named = build(dataclasses.replace(SMALL, algorithm="choco")).run()
@@ -89,6 +90,7 @@ def test_mixing_is_a_choice_for_parameters_too():
     assert named[-1].bytes == chosen[-1].bytes
 
 
+@pytest.mark.second_tier("integration")
 def test_numbers_of_numpy_are_numbers():
     settings = dataclasses.replace(SMALL, devices=np.int64(4), learning_rate=np.float32(0.1))
     assert len(build(settings).run()) == 3

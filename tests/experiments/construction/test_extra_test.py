@@ -16,7 +16,7 @@ X, Y = RNG.normal(size=(90, 4)), RNG.integers(3, size=90)
 NUMBERS = RNG.normal(5, 3, size=(90, 2))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_scores_are_those_of_the_first_test_set_and_of_a_count_by_hand(tmp_path, capsys):
     path, extra, output = tmp_path / "a.npz", tmp_path / "extra.npz", tmp_path / "run"
     np.savez(path, x_train=X[:60], y_train=Y[:60], x_test=X[60:], y_test=Y[60:])

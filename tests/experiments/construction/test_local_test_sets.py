@@ -52,7 +52,7 @@ def test_devices_without_a_test_are_named_or_refused():
         prepared(private_test=1.0)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("dataset", ["synthetic_classification", "synthetic_regression"])
 def test_scores_are_those_of_a_loop_over_devices(dataset):
     flags = (*FAST, f"--dataset={dataset}", "--algorithm=local", "--examples_per_device=20", "--private_test=0.3")
@@ -69,7 +69,7 @@ def test_scores_are_those_of_a_loop_over_devices(dataset):
         np.testing.assert_allclose(score, right.mean(), rtol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_resumed_run_has_the_same_scores(tmp_path, capsys):
     flags = [*FAST, "--algorithm=dsgd", "--private_test=0.01", "--partition=quantity", "--personal_steps=2"]
     flags += ["--new_devices=0.5", "--metrics=f1_macro+confusion"]

@@ -11,7 +11,7 @@ from ddjax.experiments import Settings, build
 SMALL = {"devices": 4, "models": "linear", "rounds": 2, "reference_dataset": "none"}
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     "more",
     [
@@ -26,7 +26,7 @@ def test_a_run_without_a_reference_set(more):
     assert np.isfinite(experiment.run()[-1].score).all()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_devices_get_all_examples_and_disagree_on_the_test_inputs(tmp_path):
     assert call(*FAST, "--algorithm=local", "--reference_dataset=none", f"--output_dir={tmp_path}") == 0
     digits, run = ddjax.load_dataset("digits"), ddjax.load_run(tmp_path)

@@ -41,7 +41,7 @@ def save_bert(folder, words=("good", "bad")):
     hub._load_once.cache_clear()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_run_finds_its_model_and_refuses_another_tokenizer(tmp_path, monkeypatch, capsys):
     from ddjax.models.pytorch.fine_tuned import FineTuned
 

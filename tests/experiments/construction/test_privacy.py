@@ -15,7 +15,7 @@ from ddjax.experiments.reports.read import Sweep
 from ddjax.learning import accountant
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_run_says_what_its_budget_covers(tmp_path, capsys):
     run = f"--output_dir={tmp_path / 'run'}"
     flags = ["--algorithm=fedavg", "--client_fraction=0.5", "--local_steps=2", "--epsilon=5", "--clipping_norm=0.5"]

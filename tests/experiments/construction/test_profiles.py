@@ -25,7 +25,7 @@ def step_of(*flags):
     return round(1e9 * float(timing.step[0, 0])), round(1e9 * float((timing.phase + timing.digest)[0, 0]))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_operations_are_those_of_the_matrix_products(tmp_path, monkeypatch):
     """On 8 × 8 images of 10 classes, with minibatches of 16 private and 20 reference examples."""
     monkeypatch.chdir(tmp_path)
@@ -55,7 +55,7 @@ def test_operations_are_those_of_the_matrix_products(tmp_path, monkeypatch):
         assert step == pytest.approx(16 * (2 * first + 3 * sum(others)), rel=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_run_has_the_same_times_when_it_was_stopped_or_does_not_train(tmp_path):
     """Stopped between two evaluations, with its checkpoint restored; in each round, other devices are neighbours."""
     flags = [
@@ -84,6 +84,7 @@ def test_a_run_has_the_same_times_when_it_was_stopped_or_does_not_train(tmp_path
     assert whole[0].seconds == {"phones": 0, "lan": 0}
 
 
+@pytest.mark.second_tier("integration")
 def test_absent_devices_take_time_but_no_energy():
     """In `ds_fl`, a device computes before and after the answer, with one step in each round in which it is present."""
     batch = ["--reference_batch_size=20"]
@@ -113,7 +114,7 @@ def test_a_clock_knows_when_a_server_answers():
         assert order(f"--algorithm={name}") == LOCAL_STEPS_FIRST
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_what_a_run_says_of_time_and_energy(tmp_path, capsys):
     """Local steps take no message, so time and energy follow from the operations alone."""
     out = tmp_path / "run"

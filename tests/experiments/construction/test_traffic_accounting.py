@@ -22,12 +22,14 @@ def price(*flags):
     return reference_bytes(build(settings("--devices=4", "--models=linear", *flags)))
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("name", LEARNING_FROM_IT + OTHERS)
 def test_only_systems_that_use_the_reference_set_pay_for_it(name):
     flags = [f"--algorithm={name}", *(["--topology=path"] if name == "relaysgd" else [])]
     assert price(*flags) == (4 * IMAGES * PIXELS if name in LEARNING_FROM_IT else 0)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
@@ -48,7 +50,7 @@ def test_an_exchange_of_parameters_is_described_with_its_period():
     assert "658 bytes to a neighbour: parameters, every 64 rounds, compressed by uint8;" in parameters
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_each_exchange_has_the_defaults_of_its_quantity():
     """The defaults of choco are other ones for parameters than for soft decisions."""
     flags = ("--devices=4", "--models=linear", "--mixing=choco", "--consensus=tracking", "--parameters_every=2")

@@ -68,7 +68,7 @@ def test_layouts():
     np.testing.assert_array_equal(hub[2], 0)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_scores_of_devices_are_those_of_the_evaluations(finished, experiment):
     table, metrics = pd.read_csv(finished / "devices.csv"), pd.read_csv(finished / "metrics.csv")
     assert list(table) == ["round", "device", "model", "accuracy", "balanced_accuracy"]
@@ -144,6 +144,7 @@ def rows_before(round, text):
     return header + b"".join(line for line in lines if int(line.split(b",")[0]) < round)
 
 
+@pytest.mark.second_tier("integration")
 def test_the_graph_of_a_run_is_drawn_from_its_tables(tmp_path, finished, capsys):
     assert (finished / "network.png").read_bytes().startswith(b"\x89PNG")
     figure = tmp_path / "network.pdf"
@@ -168,6 +169,7 @@ def test_the_graph_of_a_run_is_drawn_from_its_tables(tmp_path, finished, capsys)
     assert "devices.csv' is missing" in capsys.readouterr().err
 
 
+@pytest.mark.second_tier("integration")
 def test_learning_curves_need_no_folder(tmp_path, finished):
     """The contents of metrics.csv and config.json give the same image as the folder."""
     metrics = pd.read_csv(finished / "metrics.csv", float_precision="round_trip")
@@ -246,6 +248,7 @@ def test_wide_intervals_do_not_stretch_an_axis(logarithmic):
     assert not axis.get_title(loc="right")
 
 
+@pytest.mark.second_tier("integration")
 def test_a_figure_has_the_same_files_each_time():
     line = line_figure.Line(0, np.arange(2.0), np.array([0.1, 0.9]), np.array([0.3, 0.3]))
     first, second = (

@@ -29,7 +29,7 @@ def _folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_run_counts_the_classes_of_each_device(capsys):
     y = np.random.default_rng(0).choice(["cat", "NA", "$a^$"], 100)
     table = train_on(y, "--models=linear:1+mlp:3")
@@ -43,7 +43,7 @@ def test_a_run_counts_the_classes_of_each_device(capsys):
     assert "is damaged" in one_line(capsys)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_regression_has_deciles_in_the_units_of_the_target():
     table = train_on(np.arange(100) * 1000.0 + 500, "--task=regression")
     assert table.groupby("target").examples.sum().between(7, 9).all()

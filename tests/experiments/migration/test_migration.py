@@ -23,7 +23,7 @@ X = np.random.default_rng(0).normal(size=(90, 4)).astype(np.float32)
 Y = (X[:, 0] > 0).astype(int)
 SMALL = {"dataset": (X, Y), "algorithm": "dsgd", "models": "linear", "devices": 3, "eval_every": 2, "verbose": False}
 train = partial(ddjax.train, **SMALL, checkpoint_every=2)
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("reused_programs")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("reused_programs", "sketched")]
 
 
 def rewrite(path, **changes):

@@ -30,6 +30,7 @@ def planned(exclude=(), inherited=(), stored=(), **lists):
     return [tuple(run.values[name] for name in lists) for run in runs], said
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("name", "value"),
     [("epsilon", "8"), ("client_epsilon", "8"), ("liars", "flip:0.2"), ("liars", "backdoor:0.2:10")],
@@ -80,7 +81,7 @@ def test_a_flag_file_s_privacy_or_attack_is_not_dropped(tmp_path, algorithm, lin
         build(flagfile=path, algorithm=algorithm)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_sweep_that_ignored_an_attack_continues_with_its_command(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     flags = ["--algorithm=dsgd,local", "--byzantine=label_flip:0.25", "--models=linear", "--devices=4", "--rounds=2"]
@@ -125,6 +126,7 @@ def legend(report):
     return [text.get_text() for box in figure.legends or [figure.axes[0].get_legend()] for text in box.get_texts()]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("name", ["epsilon", "client_epsilon"])
 def test_a_run_without_privacy_stands_under_no_privacy(name):
     report = ddjax.report(grid(name, [0, 2, 8], "scaffold"))
@@ -162,6 +164,7 @@ def test_only_local_stands_under_an_attack_on_messages():
     assert legend(by_fraction) == ["FedAvg", "Local training", "Gossip learning, no attack"]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("name", "values", "heading", "words"),
     [

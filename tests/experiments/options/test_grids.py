@@ -107,6 +107,7 @@ def test_a_setting_that_a_user_called_grid_keeps_working():
     assert read_keywords({"grid": [4, 5]}, sweeping=True).values["grid"] == ["4", "5"]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("name", ["scaling_quick", "comparison", "frontier", "soft_decisions_sign", "architectures"])
 def test_a_packaged_file_has_the_runs_that_it_had_with_zip(name):
     def names(presets):
@@ -132,6 +133,7 @@ def test_shares_of_models_follow_the_largest_remainder():
             parse_models(spec, 8)
 
 
+@pytest.mark.second_tier("integration")
 def test_labels_reach_tables_and_legends_and_may_change_in_a_stored_sweep(tmp_path):
     for label in ("first", "$a_b$ & <i>/x"):
         grid = [{"learning_rate": [0, 0.5]}, {"learning_rate": 0.25, "label": label}]
@@ -141,6 +143,7 @@ def test_labels_reach_tables_and_legends_and_may_change_in_a_stored_sweep(tmp_pa
     assert len([*tmp_path.glob("cells/*")]) == 3
 
 
+@pytest.mark.second_tier("integration")
 def test_labelled_grids_are_tuned_separately_and_the_report_counts_their_trials():
     grid = [{"learning_rate": [0.01, 0.02], "label": "slow"}, {"learning_rate": 0.5, "label": "fast"}]
     tuning = {"select": "accuracy_mean@validation", "validation_examples": 50}
@@ -149,6 +152,7 @@ def test_labelled_grids_are_tuned_separately_and_the_report_counts_their_trials(
     assert "The numbers of trials differ: 2 for slow, 1 for fast." in report.markdown()
 
 
+@pytest.mark.second_tier("integration")
 def test_a_study_takes_grids():
     grid = [{"algorithm": "fedavg", "local_steps": steps, "label": f"{steps} steps"} for steps in (2, 5)]
     study = ddjax.convergence(
@@ -157,6 +161,7 @@ def test_a_study_takes_grids():
     assert study.table()["rounds"].to_dict() == {"2 steps": "5", "5 steps": "2"}  # the error is ½ · 4⁻ᵗ after t steps
 
 
+@pytest.mark.second_tier("integration")
 def test_grids_with_their_own_learning_rates_get_rows_instead_of_empty_columns():
     grid = [{"learning_rate": [0.01, 0.1], "label": "slow"}, {"learning_rate": 0.5, "label": "fast"}]
     assert ddjax.report(ddjax.sweep(**TINY, algorithm="local", grid=grid)).table().shape == (3, 1)

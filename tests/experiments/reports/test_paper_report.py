@@ -102,6 +102,7 @@ def test_settings_list_what_had_an_effect():
         assert dict(table.to_numpy()) == {"devices": "4", "models": models, "participation": "0.25"} | activation
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs LaTeX")
 @pytest.mark.parametrize("columns", ["onecolumn", "twocolumn"])
 def test_table_and_figure_fit_into_an_article(tmp_path, columns):
@@ -117,6 +118,7 @@ def test_table_and_figure_fit_into_an_article(tmp_path, columns):
     assert b"Overfull" not in done.stdout
 
 
+@pytest.mark.second_tier("integration")
 def test_single_runs_are_compared_from_memory_and_from_folders(tmp_path):
     runs = [
         ddjax.train(**SMALL, algorithm=name, seed=seed, **({"output_dir": tmp_path / name} if seed else {}))
@@ -131,7 +133,7 @@ def test_single_runs_are_compared_from_memory_and_from_folders(tmp_path):
     assert "<img" in report._repr_html_()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("sketched")
 def test_a_tuned_sweep_gives_one_report_from_its_table_and_from_its_folder(tmp_path):
     tuning = {"learning_rate": [0.01, 3.0], "validation_examples": 100, "select": "accuracy_mean@validation"}

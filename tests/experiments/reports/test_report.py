@@ -145,7 +145,7 @@ def test_chance_harms_few_devices_and_harm_is_seen(tmp_path, metric):
     assert 0.09 < older < 0.125 if metric == "accuracy" else math.isnan(older)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("column", "name", "heading"),
     [
@@ -206,7 +206,7 @@ def test_a_sweep_in_which_more_devices_have_fewer_examples_says_so(tmp_path):
         assert bool(note) == bool(said)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_x_is_given_or_found(tmp_path):
     _, found, table = summed_up(make_sweep(tmp_path / "none", dict.fromkeys(SIZES, (8,))))
     assert (found.x, found.labels) == ("", LABELS)
@@ -257,7 +257,7 @@ def test_settings_that_were_picked_do_not_split_curves(tmp_path):
     assert (found.x, found.labels, len(sweep.cells)) == ("", LABELS, 4 * 3)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_curve_that_does_not_use_x_is_drawn_at_each_of_its_values(tmp_path):
     sizes = {"local": (8,), "dsgd": (8,), "distillation": (4, 8, 16)}
     fixed = {"devices": lambda size: 8, "examples_per_device": lambda size: 50}
@@ -271,7 +271,7 @@ def test_a_curve_that_does_not_use_x_is_drawn_at_each_of_its_values(tmp_path):
     assert np.ptp(lines["accuracy_vs_distillation_weight"][0].mean) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_what_was_measured_on_validation_examples_is_named_so(tmp_path):
     sweep, found, table = summed_up(make_sweep(tmp_path / "sizes"))
     trials = sweep._replace(cells=sweep.cells.assign(evaluate_on="validation"))
@@ -331,7 +331,7 @@ def test_a_text_in_latex_stays_text():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_measure_that_some_runs_lack_is_drawn_for_the_others(sweep):
     """Runs of an earlier version lack a column that was added later."""
     (head, *rows), path = (sweep / "results.csv").read_text().splitlines(), sweep / "results.csv"
@@ -350,7 +350,7 @@ def test_a_measure_that_some_runs_lack_is_drawn_for_the_others(sweep):
         assert {line.curve for line in lines.get("worst_device_vs_devices", [])} == names
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_sweep_with_a_clock_is_drawn_against_time_and_energy(sweep):
     """Also algorithms that send nothing; a run takes 2 s and 7 J for each round."""
     (head, *rows), path = (sweep / "results.csv").read_text().splitlines(), sweep / "results.csv"
@@ -383,6 +383,7 @@ def test_a_report_is_made_anew_in_its_place(tmp_path):
     assert [figure in pages[1] for figure in drawn].count(False) == 1
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("foreign", [["notes.txt"], ["report.html"], ["accuracy_vs_devices.pdf"]])
 def test_a_folder_that_holds_other_things_is_left_alone(sweep, tmp_path, capsys, foreign):
     out = tmp_path / "out"
@@ -474,6 +475,7 @@ def browser(tmp_path):
     started.quit()
 
 
+@pytest.mark.second_tier("integration")
 def test_the_page_in_a_browser(reported, browser):
     browser.get((reported / "report.html").as_uri())
 

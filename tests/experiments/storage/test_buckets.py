@@ -51,7 +51,7 @@ def intercept(monkeypatch, before):
         monkeypatch.setattr(remote.Remote, name, request)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_wherever_an_upload_is_cut_off_the_last_good_state_remains(bucket, monkeypatch, tmp_path):
     states = []
     with monkeypatch.context() as patch:
@@ -100,7 +100,7 @@ def test_an_unsuitable_url_is_refused_before_training(bucket, monkeypatch, capsy
     assert bucket.cat(bucket.find("")) == {"/b/mine/photo.jpg": b"precious"}
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_training_outlasts_an_outage_and_keeps_the_local_copy(monkeypatch):
     outage = []
 
@@ -145,7 +145,7 @@ def test_a_sweep_continues_from_the_bucket_alone(bucket, monkeypatch, capsys, tm
     pd.testing.assert_frame_equal(there.predict(x), ddjax.load_run(cell).predict(x))
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_study_continues_from_the_bucket(bucket, capsys):
     settings = {"algorithm": "dsgd", "dataset": "quadratic", "devices": 4, "rounds": 20, "learning_rate": 0.1}
     for seeds in (1, 2):
@@ -154,7 +154,7 @@ def test_a_study_continues_from_the_bucket(bucket, capsys):
     assert len(study.runs) == len(bucket.cat("b/study/runs.csv").splitlines()) - 1 == 2
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_dataset_at_a_url_is_the_local_file_and_may_not_change(bucket, tmp_path):
     text = "a,b\n" + "".join(f"{i % 7},{'xy'[i % 2]}\n" for i in range(100))
     (tmp_path / "table.csv").write_text(text)

@@ -148,6 +148,7 @@ class Chaos:
         self.checkpoints |= latest
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("seed", range(int(os.environ.get("DDJAX_FAULT_SEEDS", 1))))
 def test_random_faults_change_neither_the_tables_nor_the_selection(bucket, undisturbed, capsys, seed):
     chaos = Chaos(bucket, seed)
@@ -175,6 +176,7 @@ def test_random_faults_change_neither_the_tables_nor_the_selection(bucket, undis
     assert not bucket.read("/unfinished/|/failed/")
 
 
+@pytest.mark.second_tier("integration")
 @posix_only
 def test_a_trial_whose_checkpoint_cannot_be_read_delays_the_selection(bucket, undisturbed, monkeypatch, capsys):
     flags = [*TUNED, f"--sweep_dir={URL}"]
@@ -232,6 +234,7 @@ def test_a_failed_upload_is_repeated_without_a_further_checkpoint(bucket):
     assert waits == [True] * 3
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("command", "flag"), [(train, "output_dir"), (sweep, "sweep_dir")])
 def test_training_ends_when_the_bucket_stays_away(bucket, capsys, command, flag):
     bucket.give_up()
@@ -240,6 +243,7 @@ def test_training_ends_when_the_bucket_stays_away(bucket, capsys, command, flag)
     assert "503 Service Unavailable" in capsys.readouterr().err.splitlines()[-1]
 
 
+@pytest.mark.second_tier("integration")
 def test_a_run_that_loses_its_local_copy_continues_from_the_bucket(bucket, tmp_path):
     def clean(row):
         if row["round"] == 2:
@@ -274,6 +278,7 @@ def test_a_sweep_outlasts_a_cleaner_of_old_files(bucket):
     assert finished.items() < bucket.read("/cells/").items()
 
 
+@pytest.mark.second_tier("integration")
 def test_every_state_of_a_bucket_can_be_reported_and_no_shard_needs_the_runs_of_others(bucket, capsys):
     flags = [*RUN, "--seeds=4", "--runs_at_once=1", f"--sweep_dir={URL}"]
     assert sweep(*flags, "--shard=0/2") == 0
@@ -404,6 +409,7 @@ def test_an_http_server_that_is_busy_or_signs_its_links_leaves_the_cached_copy_i
             assert retries.is_transient(failure.value) == (answer == 503)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("code", [401, 403])
 def test_a_refusal_of_gcs_is_not_awaited(bucket, code):
     validate = pytest.importorskip("gcsfs.retry").validate_response

@@ -55,7 +55,7 @@ def test_timings_name_the_varied_settings_and_the_size_of_the_batch(batched):
     assert timings.filter(like="seconds_").notna().all(axis=None)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_results_depend_neither_on_interruptions_nor_on_shards(batched, tmp_path):
     shutil.copytree(batched, tmp_path, dirs_exist_ok=True)
     for name in read(batched).query("learning_rate == 0.3")["cell"].unique():
@@ -66,7 +66,7 @@ def test_results_depend_neither_on_interruptions_nor_on_shards(batched, tmp_path
     assert read(tmp_path, "timings")["runs_at_once"].equals(read(batched, "timings")["runs_at_once"])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_runs_of_a_batch_that_fails_are_executed_alone(tmp_path, capsys):
     with mock.patch.object(Batch, "advance", side_effect=NotImplementedError("no batching rule")):
         assert call(*TINY, "--seeds=2", "--runs_at_once=2", f"--sweep_dir={tmp_path}") == 0
@@ -131,7 +131,7 @@ def test_a_memo_forgets_what_was_used_longest_ago():
     assert [key for key in "abcd" if key in memo] == ["a", "c"]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("changes", "shared"), [({}, True), ({"batch_size": 0}, False), ({"local_epochs": 1}, False)])
 def test_devices_of_unequal_size_are_padded_if_that_changes_no_number(changes, shared):
     settings = base_settings("fedavg", partition="quantity", **changes)

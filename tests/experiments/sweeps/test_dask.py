@@ -69,8 +69,7 @@ def same_tables(one, other):
 # Whole sweeps.
 
 
-@pytest.mark.release
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_two_workers_give_the_tables_of_a_local_sweep(tmp_path, capsys, workers):
     """Equal to the bit, with cells that fail and diverge, a worker that dies, and a user's own parts."""
     include, here, there = tmp_path / "picky.py", tmp_path / "here", tmp_path / "there"
@@ -91,7 +90,6 @@ def test_two_workers_give_the_tables_of_a_local_sweep(tmp_path, capsys, workers)
     assert next((there / "tensorboard").rglob("events.*"))
 
 
-@pytest.mark.release
 @pytest.mark.slow
 @posix_only
 def test_runs_on_workers_save_themselves_when_the_client_gets_a_signal(tmp_path, capsys, monkeypatch, workers):
@@ -319,7 +317,7 @@ def test_a_pool_whose_last_worker_has_left_after_the_last_run_waits_for_no_other
     assert machine.run(("a", 1, 1), patience=0.02) == {"a": "A"}
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_finished_sweep_or_study_needs_no_scheduler(tmp_path, unheard):
     study = {"algorithm": "local", "dataset": "synthetic_regression", "models": "linear", "devices": 2, "points": 4}
     study |= {"rounds": 20, "batch_size": 0, "output_dir": tmp_path / "study", "verbose": False}
@@ -345,6 +343,7 @@ def test_processes_that_cannot_be_used_are_not(capsys):
         Machine({"one": 1}).run(check=refuse)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("processes", "awaited"), [({}, "a worker"), ({"silent": 1}, "an answer of a worker")])
 def test_no_wait_for_workers_is_endless(monkeypatch, capsys, processes, awaited):
     machine = Machine(processes)

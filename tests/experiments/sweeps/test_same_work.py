@@ -54,7 +54,7 @@ def fail_if_trained(row):
     pytest.fail("a finished run was trained again")
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_each_value_changes_the_fingerprint_of_its_object_and_the_execution_changes_none(flags):
     objects = {
         "models": Net,
@@ -83,7 +83,7 @@ def test_each_value_changes_the_fingerprint_of_its_object_and_the_execution_chan
         before = after
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_another_flag_is_refused_until_it_is_confirmed_and_reports_keep_it_apart(tmp_path, flags, monkeypatch):
     calls = []
     trace = traces.fingerprint_function
@@ -106,7 +106,7 @@ def test_another_flag_is_refused_until_it_is_confirmed_and_reports_keep_it_apart
         repeat()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_an_included_file_may_gain_a_comment_unless_it_has_code_that_is_not_traced(tmp_path):
     file = tmp_path / "mine.py"
     source = "from flax import nnx\ndef net(rngs): return nnx.Sequential(nnx.relu, nnx.Linear(4, 2, rngs=rngs))\n"
@@ -137,7 +137,7 @@ class Args:
     scale: float = 1.0
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_tasks_that_start_together_on_different_nodes_agree_on_their_runs(tmp_path, monkeypatch):
     def run_task(args, folder):
         model = nnx.Linear(4, 2, rngs=nnx.Rngs(0))
@@ -167,7 +167,7 @@ def test_tasks_that_start_together_on_different_nodes_agree_on_their_runs(tmp_pa
     assert run_task(Args(1), "first")["cell"].equals(names)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_quadratics_and_frozen_values_may_be_rounded_otherwise(tmp_path, monkeypatch):
     def resume(rounds, factor):
         model = nnx.Linear(10, 1, rngs=nnx.Rngs(0))
@@ -183,6 +183,7 @@ def test_quadratics_and_frozen_values_may_be_rounded_otherwise(tmp_path, monkeyp
         resume(6, 1.01)
 
 
+@pytest.mark.second_tier("integration")
 def test_runs_stay_finished_with_other_line_ends_and_without_their_models(tmp_path):
     repeat = partial(sweep, output_dir=tmp_path, model_megabytes=1)
     first = repeat()

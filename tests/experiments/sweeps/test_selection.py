@@ -23,6 +23,7 @@ TINY = ["--devices=4", "--models=linear", "--rounds=6", "--eval_every=2", "--val
 BY = "--select=accuracy_mean@validation"
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     "more", [{}, {"partition": "dirichlet", "feature_shift": "noise:0.0001", "reference_known": 0.5}]
 )
@@ -210,7 +211,7 @@ def test_every_place_has_a_figure(monkeypatch):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_what_is_picked_is_trained_as_it_was_tried(tmp_path, capsys):
     out = tmp_path / "sweep"
     flags = ["--algorithm=dsgd", "--learning_rate=0.01,0.5", "--seeds=2", "--trial_seeds=1", BY]

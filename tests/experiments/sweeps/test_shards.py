@@ -62,7 +62,7 @@ def test_a_division_stays_when_the_sweep_grows_and_another_size_divides_the_rema
     assert sorted(halves.runs[name] for name in halves.runs.keys() - finished) == [0, 0, 1, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_the_work_follows_the_devices_and_no_execution_strategy():
     def work(*flags):
         (run,) = cells(*TINY, "--models=cnn", "--rounds=1000", "--eval_every=1000", "--eval_examples=10", *flags)
@@ -138,7 +138,7 @@ def test_a_process_without_a_job_has_no_automatic_shard(tmp_path, capsys, monkey
     assert "needs an array job of Slurm" in one_line(capsys)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_tuning_needs_a_second_submission_and_then_gives_the_tables_of_one_process(tmp_path, capsys):
     whole, divided = tmp_path / "whole", tmp_path / "divided"
     flags = [*TUNED, "--runs_at_once=1"]
@@ -151,7 +151,7 @@ def test_tuning_needs_a_second_submission_and_then_gives_the_tables_of_one_proce
         assert (divided / name).read_bytes() == (whole / name).read_bytes()
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_failed_trial_does_not_block_the_test_runs(tmp_path, monkeypatch):
     class Failing(ddjax.Callback):
         def on_start(self, run):
@@ -166,7 +166,7 @@ def test_a_failed_trial_does_not_block_the_test_runs(tmp_path, monkeypatch):
         pd.testing.assert_frame_equal(ddjax.sweep(**settings), first)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_the_last_shard_of_a_study_returns_it(tmp_path):
     settings = {"algorithm": "dsgd", "dataset": "quadratic", "devices": 4, "rounds": 20, "learning_rate": 0.1}
     settings |= {"seeds": 2, "points": 4, "verbose": False}
@@ -177,7 +177,7 @@ def test_the_last_shard_of_a_study_returns_it(tmp_path):
         ddjax.convergence(**settings, shard="0/2")
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_independent_runs_call_no_collective(tmp_path, monkeypatch):
     monkeypatch.setattr(jax, "process_count", lambda *backend: 2)
     for name in ("process_allgather", "broadcast_one_to_all", "sync_global_devices"):
@@ -198,8 +198,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.release
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_the_client_of_a_study_leaves_the_accelerators_to_its_worker(launch):
     """The worker also chooses the precision, and derives the step size."""
     pytest.importorskip("distributed")

@@ -71,7 +71,7 @@ def test_what_is_not_used_makes_no_cell_of_its_own():
     assert chosen(found, "algorithm", "topology", "consensus", "consensus_step_size") == one + two + six
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_every_flag_that_a_sweep_drops_changes_nothing():
     """Settings that are not `used` change no number."""
     other = {
@@ -267,7 +267,7 @@ def test_a_sweep_of_an_earlier_version_goes_on_and_may_grow(tmp_path, capsys, fi
     pd.testing.assert_frame_equal(new[: len(old)], old, check_exact=True)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_file_that_changes_is_not_mixed_in(tmp_path, capsys):
     """No data, tests or graph may change; finished cells stay, and a sweep that adds nothing is not refused."""
     data, tests, edges = (tmp_path / name for name in ("data", "data.t", "graph.edges"))
@@ -289,7 +289,7 @@ def test_a_file_that_changes_is_not_mixed_in(tmp_path, capsys):
     assert call(*flags, "--seeds=2") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_seeds_of_a_table_are_splits_of_one_file(tmp_path):
     """Each seed trains on different rows, which does not count as a changed file."""
     table, out = tmp_path / "table.csv", tmp_path / "sweep"
@@ -367,7 +367,7 @@ def test_a_full_disk_ends_the_sweep_with_one_line_and_whole_cells(tmp_path, caps
 # Measured figures.
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_cells_have_the_numbers_of_single_runs(tmp_path, finished):
     """Equal to train.py on one shard to the bit, whatever ran before a cell."""
     results = pd.read_csv(finished / "results.csv")
@@ -380,7 +380,7 @@ def test_cells_have_the_numbers_of_single_runs(tmp_path, finished):
         pd.testing.assert_frame_equal(results[chosen].reset_index(drop=True)[list(alone)], alone, check_exact=True)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("fresh_programs")
 def test_numbers_are_data_of_one_program_and_give_those_of_single_runs(tmp_path, monkeypatch):
     """Learning rates, weights and step sizes need no new compilation, and each cell has its own numbers."""
@@ -469,7 +469,7 @@ def test_texts_of_users_are_no_formulas_in_spreadsheets(tmp_path):
     assert list(again["number"]) == list(table["number"])
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_cell_that_fails_is_recorded_and_the_rest_go_on(tmp_path, capsys, monkeypatch):
     out = tmp_path / "sweep"
     flags = [*TINY, "--models=mlp", "--rounds=40", "--eval_every=20", "--algorithm=local,dsgd", f"--sweep_dir={out}"]

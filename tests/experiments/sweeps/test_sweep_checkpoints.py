@@ -42,12 +42,14 @@ def read_results(folder):
     return {path.relative_to(folder): path.read_bytes() for name in names for path in folder.rglob(name)}
 
 
+@pytest.mark.second_tier("integration")
 @posix_only
 @pytest.mark.parametrize(
     ("flags", "code"),
     [([*STATEFUL, "--model_megabytes=1"], 0), (BATCHES, 3), ([*BATCHES, "--seeds=2", "--topology=erdos_renyi:0.7"], 3)],
     ids=["alone", "batches", "several programs in a batch"],
 )
+@pytest.mark.usefixtures("fresh_programs")
 def test_a_sweep_continues_within_its_runs_with_identical_results(tmp_path, capsys, flags, code):
     whole, cut = tmp_path / "whole", tmp_path / "cut"
     assert call(*flags, f"--sweep_dir={whole}") == code
@@ -65,6 +67,7 @@ def test_a_sweep_continues_within_its_runs_with_identical_results(tmp_path, caps
     assert not (cut / "unfinished").exists()
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("flags", [TINY, BATCHES], ids=["alone", "batches"])
 def test_a_killed_sweep_loses_only_the_rounds_since_its_last_checkpoint(tmp_path, capsys, monkeypatch, flags):
     whole, saving, killed, save = (*(tmp_path / name for name in "abc"), checkpoints.BatchCheckpoints.save)
@@ -112,6 +115,7 @@ def test_a_sweep_that_grows_continues_its_checkpoints(tmp_path, capsys):
     assert "so they begin again" in capsys.readouterr().err
 
 
+@pytest.mark.second_tier("integration")
 def test_a_single_run_saves_itself_between_evaluations(tmp_path, monkeypatch):
     saved, save = [], Checkpoints.save
     monkeypatch.setattr(Checkpoints, "save", lambda *a: saved.append(int(a[1].state.round)) or save(*a))
@@ -122,6 +126,7 @@ def test_a_single_run_saves_itself_between_evaluations(tmp_path, monkeypatch):
     assert rows(tmp_path / "long") == rows(tmp_path / "short")
 
 
+@pytest.mark.second_tier("integration")
 @posix_only
 def test_a_checkpoint_of_other_data_is_refused_and_kept(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -139,6 +144,8 @@ def test_a_checkpoint_of_other_data_is_refused_and_kept(tmp_path, capsys, monkey
     assert "resumed at round 4" in capsys.readouterr().err
 
 
+@pytest.mark.second_tier("integration")
+@pytest.mark.usefixtures("fresh_programs")
 def test_a_run_keeps_the_models_of_a_single_run(tmp_path):
     results = ddjax.sweep(**SMALL, seeds=2, runs_at_once=1, model_megabytes=1, output_dir=tmp_path)
     run, alone = ddjax.load_run(tmp_path / "cells" / results["cell"].iloc[-1]), ddjax.train(**SMALL, seed=1)
@@ -146,12 +153,14 @@ def test_a_run_keeps_the_models_of_a_single_run(tmp_path):
     pd.testing.assert_frame_equal(run.predict(x, "each"), alone.predict(x, "each"))
 
 
+@pytest.mark.second_tier("integration")
 def test_models_that_finished_runs_lack_are_mentioned(tmp_path):
     ddjax.sweep(**SMALL, output_dir=tmp_path)
     with pytest.warns(UserWarning, match="1 of the finished runs kept no models"):
         ddjax.sweep(**SMALL, output_dir=tmp_path, model_megabytes=1)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("runs_at_once", [1, 3])
 def test_callbacks_follow_each_run_and_can_stop_or_fail_it(runs_at_once):
     logged, closed = [], []
@@ -201,6 +210,7 @@ print(json.dumps(meshes))
 """
 
 
+@pytest.mark.second_tier("integration")
 def test_a_run_uses_all_accelerators_if_it_needs_them_or_is_told_to(launch):
     output, errors = launch([sys.executable, "-c", SPREADING]).communicate()
     assert "2 runs will use all accelerators" in output, errors

@@ -67,6 +67,7 @@ TABLES = ["csv", "parquet", "feather", "json"]
 ARRAYS = ["jsonl of lists", "jsonl of texts", "parquet of images", "json of LEAF", "npz", "libsvm", "idx", "images"]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("name", TABLES + ARRAYS)
 def test_predictions_for_the_test_file_have_the_score_of_the_run(tmp_path, name):
     train, test = (write(name, tmp_path, split, rows) for split, rows in ROWS.items())
@@ -79,6 +80,7 @@ def test_predictions_for_the_test_file_have_the_score_of_the_run(tmp_path, name)
     assert (run.summary["accuracy_mean"], run.summary["accuracy_extra_mean"]) == pytest.approx((accuracy, accuracy))
 
 
+@pytest.mark.second_tier("integration")
 def test_one_dataset_in_four_forms_gives_one_run(tmp_path):
     FRAME.to_csv(tmp_path / "a.csv", index=False)
     FRAME.to_parquet(tmp_path / "a.parquet")
@@ -104,6 +106,7 @@ def test_a_dataset_of_hugging_face_with_images():
         run.predict(X[0])
 
 
+@pytest.mark.second_tier("integration")
 def test_each_row_gets_a_prediction_with_its_identifier_and_no_formula(tmp_path, capsys):
     frame = FRAME[["p0", "p1"]].assign(y=np.array(["=SUM(A1)", "@ill", "-1x"])[Y], site=["@north", "1"] * 48)
     settings = SMALL | {"partition": "natural:site", "algorithm": "local", "metrics": "confusion"}
@@ -139,6 +142,7 @@ def test_a_reference_table_is_encoded_as_the_training_table(tmp_path):
     np.testing.assert_array_equal(problem.reference, [[np.median(problem.x[:, 0]), 0, 0, 1]] * 8)
 
 
+@pytest.mark.second_tier("integration")
 def test_long_new_texts_are_noted():
     run = ddjax.train(dataset=(np.array(["good film", "bad film"] * 20), [0, 1] * 20), **SMALL)
     with pytest.warns(UserWarning, match="1 of 2 texts are cut, because the models read 2 tokens"):

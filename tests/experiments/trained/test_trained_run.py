@@ -45,7 +45,7 @@ def last(folder, table="metrics"):
     return rows[rows["round"] == rows["round"].max()]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_patients_of_several_hospitals(tmp_path, capsys):
     (data := tmp_path / "data").mkdir()
     new = patients(TESTS)
@@ -125,7 +125,7 @@ KINDS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("kind", KINDS)
 def test_models_predict_as_in_the_run(tmp_path, monkeypatch, kind):
     """Without a round of training, which would only take time."""
@@ -175,7 +175,7 @@ def test_models_predict_as_in_the_run(tmp_path, monkeypatch, kind):
         ddjax.load_run(folder).models  # noqa: B018
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_network_of_pytorch_gets_its_weights_back(tmp_path, monkeypatch):
     """It predicts as in ddjax, also with the running statistics of BatchNorm."""
     pytest.importorskip("torch")
@@ -250,7 +250,7 @@ def adapted():
     np.testing.assert_allclose(run.models[1](x), network(run.tensor(x, 1)).softmax(1).detach(), atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_models_need_the_frozen_parameters_of_their_run(tmp_path, monkeypatch, capsys):
     """The folder of a run does not have them, so others would give wrong predictions."""
     torch = pytest.importorskip("torch")

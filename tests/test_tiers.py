@@ -1,0 +1,61 @@
+"""Each test belongs to exactly one part of CI, and a run of CI says which parts it left out."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from testlib.commands import posix_only
+
+ROOT = Path(__file__).parents[1]
+TESTS = """
+import pytest
+
+def test_quick(): ...
+
+@pytest.mark.slow
+def test_slow(): ...
+
+@pytest.mark.second_tier("docs")
+@pytest.mark.parametrize("case", [0, pytest.param(1, marks=pytest.mark.second_tier("exhaustive"))])
+def test_page(case): ...
+"""
+
+
+def collect(folder, source, *options):
+    (folder / "test_it.py").write_text(source)
+    command = [sys.executable, "-m", "pytest", "-p", "testlib.tiers", "-m", "not slow", "--co", "-q", *options]
+    variables = {"PYTHONPATH": str(ROOT / "tests"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=60)
+    return re.findall(r"::test_(\S+)", done.stdout), done.stderr
+
+
+def test_the_parts_divide_all_tests_among_themselves(tmp_path):
+    parts = [collect(tmp_path, TESTS, f"--part={part}")[0] for part in ("first", "docs", "exhaustive")]
+    assert parts == [["quick", "slow"], ["page[0]", "page[1]"], []]
+    assert collect(tmp_path, TESTS, "--full")[0] == ["quick", "slow", "page[0]", "page[1]"]
+    assert collect(tmp_path, TESTS)[0] == ["quick"]
+
+
+def test_a_part_that_would_never_run_the_test_is_refused(tmp_path):
+    assert "names no part" in collect(tmp_path, TESTS.replace("docs", "versions"))[1]
+
+
+@posix_only
+def test_a_run_reports_its_failures_and_the_parts_that_it_left_out(tmp_path):
+    (tmp_path / ".ci/parts").mkdir(parents=True)
+    script = shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
+    for name, command in {"first": "true", "broken": "false", "docs": "true"}.items():
+        (tmp_path / ".ci/parts" / name).write_text(command)
+    (tmp_path / "micromamba").touch(0o755)
+
+    def run(*arguments):
+        variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+        done = subprocess.run(["bash", script, *arguments], env=variables, capture_output=True, text=True, timeout=60)
+        return done.returncode, re.sub(r"CI: | in \d+ s", "", done.stdout).splitlines()
+
+    assert run() == (0, ["part first passed", "parts left out: broken docs"])
+    assert run("--full") == (1, ["part first passed", "part broken FAILED", "part docs passed", "parts left out: none"])
+    assert run("doc") == (2, [])
