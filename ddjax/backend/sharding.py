@@ -93,7 +93,7 @@ def stacked_shardings(mesh: Mesh, tree: PyTree) -> PyTree:
 def replicate_stacked(tree: PyTree) -> PyTree:
     """Replicate stacked arrays `[N, …]` (one row per simulated device) on every accelerator of the current mesh.
 
-    This is needed, for example, before a loop over the devices.
+    Use this only for small arrays, such as indices; before a loop over models, use `shard_by_column`.
     """
     return jax.lax.with_sharding_constraint(tree, P()) if spans_shards() else tree
 
