@@ -100,9 +100,9 @@ def ad_psgd(population: Population) -> Algorithm:
             replaces = change is None
             if matrix._uses_halo():
                 return sharding.map_device_shards(partial(_average_on_shard, replaces), schedule, pairs)
-            in_order = partial(_average_pair, replaces, schedule)
-            pairs = jax.lax.fori_loop(0, schedule.length, in_order, sharding.shard_by_column(pairs))
-            return sharding.shard_by_device(sharding.shard_by_column(pairs))
+            rows = jax.lax.collapse(sharding.pad_to_shards(pairs), 0, 2)
+            rows = sharding.map_column_shards(partial(_average_in_order, replaces), schedule, rows)
+            return rows.reshape(-1, *pairs.shape[1:])[:size]
 
         changes = subtract(without_statistics(trained.params), state.starts)
         pairs = jax.tree.map(average, devices.params, changes, trained.params)
@@ -165,6 +165,13 @@ def _average_pair(replaces: bool, schedule: _Schedule, event: jax.Array, pairs: 
     rows = rows.at[1].set(jnp.where(is_alone, len(pairs), rows[1]))
     # With two separate updates, XLA copies the rows of all devices for every event.
     return write_rows(pairs, rows, jnp.stack([updated, updated, mean, read]).reshape(2, *sender.shape))
+
+
+def _average_in_order(replaces: bool, schedule: _Schedule, rows: jax.Array) -> jax.Array:
+    """Apply all averages to `rows` `[2 N, …]`, in which the two rows of each device's pair follow each other."""
+    pairs = rows.reshape(-1, 2, *rows.shape[1:])
+    pairs = jax.lax.fori_loop(0, schedule.length, partial(_average_pair, replaces, schedule), pairs)
+    return pairs.reshape(rows.shape)
 
 
 def _average_on_shard(replaces: bool, schedule: _Schedule, pairs: jax.Array) -> jax.Array:

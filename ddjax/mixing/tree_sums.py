@@ -2,7 +2,8 @@
 
 A device can compress its sum only after all its children have sent theirs. Each shard therefore goes through its own
 devices level by level. A *stage* holds the devices whose paths to the root cross equally many borders between shards,
-so the shards exchange messages only once per stage.
+so the shards exchange messages only once per stage. In a shallow tree, each level is a stage instead, so that the
+shards need not take turns.
 """
 
 import math
@@ -49,11 +50,18 @@ def sum_toward_root(compressor: Compressor, keys: jax.Array, x: PyTree, paths: R
     width = min(height, strategies.choose_sender_block(sharding.mesh_platform(), stacked_bytes(x)))
     senders = _Senders(keys, paths.parents, paths.distances, jnp.zeros(count, int))
     if sharding.spans_shards():
-        senders = senders._replace(stages=_count_crossings(paths.parents, height))
+        senders = senders._replace(stages=_assign_stages(paths, height))
         return sharding.map_device_shards(partial(_send_in_stages, compressor, width), senders, x, senders)
     blocks, stages = _divide_levels(senders, width)
     needed = count - 1 if width == 1 else (stages == 0).sum()
     return _send_blocks(compressor, senders, blocks, 0, needed, x)
+
+
+def _assign_stages(paths: Relays, height: int) -> jax.Array:
+    """Return the stage `[n]` of each device, if each shard has `height` devices."""
+    crossings = _count_crossings(paths.parents, height)
+    is_shallow = paths.distances.max() <= 2 * crossings.max()
+    return jnp.where(is_shallow, paths.distances, crossings)
 
 
 def _count_crossings(parents: jax.Array, height: int) -> jax.Array:
