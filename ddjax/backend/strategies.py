@@ -213,9 +213,31 @@ def loop_compiler_options(platform: str, operations: int, devices: int = 1) -> d
     return drop_unsupported_options({"xla_gpu_enable_command_buffer": _GRAPHED, "xla_gpu_graph_min_graph_size": "1"})
 
 
+_ONE_CORE: ContextVar[bool] = ContextVar("one_core", default=False)
+
+
+@contextlib.contextmanager
+def keep_kernels_on_one_core() -> Iterator[None]:
+    """Make programs that are compiled inside this `with` block leave the other cores to other runs."""
+    token = _ONE_CORE.set(True)
+    try:
+        yield
+    finally:
+        _ONE_CORE.reset(token)
+
+
+def count_kernel_threads() -> int:
+    """Return the number of threads that one of ddjax's CPU kernels may use."""
+    return 1 if _ONE_CORE.get() else available_cores()
+
+
 def sharded_compiler_options(platform: str, local_shards: int) -> dict[str, Any]:
-    """Return options that keep XLA from dividing operations among threads, if each core has a shard already."""
-    if platform != "cpu" or local_shards < max(2, available_cores()):
+    """Return options that keep XLA from dividing operations among threads, if each core has a shard or a run already.
+
+    Handing small operations to busy cores makes the rounds of small models up to a third slower.
+    """
+    busy_cores = jax.local_device_count() if _ONE_CORE.get() else local_shards
+    if platform != "cpu" or busy_cores < max(2, available_cores()):
         return {}
     return drop_unsupported_options({"xla_disable_hlo_passes": "cpu-parallel-task-assigner"})
 

@@ -12,10 +12,12 @@ from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.sweeps.batches import RunBatch
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.experiments.sweeps.reporter import SweepDisplay
+from ddjax.experiments.sweeps.schedule import Program, replay_schedule
 from ddjax.phrases import format_count
 
 _DRAW_EVERY = 1.0  # seconds between two refreshes of the progress bar in a terminal
 _MOST_SHOWN = 4  # active batches in a line; a large node has one for each core
+_SHORTEST_SAMPLE = 1.0  # seconds of rounds from which a speed follows; the first rounds are slow
 _SAY_EVERY = 6.0  # seconds between two lines if stderr is not a terminal and no run ends
 
 
@@ -34,7 +36,7 @@ class _Run:
 
     def seconds_left(self, moment: float) -> float | None:
         """Compute the seconds until the run ends, at its speed so far; `None` while that speed is unknown."""
-        if not self.first or self.share <= self.first[1]:
+        if not self.first or self.share <= self.first[1] or moment - self.first[0] < _SHORTEST_SAMPLE:
             return None
         return (moment - self.first[0]) * (1 - self.share) / (self.share - self.first[1])
 
@@ -43,13 +45,15 @@ class _Run:
 class _Program:
     """Progress of the runs that share a compiled program.
 
-    `waiting` and `work` are the estimated work of the runs that have not begun and of those that have ended, which took
-    `seconds`. `compiling` is the estimated time of the compilation, and `compilations` are the measured times.
+    `waiting` maps the runs that have not begun to their estimated work. `work` is that of the runs that have ended,
+    which took `seconds`. `compiling` is the estimated time of the compilation, and `compilations` are the measured
+    times. Each run occupies `accelerators` accelerators.
     """
 
-    waiting: float
+    waiting: dict[str, float]
     compiling: float = 0.0
     algorithm: str = ""
+    accelerators: int = 1
     work: float = 0.0
     seconds: float = 0.0
     compilations: list[float] = dataclasses.field(default_factory=list)
@@ -59,7 +63,8 @@ class Pace:
     """Estimate of the time until all runs of a sweep have ended, from the remaining work and the speed so far.
 
     The speed of a program is taken from its own runs, or else from those of its algorithm, or else from all runs.
-    Compilation is extrapolated separately, because it does not grow with the work.
+    Compilation is extrapolated separately, because it does not grow with the work. The remaining runs are assumed to
+    start in the order of the sweep's scheduler.
 
     Args:
       works: estimated amount of work of each run, in any unit, by the name of the run.
@@ -67,23 +72,23 @@ class Pace:
 
     def __init__(self, works: Mapping[str, float]):
         self._works = works
-        self._programs = [_Program(sum(works.values()))]
+        self._programs = [_Program(dict(works))]
         self._program_of = dict.fromkeys(works, self._programs[0])
         self._running: dict[str, _Run] = {}
-        self._lanes = 1  # runs that were active when the last one began
+        self._lanes = 1  # accelerators that were busy when the last run began
 
-    def group(self, names: Sequence[str], compiling: float, algorithm: str) -> None:
+    def group(self, names: Sequence[str], compiling: float, algorithm: str, accelerators: int = 1) -> None:
         """Record that these runs share a program, with the estimated time `compiling` of its compilation."""
-        self._programs.append(program := _Program(sum(self._works[name] for name in names), compiling, algorithm))
-        self._programs[0].waiting -= program.waiting
+        waiting = {name: self._programs[0].waiting.pop(name) for name in names}
+        program = _Program(waiting, compiling, algorithm, accelerators)
+        self._programs.append(program)
         self._program_of |= dict.fromkeys(names, program)
 
     def begin(self, name: str, moment: float) -> None:
         """Record that a run begins at `moment`, in seconds."""
-        if name not in self._running:  # a run whose worker died begins again
-            self._program_of[name].waiting -= self._works[name]
+        self._program_of[name].waiting.pop(name, None)  # a run whose worker died begins again
         self._running[name] = _Run(moment)
-        self._lanes = len(self._running)
+        self._lanes = sum(self._program_of[active].accelerators for active in self._running)
 
     def follow(self, name: str, share: float, moment: float, compiling: float = 0.0) -> None:
         """Record that the fraction `share` of a run's rounds is done, after `compiling` seconds of compilation."""
@@ -128,19 +133,22 @@ class Pace:
         def predict(program: _Program, amount: float) -> float:
             return next(amount * seconds[key] / work[key] for key in (program, program.algorithm, None) if work[key])
 
-        def predict_waiting(program: _Program) -> float:
-            duration = predict(program, program.waiting)
+        def queue_waiting(program: _Program) -> Program:
+            mean_work = sum(program.waiting.values()) / max(len(program.waiting), 1)
             is_compiled = program.compilations or program.work
-            return duration if is_compiled else duration + slowness * program.compiling
+            compiling = 0.0 if is_compiled else slowness * program.compiling
+            accelerators = min(program.accelerators, self._lanes)
+            return Program(program.waiting, 0, predict(program, mean_work), compiling, accelerators)
 
-        ends = [
-            max(predict(self._program_of[name], self._works[name]) - (moment - self._running[name].begun), 0.0)
-            if remaining is None
-            else remaining
-            for name, remaining in ahead.items()
-        ]
-        waiting = sum(map(predict_waiting, self._programs))
-        return max([(sum(ends) + waiting) / self._lanes, *ends, 0.0])
+        queues = {program: queue_waiting(program) for program in self._programs}
+        active = []
+        for name, remaining in ahead.items():
+            program = self._program_of[name]
+            if remaining is None:
+                duration = queues[program].compiling + predict(program, self._works[name])
+                remaining = max(self._running[name].begun + duration - moment, 0.0)
+            active.append((remaining, queues[program]))
+        return replay_schedule([*queues.values()], self._lanes, active)
 
 
 class Display(SweepDisplay):
@@ -203,7 +211,8 @@ class Display(SweepDisplay):
     def expect_program(self, batches: Sequence[RunBatch], compiling: float) -> None:
         """Note that these batches share a program, whose compilation takes about `compiling` seconds."""
         with self._lock:
-            self._pace.group([batch.name for batch in batches], compiling, batches[0].runs[0].settings.algorithm)
+            algorithm = batches[0].runs[0].settings.algorithm
+            self._pace.group([batch.name for batch in batches], compiling, algorithm, batches[0].accelerators)
 
     def begin_batch(self, batch: RunBatch) -> None:
         """Show that a batch begins."""

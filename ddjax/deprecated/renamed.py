@@ -550,7 +550,7 @@ NAMES: dict[str, dict[str, str]] = {
         "check": "experiments.sweeps.course.check_runs",
         "continued": "experiments.sweeps.course.plan_or_continue",
         "folder": "experiments.sweeps.course.resolve_sweep_folder",
-        "group_programs": "experiments.sweeps.course.group_programs",
+        "group_programs": "experiments.sweeps.programs.group_programs",
         "planned": "experiments.sweeps.course.plan_from_command_line",
     },
     "experiments.sweeps.worker": {

@@ -9,6 +9,7 @@ import jax
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import MIXING, SENDING
+from ddjax.backend.host import available_cores
 from ddjax.backend.sharding import to_host
 from ddjax.commands import command_invocation
 from ddjax.data.dataset import INPUT_FIELDS
@@ -20,6 +21,7 @@ from ddjax.experiments.construction.byzantine import count_byzantine_devices
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import black_pixel
 from ddjax.experiments.construction.inputs import device_groups, group_labels, weight_files
+from ddjax.experiments.construction.meshes import count_training_devices
 from ddjax.experiments.descriptions import customization, execution_strategies, privacy
 from ddjax.experiments.descriptions.messages import count_decisions, fault_lines, message_lines
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, drop_nan, format_score
@@ -217,10 +219,11 @@ def _describe_weights(experiment: Experiment) -> list[str]:
 def _describe_execution(experiment: Experiment) -> str:
     """Describe the execution strategies (ways to compute the same result at different speeds) that the run uses."""
     settings, simulation = experiment.settings, experiment.simulation
+    training = count_training_devices(experiment.resolved)
     models = []
     for spec, group in zip(device_groups(settings), experiment.population.groups, strict=True):
         strategy = execution_strategies.model_strategy(
-            simulation, spec.model, group.size, group.chunk, 0, experiment.resolved.settings.convolution
+            simulation, spec.model, min(group.size, training), group.chunk, 0, experiment.resolved.settings.convolution
         )
         models.append((spec.model, strategy._replace(examples=group.learner.micro_batch or None)))
     mixes, messages = experiment.resolved.entry.mixes, None
@@ -229,7 +232,11 @@ def _describe_execution(experiment: Experiment) -> str:
     elif experiment.simulation.message_bytes.peer and mixes:
         shape = settings.devices, _reference_batch(experiment), count_decisions(experiment)
         messages = jax.ShapeDtypeStruct(shape, working_dtype())
-    return execution_strategies.describe_strategies(simulation, models, messages)["forms_picked"]
+    text = execution_strategies.describe_strategies(simulation, models, messages)["forms_picked"]
+    cores = min(jax.device_count(), available_cores(), experiment.population.size)
+    if simulation.mesh.size < cores and not (settings.host_devices or settings.debug):
+        text += "; a round has too little work for more cores, which --host_devices overrides"
+    return text
 
 
 def data_lines(experiment: Experiment) -> list[str]:

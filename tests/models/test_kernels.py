@@ -18,9 +18,10 @@ from testlib.commands import posix_only
 import ddjax
 from ddjax.backend import host
 from ddjax.backend.footprint import matmul_flops
+from ddjax.backend.strategies import keep_kernels_on_one_core
 from ddjax.models.kernels import compilation, operations
 from ddjax.models.kernels.compilation import load_kernels
-from ddjax.models.kernels.primitive import Axis, Geometry, call_kernel, keep_kernels_on_one_core
+from ddjax.models.kernels.primitive import Axis, Geometry, call_kernel
 from ddjax.models.layers import max_pool, normalize_groups
 from ddjax.models.normalization import batch_norm, weighted_examples
 

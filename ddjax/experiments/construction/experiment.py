@@ -322,7 +322,7 @@ class _Assembler(NamedTuple):
     def fit_mesh(self, resolved: ResolvedSettings, problem: Problem) -> "_Assembler":
         """Return an assembler whose mesh has no more host devices than a round keeps busy."""
         build_population = functools.partial(self._build_population, resolved)
-        return self._replace(mesh=meshes.fit_mesh_to_clients(self.mesh, resolved, problem, build_population))
+        return self._replace(mesh=meshes.fit_mesh_to_work(self.mesh, resolved, problem, build_population))
 
     def calibrate_noise(self, resolved: ResolvedSettings, problem: Problem) -> Problem:
         """Return the problem with the parameters of DP-SGD."""

@@ -28,20 +28,32 @@ def choose_mesh(mesh: Mesh | None, settings: Settings, is_pooled: bool) -> Mesh:
     return _keep_first(mesh, 1 if is_pooled else settings.devices)
 
 
-def fit_mesh_to_clients(
+def fit_mesh_to_work(
     mesh: Mesh, resolved: ResolvedSettings, problem: Problem, build_population: Callable[[], Population]
 ) -> Mesh:
-    """Drop the host devices that a server's few clients cannot keep busy, unless the user has chosen their number."""
+    """Drop the host devices that a round cannot keep busy, unless the user has chosen their number."""
+    if mesh.size == 1 or not _is_one_cpu(mesh) or resolved.settings.host_devices:
+        return mesh
+    return _keep_first(mesh, count_useful_cores(resolved, problem, build_population))
+
+
+def count_training_devices(resolved: ResolvedSettings) -> int:
+    """Return the number of devices whose local training a round computes."""
     _, settings, used = resolved
     samples_clients = settings.client_fraction < 1 or "concurrency" in used
-    if mesh.size == 1 or not _is_one_cpu(mesh) or settings.host_devices or not samples_clients:
-        return mesh
+    return count_senders(resolved) if samples_clients else settings.devices
+
+
+def count_useful_cores(resolved: ResolvedSettings, problem: Problem, build_population: Callable[[], Population]) -> int:
+    """Return the largest number of cores that a round keeps busy."""
+    clients = count_training_devices(resolved)
+    if clients == resolved.settings.devices:
+        return clients
     population = build_population()
     step_flops, *_ = count_device_flops(resolved, problem, population)
     steps = population.steps_per_round(np.asarray(problem.private_counts))
     flops = np.mean(steps * step_flops) + _FLOPS_PER_PARAMETER * max(population.parameter_counts())
-    clients = count_senders(resolved)
-    return _keep_first(mesh, int(np.clip(clients * flops / _FLOPS_PER_CORE, 1, clients)))
+    return int(np.clip(clients * flops / _FLOPS_PER_CORE, 1, clients))
 
 
 def _is_one_cpu(mesh: Mesh) -> bool:

@@ -86,6 +86,7 @@ class StudyJob(NamedTuple):
             width=choose_width(experiment, self.runs_at_once) if estimate.takes_hyperparameters else 1,
             overhead=estimate.overhead + estimate.compiling,  # a job does not report its compilation separately
             compiling=0.0,
+            workload=estimate.workload._replace(parts=1),
         )
 
     def execute(

@@ -2,7 +2,7 @@
 
 Batching changes results by rounding. The division therefore depends only on the whole list of runs and on the kind of
 accelerator, and never on timings, free memory, the number of workers or the runs that have finished. Only a batch that
-has a checkpoint outlives its division, as when the sweep grows.
+has a checkpoint outlives its division, as when the sweep grows. See `allocation` for batches that are split later.
 """
 
 import hashlib
@@ -31,10 +31,11 @@ class RunBatch(NamedTuple):
     Attributes:
       runs: the runs, which share a program.
       width: number of runs for which that program is compiled; at least the number of `runs`.
-      is_spread: whether the batch uses all accelerators of its process.
+      is_spread: whether the batch must use all accelerators of its process.
       work: nominal seconds of the batch, by which shards divide a sweep (see `Estimate.work`).
       saved_key: the `key`, if the batch continues the checkpoint of an earlier division.
       maps: memory maps that its programs need (see `Estimate.maps`).
+      accelerators: number of accelerators that the sweep has allocated to it.
     """
 
     runs: Sequence[SweepRun]
@@ -43,6 +44,7 @@ class RunBatch(NamedTuple):
     work: float = 0.0
     saved_key: str = ""
     maps: int = 0
+    accelerators: int = 1
 
     @property
     def name(self) -> str:
@@ -104,6 +106,14 @@ def select_runs(batches: Iterable[RunBatch], names: Collection[str]) -> list[Run
         elif runs:
             selected.append(batch._replace(runs=runs, saved_key=""))
     return selected
+
+
+def split_batch(batch: RunBatch, width: int) -> list[RunBatch]:
+    """Split a batch into batches of at most `width` runs."""
+    if batch.width <= width:
+        return [batch]
+    starts = range(0, len(batch.runs), width)
+    return [batch._replace(runs=batch.runs[start : start + width], width=width) for start in starts]
 
 
 def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested: int, total: int) -> list[RunBatch]:

@@ -1,13 +1,12 @@
 """Driver of a sweep: plans its runs, optionally tunes hyperparameters, and executes the unfinished runs."""
 
-import collections
 import dataclasses
 import functools
 import hashlib
 import itertools
 import math
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,7 +17,6 @@ from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import FEDMD
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.autotuning import LONG_RUN
 from ddjax.experiments.migration import defaults
 from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.migration.corrections import describe_corrections
@@ -33,16 +31,23 @@ from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import check_tensorboard
-from ddjax.experiments.sweeps import estimates, plan
-from ddjax.experiments.sweeps.batches import RunBatch, find_first_run, restore_batch, select_runs
+from ddjax.experiments.sweeps import plan
 from ddjax.experiments.sweeps.cells import Stopped
 from ddjax.experiments.sweeps.checkpoints import CheckpointFolder
 from ddjax.experiments.sweeps.cluster import connect_cluster
 from ddjax.experiments.sweeps.context import Context
 from ddjax.experiments.sweeps.inventory import Division, Inventory
 from ddjax.experiments.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings
-from ddjax.experiments.sweeps.pool import Pool, Program, open_local_workers
+from ddjax.experiments.sweeps.pool import Pool, open_local_workers
+from ddjax.experiments.sweeps.programs import (
+    allocate_programs,
+    describe_execution,
+    group_programs,
+    restore_batches,
+    select_batches,
+)
 from ddjax.experiments.sweeps.reporter import SILENT, Reporter
+from ddjax.experiments.sweeps.schedule import Program
 from ddjax.experiments.sweeps.shards import Shard
 from ddjax.experiments.sweeps.store import Store
 from ddjax.experiments.sweeps.tables import csv_text
@@ -89,65 +94,6 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
         with blaming(run.grid.name), blaming(f"run {run.label}"):
             run.settings.check()
             resolution.check_settings(run.settings)
-
-
-def group_programs(cells: Sequence[SweepRun], store: Store, pool: Pool, reporter: Reporter = SILENT) -> list[Program]:
-    """Divide the runs of `store` that share a program with any of `cells` into batches, and estimate their costs.
-
-    A description of the runs' data is sent to `reporter`.
-
-    One run of each group is built here, before any run starts, so that mistakes in the settings are reported early.
-    With `autotune`, the fastest execution strategies are found for that run and applied to its whole group. This does
-    not change the names of the runs.
-    """
-    by_program: dict[tuple, list[SweepRun]] = {}
-    for run in store.distinct:
-        by_program.setdefault(run.program, []).append(run)
-    names = {run.name for run in cells}
-    firsts = [group[0] for group in by_program.values() if any(run.name in names for run in group)]
-    programs: list[Program] = []
-    headings: set[tuple] = set()
-    warnings: list[str] = []
-    for run, (estimate, speed) in pool.measure(firsts, reporter.say):
-        store.check_data(estimate.files)
-        store.record_traces(run, estimate.traces)
-        group = by_program[run.program]
-        warnings += estimate.warnings
-        if estimate.tuning:
-            reporter.say(f"{run.label}: autotune picked {estimate.tuning.note}")
-            tuned = {**estimate.tuning.strategies, "autotune": False}
-            group = [member._replace(settings=dataclasses.replace(member.settings, **tuned)) for member in group]
-        programs.append(_make_program(pool.job.divide(group, estimate, len(store.cells)), estimate, speed))
-        _describe_data(run, estimate, headings, reporter)
-    for warning in dict.fromkeys(warnings):  # only now, so that a mistake in a later run stays the only message
-        reporter.warn(warning)
-    return programs
-
-
-def _make_program(batches: Sequence[RunBatch], estimate: estimates.Estimate, speed: float) -> Program:
-    """Queue batches, given the estimate for one of their runs and the accelerator's peak FLOP/s."""
-    batches = [
-        batch._replace(is_spread=estimate.is_spread, work=estimate.work * batch.width, maps=estimate.maps)
-        for batch in batches
-    ]
-    width = max(batch.width for batch in batches)
-    arithmetic, _ = estimates.estimate_time_components(estimate.operations, 0, speed)
-    memory = math.inf if estimate.is_spread else width * estimate.memory
-    return Program(batches, memory, width * (arithmetic + estimate.overhead), estimate.compiling)
-
-
-def _describe_data(run: SweepRun, estimate: estimates.Estimate, described: set[tuple], reporter: Reporter) -> None:
-    """Report the data and the details of a run, unless their keys are already in `described`; add them there."""
-    settings = run.settings
-    data_key = settings.dataset, settings.epsilon > 0, *estimate.lines[:2]  # the same for all numbers of devices
-    if estimate.lines and data_key not in described:
-        described.add(data_key)
-        heading = f"{settings.dataset}, with {format_count(settings.devices, 'device')}"
-        reporter.say("\n".join([heading, *(f"  {line}" for line in estimate.lines)]))
-    details_key = settings.dataset, *estimate.details
-    if estimate.details and details_key not in described:
-        described.add(details_key)
-        reporter.say("\n".join([run.label, *(f"  {line}" for line in estimate.details)]))
 
 
 def plan_from_command_line(
@@ -418,7 +364,7 @@ def execute(
             programs = group_programs(cells if todo and not is_divided else todo, store, pool, reporter)
         with waiting_for("writing the list of runs"):
             store.create(reporter.command, {"presets": command_line.presets or {}, **pool.environment}, tables)
-            _restore_batches(programs, store.inventory, settings.runs_at_once, reporter.warn)
+            restore_batches(programs, store.inventory, settings.runs_at_once, reporter.warn)
             if shard.total > 1 and todo:
                 division = _update_division(programs, store, shard, division if is_divided else None)
         shard_runs = _select_shard(cells, shard, division)
@@ -427,9 +373,11 @@ def execute(
         todo = [run for run in _select_shard(todo, shard, division) if not store.holds(run)]
         store.set_damaged_aside(todo)
         finished = {run.name for run in cells if store.holds(run)}
-        programs = _select_batches(programs, {run.name for run in todo}, {run.name for run in shard_runs} | finished)
+        # Only now, because shards on nodes of different sizes must divide the same batches among themselves.
+        allocated = allocate_programs(programs, store, pool, settings.runs_at_once)
+        queues = select_batches(allocated, {run.name for run in todo}, {run.name for run in shard_runs} | finished)
         if todo:
-            reporter.say(_describe_execution(programs, todo, pool.count(), 1 if job else settings.runs_at_once))
+            reporter.say(describe_execution(queues, todo, pool, 1 if job else settings.runs_at_once))
         begun = None if settings.scheduler else frozenset(store.inventory.list_checkpoints())
         folder = None if context.is_temporary else CheckpointFolder(mirror.locate(path.absolute()), begun)
         pool.job = job or TrainingJob(settings, folder, context.make_callbacks)
@@ -441,11 +389,11 @@ def execute(
             should_stop = functools.partial(mirror.should_stop, interrupted)
             try:
                 if not should_stop() and todo:
-                    works = {batch.name: program.seconds for program in programs for batch in program.cells}
+                    works = {batch.name: program.seconds for program in queues for batch in program.cells}
                     with reporter.display(len(shard_runs), len(shard_runs) - len(todo), works, stage) as display:
-                        for program in programs:
+                        for program in queues:
                             display.expect_program([*program.cells], program.compiling)
-                        pool.run(programs, store, display, should_stop)
+                        pool.run(queues, store, display, should_stop)
             finally:
                 try:
                     with waiting_for("writing the tables"):
@@ -526,59 +474,3 @@ def _update_division(programs: Sequence[Program], store: Store, shard: Shard, va
     if division != recorded:
         store.record_division(division)
     return division
-
-
-def _restore_batches(
-    programs: Sequence[Program], inventory: Inventory, runs_at_once: int, warn: Callable[[str], None]
-) -> None:
-    """Keep together the runs of each checkpoint that an earlier division into batches has left."""
-    keys = inventory.list_checkpoints().keys()
-    batches = [batch for program in programs for batch in program.cells]
-    program_of = {run.name: program for program in programs for batch in program.cells for run in batch.runs}
-    continued = {run.name for batch in batches if batch.key in keys for run in batch.runs}
-    earlier = {key for key in keys - {batch.key for batch in batches} if find_first_run(key) in program_of}
-    finished = inventory.list_finished()
-    for saved in inventory.read_checkpoints(earlier):
-        names = saved.rounds.keys()
-        if names <= finished or names & continued:
-            continue
-        program = program_of[find_first_run(saved.key)]
-        is_too_wide = 0 < runs_at_once < saved.width
-        shares_program = all(program_of.get(name) is program for name in names)
-        if is_too_wide or not shares_program:
-            warn(
-                f"the checkpoint {saved.key} belongs to a batch of {format_count(saved.width, 'run')}, which this "
-                "command does not train together, so they begin again"
-            )
-        else:
-            program.cells = collections.deque(restore_batch(program.cells, saved))
-            continued |= names
-
-
-def _select_batches(programs: list[Program], todo: Collection[str], allowed: Collection[str]) -> list[Program]:
-    """Keep only the batches that contain a run of `todo`, and in them only the `allowed` runs; both are names."""
-    for program in programs:
-        batches = [batch for batch in program.cells if any(run.name in todo for run in batch.runs)]
-        program.cells = collections.deque(select_runs(batches, allowed))
-    return [program for program in programs if program.cells]
-
-
-def _describe_execution(programs: list[Program], todo: list[SweepRun], accelerators: int, requested: int) -> str:
-    sizes = [len(batch.runs) for program in programs for batch in program.cells]
-    text = f"{format_count(len(todo), 'run')} to execute in {format_count(len(programs), 'compiled program')}, "
-    spread = sum(batch.is_spread for program in programs for batch in program.cells)
-    lanes = min(accelerators, len(sizes) - spread or 1)
-    if max(sizes) > 1:
-        noun = "batches" if lanes > 1 else "batch"
-        text += f"in batches of up to {max(sizes)} runs at once, {lanes} {noun} at a time"
-        text += "; batching changes results by rounding, and --runs_at_once=1 turns it off"
-    else:
-        text += f"{lanes} at a time"
-        if requested > 1:
-            text += "\nnot used: --runs_at_once, because no runs can share a batch"
-    if spread:
-        text += f"\n{format_count(spread, 'run')} will use all accelerators of a process, one run after another"
-    longest = max(program.seconds * len(program.cells) for program in programs)
-    if longest > LONG_RUN and not todo[0].settings.autotune:
-        text += "\nnote: these runs will take long; --autotune may find faster execution strategies"
-    return text

@@ -12,11 +12,12 @@ from ddjax.backend import sharding
 from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
 from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
-from ddjax.experiments.construction import capacity
+from ddjax.experiments.construction import capacity, meshes
 from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
 from ddjax.experiments.construction.experiment import Experiment, build_experiment, trace_users_code
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.overview import data_lines, describe_default_rate
+from ddjax.experiments.sweeps.allocation import Workload
 from ddjax.experiments.sweeps.plan import SweepRun
 from ddjax.simulation import Simulation, memory
 from ddjax.simulation.simulation import open_core
@@ -55,6 +56,8 @@ class Estimate(NamedTuple):
         from timings, free memory or execution strategies, so that all shards of a sweep agree on them.
       maps: memory maps that the run's compiled programs need, with a margin.
       traces: the fingerprints of the user's code; see `CodeTracer.record`.
+      workload: how the nominal time depends on the number of accelerators.
+      replicated: bytes of the data that each further accelerator of the run holds too.
     """
 
     operations: float
@@ -76,6 +79,8 @@ class Estimate(NamedTuple):
     work: float = 0.0
     maps: int = 0
     traces: Mapping[str, Any] = {}
+    workload: Workload = Workload(0.0, 0.0, 1)
+    replicated: int = 0
 
 
 def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None] = lambda text: None) -> Estimate:
@@ -136,7 +141,21 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         work=arithmetic + latency + updating,
         maps=_BASIC_MAPS + (0 if capacity else operation_count(program)),
         traces=trace_users_code(experiment),
+        workload=_estimate_workload(experiment, arithmetic + updating, latency),
+        replicated=sum(map(unpadded_bytes, jax.tree.leaves((experiment.problem.reference, experiment.problem.x_test)))),
     )
+
+
+def _estimate_workload(experiment: Experiment, divisible: float, latency: float) -> Workload:
+    """Return the workload of a run, given its nominal seconds if no clients are sampled."""
+    resolved = experiment.resolved
+    population = experiment.population
+    parts = min(meshes.count_training_devices(resolved), max(group.size for group in population.groups))
+    if resolved.settings.debug:
+        parts = 1
+    elif sharding.mesh_platform(experiment.simulation.mesh) == "cpu":
+        parts = min(parts, meshes.count_useful_cores(resolved, experiment.problem, lambda: population))
+    return Workload(divisible * resolved.settings.client_fraction, latency, parts)
 
 
 def estimate_time_components(operations: float, rounds: int, peak: float) -> tuple[float, float]:

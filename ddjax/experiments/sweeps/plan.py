@@ -96,13 +96,14 @@ class SweepSettings:
     runs_at_once: int = _sweep(
         0,
         "Largest number of runs that a core or accelerator trains together as one batch, which changes results by "
-        "rounding; 0 chooses the number, and 1 gives the same bits as ddjax train --host_devices=1.",
+        "rounding; 0 chooses the number, and 1 keeps each run on one core, with the same bits as ddjax train "
+        "--host_devices=1.",
         minimum=0,
     )
     all_accelerators: bool = _sweep(
         False,
-        "Whether every run uses all accelerators or cores of its process, as in ddjax train. Otherwise, only a run "
-        "that does not fit on one accelerator does.",
+        "Whether every run uses all accelerators or cores of its process, as in ddjax train. Otherwise, a run gets "
+        "several only if it does not fit on one, or if the sweep then ends sooner.",
         kw_only=True,
     )
     checkpoint_minutes: float = _sweep(

@@ -14,7 +14,7 @@ from ddjax.experiments.construction import execution
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.sweeps.inventory import Division
 from ddjax.experiments.sweeps.plan import parse_shard
-from ddjax.experiments.sweeps.pool import Program
+from ddjax.experiments.sweeps.schedule import Program
 from ddjax.phrases import format_count
 
 _COMPILING = 3.0  # seconds, in the nominal time of `RunBatch.work`

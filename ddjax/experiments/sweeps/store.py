@@ -36,6 +36,7 @@ from ddjax.experiments.storage import files, layout
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.storage.trace_changes import Record, trace_or_warn
+from ddjax.experiments.sweeps.allocation import Workload
 from ddjax.experiments.sweeps.batches import RunBatch, find_first_run
 from ddjax.experiments.sweeps.cells import Outcome, Stopped, failed_outcome
 from ddjax.experiments.sweeps.inventory import DIVISION, INDEX, UNFINISHED, Division, Inventory
@@ -68,6 +69,8 @@ class Store:
       has_unrecorded_shards: whether a release that recorded no division into shards began the sweep.
       has_earlier_defaults: whether the `cells` keep the defaults of the earlier release that began the sweep.
       postponed: name → reason, for the runs that a failure of storage or of a worker has left unfinished.
+      workloads: name of a program's first run → its workload. `create` records them and adds those that were recorded
+        before, so that a process need not build the runs that it does not execute.
 
     Raises:
       InputError: the path is a file or a broken link, or the folder holds another sweep, other files, or a damaged
@@ -87,6 +90,7 @@ class Store:
         self._mirror = mirror or Mirror()
         self.inventory = Inventory(path, self._mirror)
         self.postponed: dict[str, str] = {}
+        self.workloads: dict[str, Workload] = {}
         self._released: list[RunBatch] = []  # whose checkpoints can go
         self._finished: set[str] = set()  # at a URL: the runs that it has, or that are on their way
         self._unsent: list[str] = []  # files of finished runs
@@ -301,7 +305,8 @@ class Store:
         with self._mirror.guard(self.path, _fetch_configs(self._mirror, self.path, {run.name for run in self.cells})):
             self._check()
             since = f"since another task began {self._mirror.locate(self.path)!r}"
-            for warning in self._code.check_newer_plan(legacy.read_json(self.path / "sweep.json"), self.cells, since):
+            recorded = legacy.read_json(self.path / "sweep.json")
+            for warning in self._code.check_newer_plan(recorded, self.cells, since):
                 self._warn(warning)
             if self._has_damaged_plan:
                 self.write_files({layout.name_damaged("sweep.json"): (self.path / "sweep.json").read_bytes()})
@@ -311,6 +316,9 @@ class Store:
         runs |= self._earlier
         plan = {"command": command, "cells": runs, **self._code.to_json(), **began, **environment}
         plan[EARLIER_DEFAULTS] = self.has_earlier_defaults
+        if not self._has_damaged_plan:
+            self.workloads = {name: Workload(**x) for name, x in recorded.get("workloads", {}).items()} | self.workloads
+        plan["workloads"] = {name: self.workloads[name]._asdict() for name in sorted(self.workloads)}
         if self.has_unrecorded_shards:
             plan[legacy.UNRECORDED_SHARDS] = True
         self.write_files({"sweep.json": json.dumps(add_checksum(plan), indent=1) + "\n", **tables})

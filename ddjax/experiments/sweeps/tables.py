@@ -21,7 +21,7 @@ from ddjax.experiments.options.settings import Settings
 
 _CLOCK = ["seconds_train", "rounds_per_second"]  # columns that differ when a run is repeated
 _TIMES = ["cell", "seconds_compile", "seconds_train", "us_per_device_step"]
-_TIMES += ["seconds_prepare", "seconds_evaluate", "seconds_overhead", "runs_at_once"]
+_TIMES += ["seconds_prepare", "seconds_evaluate", "seconds_overhead", "runs_at_once", "accelerators"]
 _REMEDY = "the command of the sweep repeats that run"
 _TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean", object: "Float64"}
 

@@ -330,6 +330,7 @@ class _Training:
         elapsed = (time.perf_counter() - self._began) / timings["runs_at_once"]
         summary |= {
             "runs_at_once": timings["runs_at_once"],
+            "accelerators": experiment.simulation.mesh.size,
             "seconds_prepare": round(timings["seconds_prepare"], 4),
             "seconds_compile": round(compiling, 4),
             "seconds_evaluate": round(max(elapsed - compiling - last.seconds_train + timings["before"], 0), 4),

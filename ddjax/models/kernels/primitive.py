@@ -4,11 +4,8 @@ The derivatives of a kernel are themselves computed with kernels, so higher-orde
 ones.
 """
 
-import contextlib
 import functools
 import math
-from collections.abc import Iterator
-from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import jax
@@ -18,19 +15,7 @@ from jax import lax
 
 from ddjax.backend import unstable
 from ddjax.backend.footprint import KERNEL_PRIMITIVE
-from ddjax.backend.host import available_cores
-
-_ONE_CORE: ContextVar[bool] = ContextVar("one_core", default=False)
-
-
-@contextlib.contextmanager
-def keep_kernels_on_one_core() -> Iterator[None]:
-    """Make programs that are compiled inside this `with` block run each kernel in a single thread."""
-    token = _ONE_CORE.set(True)
-    try:
-        yield
-    finally:
-        _ONE_CORE.reset(token)
+from ddjax.backend.strategies import count_kernel_threads
 
 
 class Axis(NamedTuple):
@@ -119,7 +104,7 @@ def _compute(*operands: jax.Array, name: str, geometry: Geometry, flops: int) ->
         v = operands[1]
         return by_mean + by_covariance * (v - _channel_means(geometry, v))  # XLA reuses those of the forward pass
     result = jax.ShapeDtypeStruct(_mapped_shape(operands) + geometry.result_shape(name), jnp.float32)
-    cores = 1 if _ONE_CORE.get() else available_cores()
+    cores = count_kernel_threads()
     numbers = np.array([*geometry.down, *geometry.across, *geometry[2:5], *geometry.steps, cores], np.int32)
     return jax.ffi.ffi_call(f"ddjax_{name}", result)(*operands, geometry=numbers)
 

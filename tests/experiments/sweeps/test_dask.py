@@ -270,6 +270,12 @@ def test_an_accelerator_stays_with_its_program_and_then_helps_out():
     assert machine.steps == ["ac", "bd", "e"]
 
 
+def test_wide_cells_start_first_and_occupy_at_most_one_process():
+    machine = Machine({"one": 4, "two": 1})
+    machine.run(("xyz", 0, 9), ("ab", 0, 1, 0, 4), ("c", 0, 1, 0, 2))
+    assert machine.steps == ["ab", "cxyz"]
+
+
 def test_cells_share_the_memory_of_a_machine():
     """The machine has 6 bytes of memory; the first cell takes 4 of them, and each other cell 2.5."""
     machine = Machine({"one": 2, "two": 3})

@@ -213,7 +213,7 @@ print(json.dumps(meshes))
 @pytest.mark.second_tier("integration")
 def test_a_run_uses_all_accelerators_if_it_needs_them_or_is_told_to(launch):
     output, errors = launch([sys.executable, "-c", SPREADING]).communicate()
-    assert "2 runs will use all accelerators" in output, errors
+    assert "2 runs on 2 cores each, 1 at a time (devices=8)" in output, errors
     assert json.loads(output.splitlines()[-1]) == {"4": 1, "6": 2, "8": 2}
 
 

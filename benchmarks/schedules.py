@@ -1,0 +1,61 @@
+"""Simulate sweeps over 8 to 4,096 devices on 8 and on 64 accelerators; nothing is trained or timed.
+
+    python benchmarks/schedules.py
+
+The script needs `fashion_mnist.npz` in the current folder. It replays the scheduler of sweeps with the durations that
+ddjax estimates, and prints the end of each sweep as a multiple of a lower bound.
+"""
+
+import itertools
+import math
+from collections.abc import Collection, Mapping
+
+from ddjax.backend.memo import Memo, share_results
+from ddjax.experiments import build
+from ddjax.experiments.sweeps.allocation import Allocation, Workload, allocate_accelerators, queue_workload
+from ddjax.experiments.sweeps.estimates import estimate_experiment
+from ddjax.experiments.sweeps.schedule import replay_schedule, sum_work
+
+JOB = {"algorithm": "distillation", "dataset": "fashion_mnist.npz", "examples_per_device": 10, "reference_size": 256}
+JOB |= {"rounds": 1000, "eval_every": 200, "eval_examples": 2000}
+COUNTS = [2**power for power in range(3, 13)]
+
+
+def compute_lower_bound(workloads: Collection[Workload], accelerators: int) -> float:
+    """Return a time before which no schedule ends, with any number of accelerators for each run.
+
+    To end at the time `T`, each run needs enough accelerators to end by `T`. The accelerator-seconds of the smallest
+    such allocations must fit into `accelerators × T` (Turek, Wolf and Yu, SPAA 1992).
+    """
+    counts = range(1, accelerators + 1)
+    options = [[queue_workload(workload, Allocation(1, count)) for count in counts] for workload in workloads]
+    bounds = []
+    for end in {program.compiling + program.seconds for program in itertools.chain(*options)}:
+        timely = [[sum_work([p]) for p in programs if p.compiling + p.seconds <= end] for programs in options]
+        work = sum(min(works, default=math.inf) for works in timely)
+        bounds.append(max(end, work / accelerators))
+    return min(bounds)
+
+
+def compare_with_bound(workloads: Mapping[str, Workload], accelerators: int) -> str:
+    """Describe the end of a sweep with ddjax's allocation, and with one accelerator for each run."""
+    bound = compute_lower_bound(workloads.values(), accelerators)
+    allocations = allocate_accelerators(workloads, accelerators)
+    spread = replay_schedule([queue_workload(workloads[name], allocations[name]) for name in workloads], accelerators)
+    single = replay_schedule([queue_workload(workload, Allocation()) for workload in workloads.values()], accelerators)
+    counts = [allocations[name].accelerators for name in workloads]
+    return f"{spread / bound:.2f} with {counts}; {single / bound:.2f} with one accelerator for each run"
+
+
+def main() -> None:
+    """Print a line for each model, number of seeds and number of accelerators."""
+    for model in ("linear", "mlp_32"):
+        with share_results(Memo(1e9)):
+            estimates = [estimate_experiment(build(**JOB, models=model, devices=count)) for count in COUNTS]
+        for seeds, accelerators in itertools.product((1, 3), (8, 64)):
+            workloads = {str(n): estimate.workload._replace(runs=seeds) for n, estimate in enumerate(estimates)}
+            print(f"{model}, seeds={seeds}, {accelerators} accelerators: {compare_with_bound(workloads, accelerators)}")
+
+
+if __name__ == "__main__":
+    main()

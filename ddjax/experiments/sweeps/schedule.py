@@ -1,0 +1,124 @@
+"""The order in which the batches of a sweep start, and the time that this order takes."""
+
+import collections
+import copy
+import math
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+_MOST_COMPARISONS = 1000  # of a replay; so many batches keep all accelerators busy in any order
+
+
+class Program:
+    """Queue of runs, or of batches of runs, that share one compiled JAX program.
+
+    Attributes:
+      cells: runs or batches that are left to execute.
+      memory: bytes that one of them needs; infinite if it must have its machine to itself.
+      seconds: estimated seconds of one of them, without the compilation.
+      compiling: estimated seconds of the compilation.
+      accelerators: number of accelerators that one of them occupies, if its process has so many.
+    """
+
+    def __init__(
+        self,
+        cells: Iterable[Any],
+        memory: float = math.inf,
+        seconds: float = 0.0,
+        compiling: float = 0.0,
+        accelerators: int = 1,
+    ):
+        self.cells = collections.deque(cells)
+        self.memory = memory
+        self.seconds = seconds
+        self.compiling = compiling
+        self.accelerators = accelerators
+
+
+def sum_work(programs: Iterable[Program]) -> float:
+    """Return the accelerator-seconds of the waiting batches, with one compilation for each program."""
+    return sum(p.accelerators * (p.compiling + len(p.cells) * p.seconds) for p in programs if p.cells)
+
+
+def choose_program(
+    candidates: Sequence[Program], active: Sequence[Program], compiled: Collection[Program | None], accelerators: int
+) -> Program | None:
+    """Choose the program whose next batch starts now; `None` if there is no candidate.
+
+    Batches on more accelerators go first, because later they would have to wait until enough of them are idle at once.
+    Then the longest batch goes first, unless another compilation costs more than it saves.
+
+    Args:
+      candidates: programs with a waiting batch that fits into the idle accelerators and the free memory.
+      active: the program of each active batch.
+      compiled: programs that the idle accelerators have compiled.
+      accelerators: number of all accelerators, whether idle or not.
+    """
+    copies = collections.Counter(active)
+    active_work = sum(program.accelerators * program.seconds for program in active)
+    even_end = (sum_work(candidates) + active_work) / accelerators
+
+    def needs_accelerator(program: Program) -> bool:
+        if program in compiled or not copies[program]:
+            return True
+        turns = 1 + math.ceil(len(program.cells) / copies[program])
+        return turns * program.seconds > even_end + program.compiling
+
+    def rank(program: Program) -> tuple:
+        saving = program.compiling if program in compiled else 0.0
+        tie_breakers = program in compiled, -copies[program], len(program.cells)
+        return program.accelerators, needs_accelerator(program), program.seconds + saving, *tie_breakers
+
+    return max(candidates, key=rank, default=None)
+
+
+def occupy_accelerators(idle: list[Program | None], program: Program) -> None:
+    """Remove the accelerators of a batch from `idle`, which has the last program of each idle accelerator."""
+    for _ in range(min(program.accelerators, len(idle))):
+        idle.remove(program if program in idle else idle[0])
+
+
+def replay_schedule(
+    programs: Sequence[Program], accelerators: int, active: Sequence[tuple[float, Program]] = ()
+) -> float:
+    """Return the seconds until the last batch ends, if all estimates are right and memory suffices.
+
+    Args:
+      programs: the programs with their waiting batches; they are not changed.
+      accelerators: number of accelerators, which must suffice for each batch, and for all active batches together.
+      active: the remaining seconds and the program of each batch that has begun.
+    """
+    queues = {program: copy.copy(program) for program in programs}
+    for queue in queues.values():
+        queue.cells = queue.cells.copy()
+    running = [(end, queues[program]) for end, program in active]
+    idle: list[Program | None] = [None] * (accelerators - sum(program.accelerators for _, program in running))
+    clock = 0.0
+    while waiting := [queue for queue in queues.values() if queue.cells]:
+        if _are_many_and_narrow(waiting):
+            return _estimate_even_end(waiting, running, clock, accelerators)
+        fitting = [queue for queue in waiting if queue.accelerators <= len(idle)]
+        if chosen := choose_program(fitting, [program for _, program in running], idle, accelerators):
+            compiling = 0.0 if chosen in idle else chosen.compiling
+            running.append((clock + compiling + chosen.seconds, chosen))
+            occupy_accelerators(idle, chosen)
+            chosen.cells.popleft()
+        else:
+            clock, ended = min(running, key=lambda batch: batch[0])
+            running.remove((clock, ended))
+            idle += [ended] * ended.accelerators
+    return max((end for end, _ in running), default=0.0)
+
+
+def _are_many_and_narrow(waiting: Sequence[Program]) -> bool:
+    comparisons = len(waiting) * sum(len(program.cells) for program in waiting)
+    return comparisons > _MOST_COMPARISONS and all(program.accelerators == 1 for program in waiting)
+
+
+def _estimate_even_end(
+    waiting: Sequence[Program], running: Sequence[tuple[float, Program]], clock: float, accelerators: int
+) -> float:
+    """Return the time at which the sweep ends if its work divides evenly, but no earlier than any batch can end."""
+    work = sum_work(waiting) + sum((end - clock) * program.accelerators for end, program in running)
+    longest = max(program.compiling + program.seconds for program in waiting)
+    return max(clock + work / accelerators, clock + longest, *(end for end, _ in running))
