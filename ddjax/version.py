@@ -3,4 +3,4 @@
 __version__ = "0.7.0.dev0"
 
 # Revision of the computations, which `config.json` records. It grows with each release that corrects results.
-REVISION = 6
+REVISION = 7

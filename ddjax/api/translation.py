@@ -82,7 +82,8 @@ def read_keywords(
       InputError: a keyword is unknown, or its value has the wrong type.
     """
     keywords = {name: value for name, value in keywords.items() if value is not None}
-    keywords.pop("split_options", None)  # as in `dataclasses.asdict(settings)`
+    for name in ("split_options", "_conventions"):  # as in `dataclasses.asdict(settings)`
+        keywords.pop(name, None)
     include_named_files(keywords)  # first, because they may add settings
     accepted, listed = (fields(), LISTED) if sweeping else (setting_fields(Settings), ())
     if "added" in keywords:  # the defaults of built-in settings must not reach parameters of the same names

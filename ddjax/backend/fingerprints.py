@@ -150,7 +150,9 @@ class _Hasher:
         add_variables(program.outvars)
 
     def _add_parameters(self, equation: JaxprEqn) -> None:
-        has_body = bool(list_inner_programs(equation.params))
+        # Beside a body, a function is a rule for derivatives, which a traced gradient covers. The `impl` of a random
+        # generator shows in the dtype of its keys.
+        may_call_python = not list_inner_programs(equation.params) and "impl" not in equation.params
         for name, parameter in sorted(equation.params.items()):
             if name == "name" or re.search("sharding|mesh|device", name):
                 continue
@@ -162,7 +164,7 @@ class _Hasher:
                     self.add_array(value)
                 elif not _is_function(value):
                     self.add_text(value)
-                elif not has_body:  # beside a body, it is a rule for derivatives, which a traced gradient covers
+                elif may_call_python:
                     self._is_complete = False
 
 

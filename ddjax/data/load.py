@@ -16,6 +16,7 @@ from ddjax.data.preprocessing.resizing import resize_dataset
 from ddjax.data.preprocessing.sentinels import array_notes, refuse_masks
 from ddjax.data.readers.formats import MEDIA, TYPED_TABLES, detect_format, is_leaf
 from ddjax.data.readers.memory import find_object_format, open_objects
+from ddjax.data.reading_rules import OLDEST_RULES
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError, missing_file_error, unknown_name_error
 from ddjax.registry import as_spec, bound_objects
@@ -132,7 +133,7 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
 def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
     """Load a dataset as `load_dataset` does, with all options in one object."""
     entry = find_dataset(spec)
-    options = _with_column_names(options)
+    options = _normalize_options(options)
     source = repr(str(spec)) if isinstance(spec, str | Path) else f"a {type(spec).__name__}"
     for name in ReadOptions._fields:
         takers = [entry.usage for entry in DATASETS.entries() if name in entry.names]
@@ -164,7 +165,7 @@ def open_dataset(spec: Any, options: ReadOptions) -> Splits | None:
     if not entry.read:
         return None
     arguments = [_find_source(spec)] if entry.form else DATASETS.parse(as_spec(spec)).arguments
-    return entry.read(_with_column_names(options), *arguments)
+    return entry.read(_normalize_options(options), *arguments)
 
 
 def _find_source(spec: Any) -> Any:
@@ -172,8 +173,8 @@ def _find_source(spec: Any) -> Any:
     return find_local_copy(str(spec) if isinstance(spec, Path) else spec)
 
 
-def _with_column_names(options: ReadOptions) -> ReadOptions:
-    """Convert the column names in `options` to strings, because a `DataFrame` may have numbers as column names."""
+def _normalize_options(options: ReadOptions) -> ReadOptions:
+    """Apply `earlier_rules`, and convert column names to strings, because those of a `DataFrame` may be numbers."""
     names = ("target_column", "ignore_columns", "input_key", "owner_key")
     texts: dict[str, Any] = {name: str(getattr(options, name)) for name in names}
-    return options._replace(**texts)
+    return options._replace(**texts, rules=OLDEST_RULES if options.earlier_rules else options.rules)

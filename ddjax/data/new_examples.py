@@ -191,8 +191,7 @@ def _open_splits(spec: str | Path, options: ReadOptions, fitted: Preprocessing) 
     if "documents" in fitted.raw.inputs and are_documents(spec):
         return open_folder(options, str(spec))
     splits = open_dataset(spec, options)
-    # The stored runs of ddjax 0.5 drew an extra test set from a dataset of TFDS without a test split.
-    if splits and not (options.earlier_rules and find_dataset(spec).name == "tfds"):
+    if splits and (options.rules.assembles_tfds or find_dataset(spec).name != "tfds"):
         return splits
     dataset = load_dataset(spec, **_attributes_for(spec, options))
     raw = dataset.raw
@@ -203,7 +202,7 @@ def _open_splits(spec: str | Path, options: ReadOptions, fitted: Preprocessing) 
 
 
 def _attributes_for(spec: str | Path, options: ReadOptions) -> dict[str, Any]:
-    names = ("seed", "devices", "earlier_rules", *find_dataset(spec).names)
+    names = ("seed", "devices", "rules", *find_dataset(spec).names)
     return {name: value for name, value in options._asdict().items() if name in names}
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ddjax.data.examples import Splits
+from ddjax.data.reading_rules import ReadingRules
 from ddjax.errors import InputError
 from ddjax.registry import Choice, Entry, Registry
 
@@ -49,7 +50,8 @@ class ReadOptions(NamedTuple):
       image_shape: shape of the training images, which the image files of a reference set get; otherwise empty.
       classes: names of the training classes, by which the level of the classes is found in a further folder.
       opens_files: whether a column with the names of local files stands for these files.
-      earlier_rules: whether the data are read as ddjax 0.5 read them, for the work that it has stored.
+      earlier_rules: whether `load_dataset` reads the data as ddjax 0.5 read them; this replaces `rules`.
+      rules: the rules of the readers, which stored work keeps from the release that began it.
     """
 
     seed: int = 0
@@ -81,6 +83,7 @@ class ReadOptions(NamedTuple):
     classes: tuple[str, ...] = ()
     opens_files: bool = True
     earlier_rules: bool = False
+    rules: ReadingRules = ReadingRules()
 
     @property
     def image_sides(self) -> tuple[int, ...]:

@@ -91,6 +91,10 @@ class LazyRows:
         self.ndim = sample.ndim
         self.dtype = sample.dtype
 
+    def with_all_rows(self) -> "LazyRows":
+        """Return all rows of the dataset in their own order, with the same preprocessing."""
+        return LazyRows(self._x, np.arange(len(self._x)), self._ready)
+
     def __len__(self) -> int:
         return len(self._rows)
 

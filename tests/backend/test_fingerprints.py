@@ -67,3 +67,11 @@ def test_orthogonal_weights_may_differ_by_rounding_but_not_in_one_entry(size):
     assert fingerprint_arrays({"kernel": rounded}).matches(stored)
     rounded[1, 2] *= -1
     assert not fingerprint_arrays({"kernel": rounded}).matches(stored)
+
+
+def test_a_fixed_random_key_hides_nothing():
+    def trace(seed, generator):
+        return fingerprint_function(lambda x: x + jax.random.normal(jax.random.key(seed, impl=generator)), X)
+
+    fingerprints = trace(0, "threefry2x32"), trace(1, "threefry2x32"), trace(0, "rbg")
+    assert len({fingerprint.digest for fingerprint in fingerprints if fingerprint.is_complete}) == 3

@@ -18,6 +18,7 @@ from ddjax.data.readers.folder_levels import Folder
 from ddjax.data.readers.formats import MEDIA, choose_medium, detect_format, find_medium, is_table_name, walk
 from ddjax.data.readers.named_files import make_file_column
 from ddjax.data.readers.tables import open_label_tables, open_tables
+from ddjax.data.reading_rules import OLDEST_RULES
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.tabular.table import Part, Table, parse_position
 from ddjax.errors import InputError
@@ -96,7 +97,7 @@ def _divide_files(options: ReadOptions, listing: _Listing) -> tuple[dict[str, li
     """Return the files of each split, and the level of the classes in the training split, if it has any."""
     folders = {parts[:-1] for parts in listing.files}
     level: int | None = None
-    if options.earlier_rules:
+    if not options.rules.finds_class_level:
         split_of, level = levels.assign_top_splits(folders)
     else:
         split_of = levels.assign_splits(folders)
@@ -148,7 +149,7 @@ def _open_classes(
     if not (options.new or options.unlabeled):
         _check_options(options, listing, training)
     classes = levels.list_names(training, level)
-    varying = [] if options.earlier_rules else levels.list_varying_levels(training)
+    varying = levels.list_varying_levels(training) if options.rules.finds_class_level else []
     owner_levels = _choose_owner_levels(options, training, varying, level)
     notes = [] if options.new else _describe_layout(listing, training, level, varying, owner_levels)
     readers = {}
@@ -256,7 +257,7 @@ def find_misread_classes(path: str) -> set[str]:
     """Return the clients, domains or splits that ddjax 0.5 took for the classes of a folder of images."""
     listing = _list_folder(path)
     names = []
-    for options in (ReadOptions(earlier_rules=True), ReadOptions()):
+    for options in (ReadOptions(rules=OLDEST_RULES), ReadOptions()):
         splits, level = _divide_files(options, listing)
         names.append(levels.list_names([parts[:-1] for parts in splits["train"]], level or 0))
     return names[0] if names[0].isdisjoint(names[1]) else set()

@@ -47,7 +47,7 @@ def _read_split(options: ReadOptions, path: str, files: Sequence[DataFile]) -> E
         raise InputError(f"{files[0].path} has no user with examples")
     examples = concatenate_examples(path, users)
     x, y = examples.x, examples.y
-    if options.earlier_rules or options.sample_rate or options.task == NEXT_TOKEN:
+    if not options.rules.recognizes_leaf_inputs or options.sample_rate or options.task == NEXT_TOKEN:
         return examples
     if x.shape[1:] == (784,) and x.dtype.kind == "f" and 0 <= x.min() <= x.max() <= 1 and not options.as_given:
         return examples._replace(x=x.reshape(-1, 28, 28), notes=("rows of 784 numbers are read as 28×28 pixels",))

@@ -119,12 +119,12 @@ def _read_split(options: ReadOptions, file_format: str, path: str, files: Sequen
                 str(file.path), pa.table({"text": [read_text(str(file.path), ".txt", options.encoding)]})
             )
         elif file_format == "csv":
-            column = None if options.earlier_rules else options.target_column or options.input_key
+            column = (options.target_column or options.input_key) if options.rules.allows_missing_header else None
             name = str(file.path) if file.name else path
             table = read_table(name, options.encoding, options.comment, options.ignore_columns, column)
         else:
             table = (read_json_file if "json" in file_format else read_arrow_file)(file.path, options)
-        if file_format != "documents" and options.opens_files and not options.earlier_rules:
+        if file_format != "documents" and options.opens_files and options.rules.opens_named_files:
             table = open_named_files(table, file.path, options)
         data, (part,) = table.data, table.parts
         constants = {name: value for name, value in file.constants.items() if name not in table.names}

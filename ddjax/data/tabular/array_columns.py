@@ -43,7 +43,7 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
         if _are_images(table, name, x):
             kind = "image files"
         else:
-            x, stored_rate, notes = decode_audio(x, table.path, 0 if options.earlier_rules else rate)
+            x, stored_rate, notes = decode_audio(x, table.path, rate if options.rules.resamples_audio else 0)
             rate = rate or stored_rate
     elif rate:
         _check_present(table, name, table.data[name], 0)

@@ -32,14 +32,19 @@ from ddjax.experiments.construction.customization import Customization, ModelCac
 from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.experiments.construction.frozen import freeze_parameters
 from ddjax.experiments.construction.inputs import DeviceGroup, device_groups
-from ddjax.experiments.construction.learning_rates import SGD_RATE, DefaultRate, choose_learning_rate
+from ddjax.experiments.construction.learning_rates import (
+    SGD_RATE,
+    DefaultRate,
+    choose_learning_rate,
+    find_training_inputs,
+)
 from ddjax.experiments.construction.own_task import attach_own_task
 from ddjax.experiments.construction.padding import pad_indices
 from ddjax.experiments.construction.profiles import load_profiles
 from ddjax.experiments.construction.recommended import apply_recommended
 from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
-from ddjax.experiments.construction.traces import CodeTracer
+from ddjax.experiments.construction.traces import CodeTracer, list_batch_sizes
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.distillation_weight import apply_default_weight, misses_default_limit
 from ddjax.experiments.options.fields import builtin_fields
@@ -247,6 +252,7 @@ def _build_resolved(
 
     entering("data")
     problem, facts = inputs.prepare_inputs(settings, topology, mesh.size, resolved)
+    training_inputs = find_training_inputs(problem, settings)
     groups = attach_sparse_models(groups, facts)
     host.release_freed_memory()
     _record_pretrained_models(settings, facts)
@@ -254,7 +260,7 @@ def _build_resolved(
     entering("compiling")
     outputs = facts["outputs"]
     problem, groups = _customize_task(effective, problem, facts, groups)
-    if not (isinstance(effective, ObjectiveSettings) or settings._has_earlier_defaults):
+    if settings._conventions.samples_disagreement and not isinstance(effective, ObjectiveSettings):
         groups = _customize_groups(groups, disagreement_sample=_DISAGREEMENT_SAMPLE)
     resolved = _with_default_views(resolved, problem, facts, groups)
     effective = resolved.settings
@@ -276,7 +282,8 @@ def _build_resolved(
     if not settings.learning_rate:
         arguments = resolved, problem, outputs, groups, {**hyperparameters}
         build_population = functools.partial(factory.build_population, *arguments)
-        default_rate = choose_learning_rate(resolved, problem, facts, groups[0].customization, build_population)
+        custom = groups[0].customization
+        default_rate = choose_learning_rate(resolved, problem, training_inputs, facts, custom, build_population)
         hyperparameters["learning_rate"] = default_rate.rate
         if "polyak_limit" in hyperparameters:
             hyperparameters["polyak_limit"] *= default_rate.limit_factor
@@ -360,7 +367,9 @@ class _Assembler(NamedTuple):
             self.facts,
             resolved,
             customization=self.groups[0].customization,
-            tracer=CodeTracer(resolved.settings, self.shapes, self.facts["outputs"], self.groups),
+            tracer=CodeTracer(
+                resolved.settings, self.shapes, self.facts["outputs"], self.groups, list_batch_sizes(resolved, problem)
+            ),
         )
 
     def _find_simulation(

@@ -1,16 +1,20 @@
-"""The default learning rate, which follows from the optimizer, the task and the size of the inputs."""
+"""The default learning rate, which follows from the optimizer, the model and the dataset."""
 
+import dataclasses
 import math
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
+from ddjax.backend.placement import Examples
 from ddjax.data import Metadata
+from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.options.resolution import ResolvedSettings
+from ddjax.experiments.options.settings import Settings
 from ddjax.learning import CLASSIFICATION, Population, infer_task
 from ddjax.learning.optimizer_kinds import find_customary_rate, measure_momentum
 from ddjax.learning.step_size import estimate_curvatures, is_estimable
@@ -21,6 +25,8 @@ SGD_RATE = 0.05
 _CIFAR_SIZE = 32 * 32 * 3
 _REGRESSION_SHARE = 0.15  # of the largest stable rate at initialization, because the curvature grows during training
 _RECOVERY_STEPS = 20  # in which ordinary examples undo the overshoot on an outlier
+_NOMINAL_DEVICES = 16  # stands in for the number of devices, on which the rate must not depend
+_SAMPLE = 256  # inputs whose norms are measured
 _REGRESSION_LIMIT = 0.5  # unlike probabilities, targets are unbounded, and can oscillate under the full limit
 
 
@@ -40,21 +46,52 @@ class DefaultRate(NamedTuple):
     constant_weight_rate: float | None = None
 
 
+def find_training_inputs(problem: Problem, settings: Settings) -> Any:
+    """Return the preprocessed inputs `[M, …]` of the whole training set, whichever of them the devices hold.
+
+    With a feature shift, or with new devices, whose examples must not affect training, these are the private inputs.
+    """
+    x: Any = problem.x
+    if settings.new_devices or settings.feature_shift:
+        return x
+    if isinstance(x, Examples):
+        return dataclasses.replace(x, rows=x.rows.with_all_rows())
+    return x.with_all_rows()
+
+
 def choose_learning_rate(
     resolved: ResolvedSettings,
     problem: Problem,
+    inputs: Any,
     facts: Metadata,
     custom: Customization,
     build_population: Callable[[], Population],
 ) -> DefaultRate:
-    """Choose the learning rate of a run that has none; all algorithms get the same, unless one needs a smaller rate.
+    """Choose the learning rate of a run that has none; `inputs` are the result of `find_training_inputs`.
+
+    The rate depends neither on the devices nor on the algorithm, unless a constant distillation weight needs a smaller
+    one.
 
     Raises:
       InputError: the rate would depend on private inputs in a run with differential privacy.
     """
+    default = _derive_rate(resolved, problem, inputs, facts, custom, build_population)
+    recorded = resolved.settings._conventions.recorded_rate  # another processor may round the estimates differently
+    return default._replace(rate=recorded, note="") if recorded and recorded != default.rate else default
+
+
+def _derive_rate(
+    resolved: ResolvedSettings,
+    problem: Problem,
+    inputs: Any,
+    facts: Metadata,
+    custom: Customization,
+    build_population: Callable[[], Population],
+) -> DefaultRate:
     _, settings, used = resolved
-    is_current = not settings._has_earlier_defaults
-    if is_current and "optimizer" in used:
+    basis = settings._conventions.rate_basis
+    is_private = settings.epsilon or settings.client_epsilon
+    if basis != "task" and "optimizer" in used:
         if "learning_rate" not in used:
             return DefaultRate(SGD_RATE)
         if rate := find_customary_rate(settings.optimizer, lambda: build_population().shapes[0].optimizer):
@@ -62,31 +99,46 @@ def choose_learning_rate(
     # The curvature of a user's loss is unknown, so only the distillation of plain values limits its rate.
     distills_values = {"learning_rate", "distillation_weight"} <= used and not custom.has_logits
     if infer_task(problem.y) is not CLASSIFICATION and (distills_values or not custom.loss):
-        if settings.epsilon or settings.client_epsilon:
+        if is_private:
             raise InputError(
                 "the privacy guarantee epsilon does not cover the default learning rate of regression, which depends "
                 "on the private inputs; give --learning_rate"
             )
         population = build_population()
         if not custom.loss or is_estimable(population, problem):
-            return _choose_for_regression(resolved, problem, population)
-    return _choose_by_size(facts, build_population) if is_current else DefaultRate(SGD_RATE)
-
-
-def _choose_by_size(facts: Metadata, build_population: Callable[[], Population]) -> DefaultRate:
-    """Lower the rate for a layer that reads more standardized numbers than an image of CIFAR has."""
+            return _choose_for_regression(resolved, problem, inputs, population)
     shape = facts["inputs"]["shape"]
+    if basis == "task" or math.prod(shape) <= _CIFAR_SIZE:
+        return DefaultRate(SGD_RATE)
+    sample = problem.reference if is_private else inputs
+    are_numbers = not facts["inputs"]["tokens"] and INPUT_FIELDS not in facts["inputs"]
+    if basis == "dataset" and are_numbers and len(sample):
+        return _choose_by_norm(shape, _measure_power(sample), build_population)
     # Token ids, sparse rows and normalized features do not grow in norm with their number.
     has_unknown_norm = len(shape) < 2 and facts["standardized"]["inputs"]["how"] == "none"
-    if has_unknown_norm or math.prod(shape) <= _CIFAR_SIZE:
-        return DefaultRate(SGD_RATE)
+    return DefaultRate(SGD_RATE) if has_unknown_norm else _choose_by_norm(shape, 1.0, build_population)
+
+
+def _measure_power(inputs: Any) -> float:
+    """Return the mean square of the numbers in an input, as a power of two, so that it seldom depends on the sample.
+
+    The result is at most 1, the value of standardized inputs, because a model may scale larger numbers itself.
+    """
+    sample = np.asarray(inputs[:: len(inputs) // _SAMPLE + 1], np.float32)
+    # An offset lies in one direction, whereas the first principal component of photos has a third of their variance.
+    power = float(sample.var() + 3 * sample.mean() ** 2)
+    return 2.0 ** round(math.log2(max(power, 1e-30))) if power < 0.5 else 1.0
+
+
+def _choose_by_norm(shape: list[int], power: float, build_population: Callable[[], Population]) -> DefaultRate:
+    """Lower the rate for a layer whose input has a larger norm than a standardized image of CIFAR."""
     # A model that pools over positions, such as a ResNet, has no layer that is as wide as its input.
     stacked = jax.tree.leaves([devices.params for devices in build_population().shapes])
     widest_layer = max(max(leaf.shape[1:], default=1) for leaf in stacked)
-    ratio = min(math.prod(shape), widest_layer) / _CIFAR_SIZE
+    ratio = power * min(math.prod(shape), widest_layer) / _CIFAR_SIZE
     if ratio <= 1:
         return DefaultRate(SGD_RATE)
-    # The curvature is proportional to the size. At CIFAR's size, 0.05 is barely stable, so a margin is phased in.
+    # The curvature is proportional to the squared norm. At CIFAR's, 0.05 is barely stable, so a margin is phased in.
     margin = min(ratio, 4)
     rate = _round_rate(SGD_RATE / (ratio * margin))
     return DefaultRate(
@@ -94,17 +146,27 @@ def _choose_by_size(facts: Metadata, build_population: Callable[[], Population])
     )
 
 
-def _choose_for_regression(resolved: ResolvedSettings, problem: Problem, population: Population) -> DefaultRate:
+def _choose_for_regression(
+    resolved: ResolvedSettings, problem: Problem, inputs: Any, population: Population
+) -> DefaultRate:
     _, settings, used = resolved
+    basis = settings._conventions.rate_basis
+    examples = np.median(problem.private_counts)
+    if basis == "dataset":
+        examples = max(1, len(inputs) / _NOMINAL_DEVICES)
+        # Only a constant weight makes a reference set from another source matter.
+        is_foreign = settings.reference_dataset and "distillation_weight" in used and not settings.polyak_limit
+        problem = problem._replace(
+            x=inputs, reference=problem.reference if is_foreign else inputs[1 :: len(inputs) // _SAMPLE + 1]
+        )
     sizes = settings.batch_size, settings.reference_batch_size
     curvatures = [estimate_curvatures(group.learner, problem, *sizes) for group in population.groups]
     cautious = _round_rate(min(curvature.find_step_size(settings.distillation_weight) for curvature in curvatures))
-    if settings._has_earlier_defaults:
+    if basis == "task":
         return DefaultRate(cautious)
     damping = 1 - measure_momentum(settings.optimizer) if "optimizer" in used else 1.0
     usual = _round_rate(damping * _REGRESSION_SHARE / max(curvature.typical for curvature in curvatures))
     # A step overshoots on an example if η ‖J‖² > B. A device with many examples draws it seldom, and recovers.
-    examples = np.median(problem.private_counts)
     tolerated = max(settings.batch_size or examples, examples / _RECOVERY_STEPS)
     safe = _round_rate(damping * tolerated / max(curvature.outlier for curvature in curvatures))
     common = _lower_rate(DefaultRate(usual), safe, "outliers among the inputs")

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import nnx
 
 from ddjax.backend.eager import abstract_key, mute_debugging
@@ -26,8 +27,9 @@ from ddjax.backend.fingerprints import (
     hash_text,
     join_fingerprints,
 )
-from ddjax.backend.memo import compute_once
+from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.strategies import tracing_for
+from ddjax.data import DATASETS
 from ddjax.experiments.construction import execution, factory
 from ddjax.experiments.construction.customization import Architecture
 from ddjax.experiments.construction.inputs import DeviceGroup
@@ -38,8 +40,11 @@ from ddjax.experiments.options.functions import FUNCTIONS, find_metrics, list_fi
 from ddjax.experiments.options.libraries import find_version
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.objects import WEIGHTS, list_code
+from ddjax.experiments.options.read_flags import digest_read_flags
+from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning.optimizers import OPTIMIZERS, build_server_optimizer
+from ddjax.learning.own_loss import Score, divide_test_set
 from ddjax.learning.parameter_trees import with_parameter_tree
 from ddjax.learning.pure_model import make_pure_model
 from ddjax.learning.tasks import OWN_TASK
@@ -48,7 +53,9 @@ from ddjax.models.build import Constructor
 from ddjax.models.flax.examination import TRACED_BATCH, make_example
 from ddjax.models.flax.split import SplitModule, extract_params, make_abstract_module
 from ddjax.models.kernels.operations import allow_kernels
+from ddjax.models.modules import NetworkEntry
 from ddjax.models.parameters import drop_empty_entries
+from ddjax.models.pytorch.state import torch_state
 from ddjax.models.views import OnView
 from ddjax.registry import Registry, bound_objects
 from ddjax.schedules import SCHEDULES, build_schedule
@@ -69,6 +76,28 @@ class Use(NamedTuple):
     def label(self) -> str:
         """Name under which a folder records the object, as in `Code.label`."""
         return f"{self.registry.kind} {self.name}"
+
+
+class BatchSizes(NamedTuple):
+    """Numbers of examples in a `private` and a `reference` minibatch, and in each test set of a run."""
+
+    private: int
+    reference: int
+    tests: tuple[int, ...]
+
+
+def list_batch_sizes(resolved: ResolvedSettings, problem: Problem) -> BatchSizes:
+    """Return the sizes with which a run calls the user's code; of the local test sets, only the largest counts."""
+    entry, settings, used = resolved
+    pooled = settings.devices if "pooled" in entry.traits else 1
+    private = pooled * settings.batch_size or problem.private_indices.shape[1]
+    reference = len(problem.reference) if "reference_batch_size" in used else 0
+    tests = [len(problem.x_test)]
+    if problem.extra_test:
+        tests.append(len(problem.extra_test[0]))
+    if problem.private_test:
+        tests.append(int(np.bincount(problem.private_test[2], minlength=1).max()))
+    return BatchSizes(private, min(settings.reference_batch_size or reference, reference), tuple(tests))
 
 
 def list_traced_uses(settings: Settings) -> list[Use]:
@@ -120,23 +149,45 @@ class CodeTracer:
       shapes: shapes of its problem.
       outputs: number of outputs of each model.
       groups: its groups of devices.
+      sizes: the numbers of examples with which it calls the objects.
     """
 
     settings: Settings
     shapes: Problem
     outputs: int
     groups: list[DeviceGroup]
+    sizes: BatchSizes
 
     @functools.cached_property
     def record(self) -> dict[str, Any]:
         """What a folder stores; it is empty if the run has none of a user's objects.
 
-        `objects` maps each label to its `Fingerprint`, and lacks what cannot be traced. Two records are comparable if
-        they have the same `context` and the same `versions` of libraries.
+        `objects` maps each label to its `Fingerprint` for a fixed number of examples, and lacks what cannot be traced.
+        `sized` has a further fingerprint for each number of examples that the object really gets. `set_metrics` lists
+        the metrics of whole test sets. `flags` has a digest of each absl flag that the untraced code reads. Two records
+        are comparable if they have the same `context` and the same `versions` of libraries.
         """
         uses = list_traced_uses(self.settings)
-        if not uses:
+        objects = self._trace_objects(uses)
+        flags = self._digest_flags({label for label, fingerprint in objects.items() if fingerprint.is_complete})
+        if not (uses or flags):
             return {}
+        traced = [use for use in uses if use.label in objects]
+        sized: dict[str, dict[str, Fingerprint]] = {}
+        for use in traced:
+            sized.setdefault(use.label, {}).update(self._trace_real_sizes(use))
+        packages = {package for code in list_code(vars(self.settings)) for package in code.identity.versions}
+        packages = (packages | {"jax", "flax", "optax"}) - {"python", "ddjax"}
+        return {
+            "context": hash_text((self._data_key, [(str(name), view) for name, view in self._models])),
+            "versions": list_versions(packages),
+            "objects": objects,
+            "sized": sized,
+            "set_metrics": [use.label for use in traced if use.setting == "metrics" and self._find_score(use).is_joint],
+            "flags": flags,
+        }
+
+    def _trace_objects(self, uses: list[Use]) -> dict[str, Fingerprint]:
         objects = {}
         for label in dict.fromkeys(use.label for use in uses):
             try:
@@ -148,13 +199,49 @@ class CodeTracer:
                 continue
             if parts:
                 objects[label] = join_fingerprints(parts)
-        packages = {package for code in list_code(vars(self.settings)) for package in code.identity.versions}
-        packages = (packages | {"jax", "flax", "optax"}) - {"python", "ddjax"}
-        return {
-            "context": hash_text((self._data_key, [(str(name), view) for name, view in self._models])),
-            "versions": list_versions(packages),
-            "objects": objects,
-        }
+        return objects
+
+    def _trace_real_sizes(self, use: Use) -> Iterator[tuple[str, Fingerprint]]:
+        """Yield a fingerprint for each size, because code such as `x[:500]` shows its meaning only for some sizes."""
+        private, reference, tests = self.sizes
+        if use.registry is MODELS:
+            sizes = {private, reference}
+        elif use.setting == "loss_function":
+            sizes = {private, *(part.stop - part.start for size in tests for part in divide_test_set(size))}
+        else:
+            sizes = {*tests} if use.setting == "metrics" else set()
+        trace = self._trace_model if use.registry is MODELS else self._trace_function
+        for size in sorted(sizes - {0}):
+            try:
+                with hide_hardware(self.settings):
+                    fingerprint = join_fingerprints(trace(use, size))
+            except Exception as error:  # as for a metric that rejects a small local test set, and then gives NaN
+                fingerprint = Fingerprint(type(error).__name__)
+            yield f"{use.setting} {size}", fingerprint
+
+    def _digest_flags(self, traced: set[str]) -> dict[str, str]:
+        """Return name → digest for the absl flags that are read by the objects without a label in `traced`."""
+        settings = self.settings
+        objects: dict[str, Any] = {}
+        for value in vars(settings).values():
+            for registry, entry, *_ in bound_objects(value):
+                if registry not in (DATASETS, WEIGHTS, FUNCTIONS) and entry.name in re.split("[:+]", value):
+                    objects[f"{registry.kind} {entry.name}"] = (
+                        entry.source.source if isinstance(entry, NetworkEntry) else entry
+                    )
+        for use in list_traced_uses(settings):
+            if use.setting in ("loss_function", "metrics"):
+                objects[use.label] = self._find_score(use).function.value
+        digests = {}
+        for label in sorted(objects.keys() - traced):
+            with torch_state():
+                digest = functools.partial(digest_read_flags, objects[label])
+                digests |= compute_once((digest_read_flags, Identity(objects[label])), digest)
+        return digests
+
+    def _find_score(self, use: Use) -> Score:
+        scores = dict(self.groups[0].customization.scores)
+        return scores[OWN_TASK.metric if use.setting == "loss_function" else use.name]
 
     @functools.cached_property
     def _models(self) -> dict[Architecture, Constructor]:
@@ -178,23 +265,24 @@ class CodeTracer:
         context = digests, self._data_key, custom.interface, custom.loss and custom.loss.targets
         return compute_once((CodeTracer, use.label, str(key), str(context)), lambda: trace(*arguments))
 
-    def _trace_model(self, use: Use) -> Iterator[Fingerprint]:
+    def _trace_model(self, use: Use, size: int | None = None) -> Iterator[Fingerprint]:
         for (name, view), model in self._models.items():
             # Other models, such as those of PyTorch, are computed by ddjax's code.
             if str(name) == use.name and (model.behavior or hasattr(make_abstract_module(model), "_ddjax_starts")):
-                yield self._trace_once(use, view, fingerprint_model, model, self.shapes.x.shape[1:])
+                yield self._trace_once(use, (view, size), fingerprint_model, model, self.shapes.x.shape[1:], size)
 
-    def _trace_function(self, use: Use) -> Iterator[Fingerprint]:
+    def _trace_function(self, use: Use, size: int | None = None) -> Iterator[Fingerprint]:
         custom = self.groups[0].customization
         if use.setting == "frozen":  # a filter counts by the parameters that it selects
             yield Fingerprint(hash_text([sorted(parameters.arrays) for _, parameters in custom.frozen]))
             return
         is_loss = use.setting == "loss_function"
-        score = dict(custom.scores)[OWN_TASK.metric if is_loss else use.name]
+        score = self._find_score(use)
         if score.is_numpy:
             return
         direction = None if is_loss else find_metrics(self.settings, MEASUREMENTS)[use.name].higher_is_better
-        size = LARGE_BATCH if score.is_joint and score.has_separable_outputs else TRACED_BATCH
+        if size is None:
+            size = LARGE_BATCH if score.is_joint and score.has_separable_outputs else TRACED_BATCH
         y = jax.ShapeDtypeStruct((size, *self.shapes.y.shape[1:]), self.shapes.y.dtype)
         mask = jax.ShapeDtypeStruct((size,), bool)
         function = _with_gradient(score.compute_values) if is_loss else score.compute_values
@@ -202,7 +290,7 @@ class CodeTracer:
         for model in self._models.values():
             modes = describe_outputs(model, self.shapes, self.outputs, bool(custom.loss))
             for outputs in modes if is_loss else modes[:1]:
-                yield self._trace_once(use, (is_loss, outputs), trace, outputs.resize(size), y, mask)
+                yield self._trace_once(use, (is_loss, outputs, size), trace, outputs.resize(size), y, mask)
 
     def _trace_optimizer(self, use: Use) -> Iterator[Fingerprint]:
         spec = getattr(self.settings, use.setting)
@@ -244,8 +332,8 @@ _TRACERS: dict[Registry, Callable[[CodeTracer, Use], Iterator[Fingerprint]]] = {
 }
 
 
-def fingerprint_model(model: Constructor, input_shape: tuple[int, ...]) -> Fingerprint:
-    """Trace the initialization, the training mode with its gradient, and the evaluation mode."""
+def fingerprint_model(model: Constructor, input_shape: tuple[int, ...], size: int | None = None) -> Fingerprint:
+    """Trace the initialization, the training mode and the evaluation mode; without a batch `size`, also a gradient."""
 
     def construct(rngs: nnx.Rngs) -> Any:
         module = model(rngs)
@@ -263,13 +351,14 @@ def fingerprint_model(model: Constructor, input_shape: tuple[int, ...]) -> Finge
         module = construct(nnx.Rngs(key))
         params = extract_params(module, constant=False)
         starts = getattr(module, "_ddjax_starts", None)
-        return params, starts and starts(), _with_gradient(train)(params, x, key), split.call(params, x, False)[0]
+        step = train if size else _with_gradient(train)
+        return params, starts and starts(), step(params, x, key), split.call(params, x, False)[0]
 
     layout = model.behavior.layout if model.behavior else input_shape
     if model.interface:
-        x = model.interface.make_example(TRACED_BATCH, layout)
+        x = model.interface.make_example(size or TRACED_BATCH, layout)
     else:
-        x = make_example((TRACED_BATCH, *layout), model.takes_tokens)
+        x = make_example((size or TRACED_BATCH, *layout), model.takes_tokens)
     return fingerprint_function(run, abstract_key(), x, note=[*map(jax.tree_util.keystr, split.statistics)])
 
 

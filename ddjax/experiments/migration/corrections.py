@@ -11,8 +11,9 @@ from ddjax.data.labels import join_names
 from ddjax.data.readers.folder_levels import are_owner_names
 from ddjax.data.readers.folders import find_misread_classes
 from ddjax.data.readers.tfds.earlier import list_earlier_faults
+from ddjax.data.reading_rules import OLDEST_RULES
 from ddjax.errors import InputError
-from ddjax.experiments.migration.defaults import has_earlier_defaults
+from ddjax.experiments.migration.defaults import read_conventions
 from ddjax.experiments.migration.runs import may_lack_messages, upgrade_flags
 from ddjax.experiments.options.fields import Role, builtin_fields
 from ddjax.experiments.options.settings import Settings
@@ -271,10 +272,27 @@ def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> l
       configs: content of each run's `config.json`.
     """
     configs = [*configs]
-    return describe_misread_data(configs) + [
+    faults = [
         f"{folder!r} {'may have' if text.startswith('if ') else 'has'} wrong results from an earlier version of ddjax: "
         f"{text}; repeat these runs in a new folder"
         for text in _list_faults(configs)
+    ]
+    return describe_misread_data(configs) + _describe_rates_by_devices(folder, configs) + faults
+
+
+def _describe_rates_by_devices(folder: str, configs: Runs) -> list[str]:
+    """Return a warning if the default learning rates of stored runs differ because of how their data are divided."""
+    rates: dict[tuple, list[float]] = {}
+    for config in configs:
+        rate = config.get("picked", {}).get("learning_rate")
+        if rate and read_conventions(config).rate_basis == "devices":
+            names = "dataset", "target_column", "models", "optimizer", "batch_size", "distillation_weight", "seed"
+            rates.setdefault(tuple(map(config["flags"].get, names)), []).append(rate)
+    if all(max(group) <= 1.5 * min(group) for group in rates.values()):
+        return []
+    return [
+        f"{folder!r} has default learning rates from an earlier version of ddjax, which depend on the number of "
+        "devices and on the algorithm; repeat these runs in a new folder"
     ]
 
 
@@ -290,7 +308,11 @@ def describe_resumed_run(config: Mapping[str, Any]) -> list[str]:
 
 def describe_misread_data(configs: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return a warning for each dataset that stored runs have misread, and that their models need in that form."""
-    earlier = [config for config in configs if has_earlier_defaults(config) and config.get("data", {}).get("inputs")]
+    earlier = [
+        config
+        for config in configs
+        if read_conventions(config).reading == OLDEST_RULES and config.get("data", {}).get("inputs")
+    ]
     datasets = {config["flags"]["dataset"]: config for config in earlier}
     return [
         f"an earlier version of ddjax {fault}; repeat this work in a new folder"

@@ -1,36 +1,93 @@
-"""Work that began with ddjax 0.5 or earlier keeps its default learning rates and its features of texts.
+"""The `Conventions` of each release, which the work that it began keeps.
 
-These defaults depend on the data, so they are no part of a run's name, and a folder has to record them.
+They depend on the data, so they are no part of a run's name, and a folder has to record them.
 """
 
-import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ddjax.experiments.options.settings import EARLIER_DEFAULTS, Settings
+from ddjax.data.reading_rules import OLDEST_RULES
+from ddjax.errors import InputError
+from ddjax.experiments.options.conventions import Conventions
 
-NOTE = "note: the stored sweep keeps the defaults of ddjax 0.5 for the learning rate and for reading its data"
+_BY_RELEASE = {  # the oldest first; the releases before it had the same conventions
+    "0.5": Conventions(
+        OLDEST_RULES,
+        rate_basis="task",
+        marks_words=False,
+        samples_disagreement=False,
+        limits_optax_sgd=False,
+        skips_hidden_files=False,
+    ),
+    "0.6": Conventions(rate_basis="devices"),
+    "0.7": Conventions(),
+}
 
 
-def keep_earlier_defaults(settings: Settings) -> Settings:
-    """Return settings whose run gets the defaults of ddjax 0.5."""
-    options = dict(settings.split_options) | {EARLIER_DEFAULTS: True}
-    return dataclasses.replace(settings, split_options=tuple(options.items()))
+def read_conventions(record: Mapping[str, Any]) -> Conventions:
+    """Return the conventions of the work with this content of `config.json` or `sweep.json`.
+
+    Raises:
+      InputError: a later version of ddjax began the work.
+    """
+    release = _read_release(record)
+    if release not in _BY_RELEASE:
+        raise InputError(f"the stored work has the defaults of ddjax {release}; upgrade ddjax to open it")
+    return _BY_RELEASE[release]
 
 
-def has_earlier_defaults(record: Mapping[str, Any]) -> bool:
-    """Return whether the work with this content of `config.json` or `sweep.json` has the defaults of ddjax 0.5."""
-    return record.get(EARLIER_DEFAULTS, True)
+def read_run_conventions(config: Mapping[str, Any]) -> Conventions:
+    """Return the conventions with which a stored run resumes, including the values that it has recorded."""
+    inputs = config.get("data", {}).get("inputs", {})
+    return read_conventions(config)._replace(
+        recorded_rate=config.get("picked", {}).get("learning_rate"),
+        outputs_by_id="next_token" not in inputs or "outputs_by_id" in inputs,
+    )
 
 
-def depends_on_changed_defaults(config: Mapping[str, Any]) -> bool:
-    """Return whether the settings of a stored run may mean something else in ddjax 0.5 than in later versions."""
+def record_conventions(conventions: Conventions) -> dict[str, Any]:
+    """Return the entries of `config.json` and `sweep.json` that `read_conventions` reads."""
+    release = _find_release(conventions)
+    return {"earlier_defaults": release == "0.5", "defaults_of": release}
+
+
+def choose_oldest(candidates: Iterable[Conventions]) -> Conventions:
+    """Return those of the `candidates` that belong to the earliest release."""
+    releases = {*map(_find_release, {*candidates})}
+    return next((conventions for release, conventions in _BY_RELEASE.items() if release in releases), Conventions())
+
+
+def describe_conventions(conventions: Conventions) -> str:
+    """Return a note for a sweep that continues with these conventions; empty if they are those of new work."""
+    if conventions == Conventions():
+        return ""
+    release = _find_release(conventions)
+    return (
+        f"note: the stored sweep keeps the defaults of ddjax {release} for the learning rate and for reading its data"
+    )
+
+
+def name_relevant_defaults(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return topic → rule, for each default that concerns a stored run and has changed between releases."""
+    conventions = read_conventions(config)
     data = config.get("data", {})
     inputs = data.get("inputs", {})
+    rules = {}
     if inputs.get("tokens") and "next_token" not in inputs and "tokenizer" not in inputs:
-        return True
-    if "learning_rate" not in config.get("picked", {}):
-        return False
-    is_sgd = config["flags"]["optimizer"] in ("sgd", "momentum", "nesterov")
-    return not is_sgd or data.get("task") != "classification" or math.prod(inputs.get("shape", ())) > 32 * 32 * 3
+        rules["ddjax defaults for texts"] = str(conventions.marks_words)
+    if "learning_rate" in config.get("picked", {}):
+        if config["flags"]["optimizer"] not in ("sgd", "momentum", "nesterov"):
+            rules["ddjax defaults for optimizers"] = str(conventions.rate_basis != "task")
+        elif data.get("task") != "classification" or math.prod(inputs.get("shape", ())) > 32 * 32 * 3:
+            rules["ddjax defaults for SGD"] = conventions.rate_basis
+    return rules
+
+
+def _read_release(record: Mapping[str, Any]) -> str:
+    return record.get("defaults_of", "0.5" if record.get("earlier_defaults", True) else "0.6")
+
+
+def _find_release(conventions: Conventions) -> str:
+    general = conventions._replace(recorded_rate=None, outputs_by_id=True)
+    return next(release for release, candidate in _BY_RELEASE.items() if candidate == general)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.errors import InputError
-from ddjax.experiments.migration.defaults import has_earlier_defaults
+from ddjax.experiments.migration.defaults import read_conventions
 from ddjax.experiments.options.distillation_weight import LIMIT_PRESET, OPTAX_PRESET
 from ddjax.experiments.options.distillation_weight import PRESET as WEIGHT_PRESET
 from ddjax.experiments.options.fields import stored_name
@@ -86,7 +86,7 @@ def _restore_zipped_lists(request: GivenSettings, say: Callable[[str], None]) ->
 
 
 def _read_presets(plan: dict[str, Any]) -> dict[str, Any]:
-    unrecorded = {OPTAX_PRESET: 0.0} if has_earlier_defaults(plan) else {}
+    unrecorded = {} if read_conventions(plan).limits_optax_sgd else {OPTAX_PRESET: 0.0}
     return unrecorded | plan["presets"]
 
 

@@ -14,7 +14,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.pretrained import list_models
-from ddjax.experiments.migration.defaults import has_earlier_defaults, keep_earlier_defaults
+from ddjax.experiments.migration.defaults import read_run_conventions
 from ddjax.experiments.options.fields import builtin_fields
 from ddjax.experiments.options.parameters import ADDED_SETTINGS, list_selected_entries, select_parameters
 from ddjax.experiments.options.settings import Settings
@@ -147,7 +147,6 @@ def translate_settings(settings: Settings, config: Mapping[str, Any]) -> Setting
     changes = _translate_values(vars(settings), config)
     entry = ALGORITHMS.parse(settings.algorithm).entry
     split = {"keep_clients": not data.get(_OLD_INPUTS, True), "whole_owners": began_with_whole_owners(config)}
-    split["outputs_by_id"] = "next_token" not in data.get("inputs", {}) or "outputs_by_id" in data["inputs"]
     changes["split_options"] = tuple(item for item in split.items() if not item[1])
     if data.get(_OLD_MODELS, True) and entry is ALGORITHMS.own["fedbn"]:
         changes["algorithm"] = ALGORITHMS.vary(settings.algorithm, build=_build_fedbn_by_shapes)
@@ -168,8 +167,7 @@ def translate_settings(settings: Settings, config: Mapping[str, Any]) -> Setting
         )
     if not revision and settings.liars and ATTACKS.parse(settings.liars).entry.fewest > 1:
         changes["liars"] = ATTACKS.vary(settings.liars, fewest=1)
-    settings = dataclasses.replace(settings, **changes)
-    return keep_earlier_defaults(settings) if has_earlier_defaults(config) else settings
+    return dataclasses.replace(settings, **changes, _conventions=read_run_conventions(config))
 
 
 def began_with_whole_owners(config: Mapping[str, Any]) -> bool:

@@ -254,7 +254,7 @@ class _Walk:
 
     def _visit_function(self, function: types.FunctionType, part: str) -> None:
         code = function.__code__
-        arguments = _list_arguments(function)
+        arguments = list_arguments(function)
         if is_library_file(code.co_filename) or code.co_filename.startswith("<frozen "):
             name = libraries.name_function(function)
             self._add_library_name(name, part)
@@ -275,9 +275,7 @@ class _Walk:
         texts = [constant for constant in code.co_consts if isinstance(constant, str)]
         names = {*code.co_names, *parameters, *texts}
         self._names.update(name for name in names if name in _READ_ALL or not name.startswith("__"))
-        # A function may import a module that is not loaded yet.
-        imported = [step.argval for step in dis.get_instructions(code) if step.opname == "IMPORT_NAME"]
-        sources = [source for name in imported for source in read_user_module(name)]
+        sources = read_imported_sources(code)
         self._visit_items([code.co_code, code.co_names, code.co_freevars, code.co_consts, *sources], BYTECODE)
 
     def _visit_own_class(self, kind: type, part: str) -> None:
@@ -350,6 +348,38 @@ class _Walk:
         }
 
 
+class _WalkWithoutArrays(_Walk):
+    def _visit_array(self, value: Any, part: str) -> None:
+        """Skip an array, which leads to no code."""
+
+
+class Reach(NamedTuple):
+    """The `objects` that a value leads to, and the `names` of the attributes that the user's code in them may read."""
+
+    objects: list[Any]
+    names: set[str]
+
+
+def find_reachable(value: Any) -> Reach:
+    """Traverse a value as `identify` does, and return what the traversal has met."""
+    names: set[str] = set()
+    texts: set[str] = set()
+    count = -1
+    while count < len(names) + len(texts):
+        count = len(names) + len(texts)
+        walk = _WalkWithoutArrays(names, texts)
+        with contextlib.suppress(RecursionError):
+            walk.visit(value, "object")
+    return Reach([item for _, item in walk._seen.values()], names | texts)
+
+
+def digest_read_attributes(value: Any, names: set[str]) -> str:
+    """Hash a value; of a configuration, only the attributes with these names count."""
+    walk = _Walk({*names}, set())
+    walk.visit(value, "object")
+    return walk.whole.hexdigest()[:12]
+
+
 def _name_class(kind: type) -> str:
     return (
         libraries.shorten_name(f"{kind.__module__}:{kind.__qualname__}")
@@ -362,7 +392,7 @@ def _make_sort_key(item: Any) -> str:
     return repr(item) if isinstance(item, _PLAIN) else identify(item).digest
 
 
-def _list_arguments(function: types.FunctionType) -> dict[str, Any]:
+def list_arguments(function: types.FunctionType) -> dict[str, Any]:
     """Return name → value for the defaults of a function, and for the variables that it has captured."""
     code = function.__code__
     positional = code.co_varnames[: code.co_argcount]
@@ -393,6 +423,12 @@ def _is_own_member(kind: type, name: str, member: Any) -> bool:
     # Such names, as `__module__` and NNX's `_pytree__nodes`, differ from the private attributes of the class itself.
     is_internal = name.startswith("_") and "__" in name
     return not is_internal or name.startswith(f"_{kind.__name__.lstrip('_')}__")
+
+
+def read_imported_sources(code: types.CodeType) -> list[bytes]:
+    """Return the source files of the user's modules that code imports itself; they may not be loaded yet."""
+    imported = [step.argval for step in dis.get_instructions(code) if step.opname == "IMPORT_NAME"]
+    return [source for name in imported for source in read_user_module(name)]
 
 
 def read_user_module(name: str) -> list[bytes]:

@@ -10,6 +10,7 @@ from ddjax.algorithms.dynamic_averaging import BALANCING
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.data import DATASETS, PARTITIONS, SHIFTS
 from ddjax.errors import InputError
+from ddjax.experiments.options.conventions import Conventions
 from ddjax.experiments.options.fields import Deferred, Role, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
 from ddjax.experiments.options.parameters import ADDED_SETTINGS, offer_parameters, select_parameters, setting_fields
@@ -22,8 +23,6 @@ from ddjax.phrases import install_hint
 from ddjax.registry import bound_objects
 from ddjax.schedules import SCHEDULES
 from ddjax.simulation import SELECTIONS
-
-EARLIER_DEFAULTS = "earlier_defaults"  # key of `Settings.split_options`, of `config.json` and of `sweep.json`
 
 _run = partial(setting, section="Run", role=Role.PROGRAM)
 _data = partial(setting, section="Data", role=Role.PROGRAM)
@@ -58,7 +57,7 @@ def _accept_keywords_of_train(cls: Any) -> Any:
         inherited = frozenset[str]()
         is_copy = "added" in keywords  # as by `dataclasses.replace`, which passes every field
         added = dict(keywords.pop("added", ()))
-        split_options = keywords.pop("split_options", ())
+        of_stored_work = {name: keywords.pop(name) for name in keywords.keys() & {"split_options", "_conventions"}}
         is_registered = str(keywords.get("algorithm", cls.algorithm)).partition(":")[0] in ALGORITHMS
         if keywords.keys() - builtin.keys() or not (is_copy or is_registered):
             include_named_files(keywords)  # they may add parameters
@@ -77,7 +76,7 @@ def _accept_keywords_of_train(cls: Any) -> Any:
                 added |= {} if is_copy and value is builtin[field.name].default else {key: value}
         added |= {name: keywords.pop(name) for name in keywords.keys() - builtin.keys()}
         added = {name: value for name, value in added.items() if value is not None}
-        construct(self, **keywords, added=tuple(sorted(added.items())), split_options=split_options)
+        construct(self, **keywords, added=tuple(sorted(added.items())), **of_stored_work)
         object.__setattr__(self, "_inherited", inherited)
 
     cls.__init__ = __init__
@@ -1009,9 +1008,9 @@ class Settings:
     # Keys and values of parameters. One field holds them all, so that a process can unpickle them before it has
     # included the file that declares them.
     added: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True)
-    # Further fields of `data.SplitOptions`, with which a resumed run divides its data as it did at its start,
-    # `outputs_by_id` (see `data.metadata.Inputs`), and `EARLIER_DEFAULTS`.
+    # Further fields of `data.SplitOptions`, with which a resumed run divides its data as it did at its start.
     split_options: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True, repr=False)
+    _conventions: Conventions = dataclasses.field(default=Conventions(), kw_only=True, repr=False)
 
     _inherited = frozenset[str]()  # names from a flag file that may have no effect (see `GivenSettings.inherited`)
 
@@ -1023,11 +1022,6 @@ class Settings:
             if field := select_parameters(self).get(name) or ADDED_SETTINGS.get(name):
                 return field.default
             raise AttributeError(f"'Settings' object has no attribute {name!r}", name=name, obj=self)
-
-    @property
-    def _has_earlier_defaults(self) -> bool:
-        """Whether the run continues stored work that has the defaults of ddjax 0.5 (see `migration.defaults`)."""
-        return EARLIER_DEFAULTS in dict(self.split_options)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore the identity of defaults, by which `dataclasses.replace` tells them from given values."""

@@ -18,8 +18,9 @@ from ddjax.experiments.formatting.titles import algorithm_title
 from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.options.conditions import PRIVACY, is_in_force
 from ddjax.experiments.options.grids import LABEL
+from ddjax.experiments.reports.default_rates import RATE, describe_unequal_rates
 from ddjax.experiments.reports.measures import report_measures
-from ddjax.experiments.reports.sources import DEFAULTS, as_sweep_files, summarize_configs
+from ddjax.experiments.reports.sources import as_sweep_files, summarize_configs
 from ddjax.experiments.storage.trace_changes import TRACES, match_traces
 from ddjax.experiments.sweeps.plan import split_copy
 from ddjax.experiments.sweeps.statistics import total_traffic_bytes
@@ -185,6 +186,7 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
         inputs=[configs["inputs"].get(run, common) for run in runs.index],
         revision=[configs["revisions"].get(run, 0) for run in runs.index],
     )
+    runs[RATE] = np.array([configs.get("rates", {}).get(run) for run in runs.index], float)
     return Sweep(
         metric, [about], names, runs, evaluations, list(targets), folders, picked, (*configs["warnings"],), (*trials,)
     )
@@ -296,7 +298,7 @@ def read_sweeps(folders: Sequence[Any]) -> Sweep:
     runs = runs.assign(place=runs.index.map(position), lost=runs["status"] != "done")
     runs = runs.sort_values(["place", "lost"]).assign(order=range(len(runs)))  # in the order of the plan
     metric = _common_metric(sweep.metric for sweep in sweeps)
-    has_other_default = any(inputs.get(DEFAULTS) == "current" for inputs in runs["inputs"])
+    has_other_default = runs[RATE].dropna().ne(0.05).any()
     if metric == "accuracy" and not has_other_default and "0.05" in set(runs.get("learning_rate", ())):
         runs["learning_rate"] = runs["learning_rate"].replace("0.0", "0.05")  # the default, in two notations
     runs = runs.sort_values(["lost", "revision", "order"], ascending=[True, False, True])
@@ -312,6 +314,7 @@ def read_sweeps(folders: Sequence[Any]) -> Sweep:
         ]
     )
     warnings = [*dict.fromkeys(warning for sweep in sweeps for warning in sweep.warnings)]
+    warnings += describe_unequal_rates(runs, names)
     scores = pd.concat([sweep.evaluations for sweep in sweeps]).groupby(["cell", "round"])[metric].nunique()
     if conflicts := len({run for run, *_ in scores.index[scores > 1]}):
         count = format_count(conflicts, "run")
@@ -323,6 +326,6 @@ def read_sweeps(folders: Sequence[Any]) -> Sweep:
         run: s.folders[run] for s, index in zip(sweeps, by_source, strict=True) for run in index if run in s.folders
     }
     picked = frozenset[str]().union(*(sweep.picked for sweep in sweeps))
-    runs = runs.drop(columns=["inputs", "revision", "source", "order"])
+    runs = runs.drop(columns=["inputs", "revision", "source", "order", RATE])
     trials = tuple(dict.fromkeys(item for sweep in sweeps for item in sweep.trials))
     return Sweep(metric, about, names, runs, evaluations, targets, run_folders, picked, (*warnings,), trials)

@@ -14,7 +14,7 @@ import pandas as pd
 
 from ddjax.errors import InputError
 from ddjax.experiments.migration.corrections import describe_corrections
-from ddjax.experiments.migration.defaults import depends_on_changed_defaults, has_earlier_defaults
+from ddjax.experiments.migration.defaults import name_relevant_defaults
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
@@ -27,7 +27,6 @@ from ddjax.experiments.sweeps.stored_code import read_present_code
 from ddjax.experiments.sweeps.tables import Results, csv_text, read_configs, read_plan, read_tables
 from ddjax.experiments.trained.run import TrainedRun
 
-DEFAULTS = "ddjax defaults"  # counts as an input, so that runs with different defaults share no curve
 _ENVIRONMENT = {"versions": {}, "backend": "unknown", "accelerators": []}
 _NO_ROWS = {"timings.csv": "cell,us_per_device_step\n", "failures.csv": "cell,status,reason\n"}
 
@@ -37,26 +36,37 @@ def summarize_configs(folder: str, configs: Mapping[str, Mapping[str, Any]]) -> 
 
     Returns:
       The `warnings` about corrected faults and, by the name of a run, its `revisions` and its `inputs`. The inputs map
-      each file, dataset in memory or piece of the user's code to a digest. `titles` has the titles of users'
-      algorithms, and `traces` the records of the user's traced code.
+      each file, dataset in memory or piece of the user's code to a digest. `rates` has the default learning rate of
+      each run, `titles` the titles of users' algorithms, and `traces` the records of the user's traced code.
     """
     present, traces = read_present_code(Path(folder))
     traces = traces or [config[TRACES] for config in configs.values() if TRACES in config]
     latest = {label.rpartition(" ")[2]: digest for label, digest in present.items()}
+    flags = {flag: digest for record in traces for flag, digest in record.get("flags", {}).items()}
     inputs = {}
     for name, config in configs.items():
         named = re.findall(r"([^,]+):([^,:]+)", f"{config.get('include', '')},{config.get('objects', '')}")
         inputs[name] = {key: latest.get(key, digest) for key, digest in named} | config.get("data", {}).get("files", {})
         for label in config.get(TRACES, {}).get("objects", ()):  # an included object has no digest of its own
             inputs[name].setdefault(label.rpartition(" ")[2], "")
-        if depends_on_changed_defaults(config):
-            inputs[name][DEFAULTS] = "earlier" if has_earlier_defaults(config) else "current"
+        inputs[name] |= name_relevant_defaults(config)  # so that runs with different defaults share no curve
+        inputs[name] |= {
+            f"--{flag}": flags.get(flag, digest) for flag, digest in config.get(TRACES, {}).get("flags", {}).items()
+        }
         for label, digest in list_recorded_digests(config).items():
             inputs[name][label.rpartition(" ")[2]] = present.get(label, digest)
     revisions = {name: config.get("revision", 0) for name, config in configs.items()}
     titles = {config["flags"]["algorithm"]: config["title"] for config in configs.values() if "title" in config}
     warnings = describe_corrections(folder, configs.values())
-    return {"warnings": warnings, "revisions": revisions, "inputs": inputs, "titles": titles, TRACES: traces}
+    rates = {name: config.get("picked", {}).get("learning_rate") for name, config in configs.items()}
+    return {
+        "rates": rates,
+        "warnings": warnings,
+        "revisions": revisions,
+        "inputs": inputs,
+        "titles": titles,
+        TRACES: traces,
+    }
 
 
 def attach_sweep_files(results: pd.DataFrame, folder: Path, permanent: bool) -> pd.DataFrame:

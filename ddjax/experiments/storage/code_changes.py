@@ -4,6 +4,7 @@ import os
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from ddjax.backend.fingerprints import hash_text
 from ddjax.errors import InputError
 from ddjax.experiments.migration import objects as legacy
 from ddjax.experiments.options.identity import BYTECODE, OWN
@@ -56,6 +57,10 @@ def check_code(
     """
     digests = dict(traces.changed)
     verdicts = {label: [_refuse(label, f"{since}, and computes something else")] for label in traces.changed}
+    for name, digest in traces.flags.items():
+        label = f"flag --{name}"
+        verdicts[label] = [Verdict(f"the {label}, which your code reads, has changed {since}")]
+        digests[label] = hash_text((name, digest))
     for code, record in records:
         if code.label in traces.equal and _list_upgrades(code, record).keys() <= {"ddjax"}:
             continue

@@ -22,11 +22,13 @@ class TraceComparison(NamedTuple):
       equal: the objects that compute what they computed for the stored work.
       changed: label → a digest of today's fingerprints, for the objects that compute something else.
       unclear: the objects whose fingerprints differ, possibly only because of an upgrade.
+      flags: name → digest of today's value, for the absl flags that the code reads and that have changed.
     """
 
     equal: AbstractSet[str] = frozenset()
     changed: Mapping[str, str] = {}
     unclear: AbstractSet[str] = frozenset()
+    flags: Mapping[str, str] = {}
 
 
 def trace_or_warn(trace: Callable[[], Record], warn: Callable[[str], None]) -> Record:
@@ -46,23 +48,26 @@ def compare_traces(pairs: Iterable[tuple[Record, Record]], runs: Iterable[Settin
     undecided = set[str]()
     unclear = set[str]()
     changed: dict[str, str] = {}
+    flags: dict[str, str] = {}
     for stored, present in pairs:
+        earlier_flags = stored.get("flags", {})
+        flags |= {name: x for name, x in present.get("flags", {}).items() if earlier_flags.get(name, x) != x}
         for label in filter(labels.__contains__, stored["objects"]):
             if label not in present.get("objects", ()):
                 undecided.add(label)
                 continue
-            fingerprint = Fingerprint(*present["objects"][label])
+            fingerprints = _pair_fingerprints(label, present, stored)
             is_comparable = _are_comparable(stored, present) and stored["versions"] == list_versions(stored["versions"])
-            if fingerprint.matches(stored["objects"][label]):
-                (equal if is_comparable and fingerprint.is_complete else undecided).add(label)
+            if all(new.matches(old) for new, old in fingerprints):
+                (equal if is_comparable and _is_conclusive(label, present, stored) else undecided).add(label)
             elif is_comparable:
-                changed[label] = hash_text((changed.get(label), fingerprint))
+                changed[label] = hash_text((changed.get(label), [new for new, _ in fingerprints]))
             else:
                 unclear.add(label)
     equal -= undecided | unclear | changed.keys()
     if all(_decides_included_files(settings, equal | changed.keys()) for settings in runs):
         equal |= {file.label for settings in runs for file in list_included_files(settings.include)}
-    return TraceComparison(equal, changed, unclear)
+    return TraceComparison(equal, changed, unclear, flags)
 
 
 def match_traces(name: str, first: Iterable[Record], second: Iterable[Record]) -> bool | None:
@@ -71,10 +76,22 @@ def match_traces(name: str, first: Iterable[Record], second: Iterable[Record]) -
     for a, b in itertools.product(first, second):
         labels = [label for label in a["objects"].keys() & b["objects"].keys() if label.endswith(f" {name}")]
         for label in labels if _are_comparable(a, b) else ():
-            fingerprint = Fingerprint(*a["objects"][label])
-            if fingerprint.is_complete:
-                matches.append(fingerprint.matches(b["objects"][label]))
+            if _is_conclusive(label, a, b):
+                matches.append(all(new.matches(old) for new, old in _pair_fingerprints(label, a, b)))
     return any(matches) if matches else None
+
+
+def _pair_fingerprints(label: str, first: Record, second: Record) -> list[tuple[Fingerprint, Fingerprint]]:
+    """Pair the fingerprints of an object for the fixed size, and for each real size that both records have."""
+    a, b = ({"": record["objects"][label], **record.get("sized", {}).get(label, {})} for record in (first, second))
+    return [(Fingerprint(*a[size]), Fingerprint(*b[size])) for size in a if size in b]
+
+
+def _is_conclusive(label: str, first: Record, second: Record) -> bool:
+    """Return whether equal fingerprints mean equal results; ddjax 0.6 recorded none for the size of a test set."""
+    pairs = _pair_fingerprints(label, first, second)
+    needs_size = any(label in record.get("set_metrics", ()) for record in (first, second))
+    return all(fingerprint.is_complete for fingerprint, _ in pairs) and (len(pairs) > 1 or not needs_size)
 
 
 def _are_comparable(first: Record, second: Record) -> bool:

@@ -417,8 +417,8 @@ def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Stor
         store.verify_runs(_select_shard(store.distinct, context.shard, division))
         store.check_files()
         corrections = describe_corrections(context.mirror.locate(path), store.read_configs().values())
-    if store.has_earlier_defaults:
-        context.reporter.say(defaults.NOTE)
+    if note := defaults.describe_conventions(store.conventions):
+        context.reporter.say(note)
     for warning in corrections:
         context.reporter.warn(warning)
     return store

@@ -7,6 +7,7 @@ it moves it aside.
 """
 
 import contextlib
+import dataclasses
 import functools
 import io
 import json
@@ -29,9 +30,9 @@ from ddjax.backend.retries import TransientError
 from ddjax.data import digest_path
 from ddjax.errors import InputError
 from ddjax.experiments.migration import sweeps as legacy
-from ddjax.experiments.migration.defaults import has_earlier_defaults, keep_earlier_defaults
+from ddjax.experiments.migration.defaults import choose_oldest, read_conventions, record_conventions
+from ddjax.experiments.options.conventions import Conventions
 from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.options.settings import EARLIER_DEFAULTS
 from ddjax.experiments.storage import files, layout
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.scalars import Scalars
@@ -67,7 +68,7 @@ class Store:
       distinct: the `cells` that have to be executed. A run with a further label gets a copy of the results.
       inventory: what the folder holds.
       has_unrecorded_shards: whether a release that recorded no division into shards began the sweep.
-      has_earlier_defaults: whether the `cells` keep the defaults of the earlier release that began the sweep.
+      conventions: those of the release that began the sweep, which all `cells` have.
       postponed: name → reason, for the runs that a failure of storage or of a worker has left unfinished.
       workloads: name of a program's first run → its workload. `create` records them and adds those that were recorded
         before, so that a process need not build the runs that it does not execute.
@@ -110,10 +111,12 @@ class Store:
         self.has_unrecorded_shards = legacy.has_unrecorded_shards(plan)
         records = read_configs(self.path).values() if self._has_damaged_plan else filter(None, [plan])
         # The runs that a sweep has selected inherit the defaults of its trials.
-        is_inherited = any(run.settings._has_earlier_defaults for run in cells)
-        self.has_earlier_defaults = is_inherited or any(map(has_earlier_defaults, records))
-        if self.has_earlier_defaults:
-            cells = [run._replace(settings=keep_earlier_defaults(run.settings)) for run in cells]
+        inherited = [run.settings._conventions for run in cells]
+        self.conventions = choose_oldest([*inherited, *map(read_conventions, records)])
+        if self.conventions != Conventions():
+            cells = [
+                run._replace(settings=dataclasses.replace(run.settings, _conventions=self.conventions)) for run in cells
+            ]
         self._code = StoredCode(plan, cells)
         self._planned = {run.name for run in fresh} if self._has_damaged_plan else {*saved}
         saved = adopt_planned_values(self._code.translate(saved), cells)
@@ -222,7 +225,7 @@ class Store:
         for run in self.cells:
             self._digests |= configs.get(run.name, {}).get("data", {}).get("files", {})
         present = [path for path in self._digests if as_url(path) or Path(path).expanduser().exists()]
-        digest = functools.partial(digest_path, skip_hidden=not self.has_earlier_defaults)
+        digest = functools.partial(digest_path, skip_hidden=self.conventions.skips_hidden_files)
         self.check_data({path: digest(find_local_copy(path)) for path in present})
 
     def check_code(self, trace: Callable[[SweepRun], Record]) -> None:
@@ -315,7 +318,7 @@ class Store:
         runs = {run.name: run.values | {"target_accuracy": run.settings.target_accuracy} for run in self.cells}
         runs |= self._earlier
         plan = {"command": command, "cells": runs, **self._code.to_json(), **began, **environment}
-        plan[EARLIER_DEFAULTS] = self.has_earlier_defaults
+        plan |= record_conventions(self.conventions)
         if not self._has_damaged_plan:
             self.workloads = {name: Workload(**x) for name, x in recorded.get("workloads", {}).items()} | self.workloads
         plan["workloads"] = {name: self.workloads[name]._asdict() for name in sorted(self.workloads)}

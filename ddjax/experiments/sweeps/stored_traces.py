@@ -24,11 +24,12 @@ class StoredTraces:
     def retrace(
         self, runs: Sequence[SweepRun], configs: Mapping[str, Mapping[str, Any]], trace: Callable[[SweepRun], Record]
     ) -> None:
-        """Trace the recorded runs again; if `sweep.json` has no records, the `configs` of finished runs supply them."""
-        if not self._stored:
-            self._stored = _drop_repetitions(
-                {name: configs[name][TRACES] for name in configs if TRACES in configs[name]}
-            )
+        """Trace the recorded runs again; the `configs` of finished runs supply the records that `sweep.json` lacks."""
+        recorded = {name: config[TRACES] for name, config in configs.items() if TRACES in config}
+        if self._stored:
+            covered = {size for record in self._stored.values() for size in _list_sizes(record)}
+            recorded = {name: record for name, record in recorded.items() if not _list_sizes(record) <= covered}
+        self._stored = {**_drop_repetitions(recorded), **self._stored}
         for run in runs:
             if run.name in self._stored:
                 self.add(run.name, trace(run))
@@ -49,7 +50,8 @@ class StoredTraces:
         # With a repaired model, the loss and the optimizer may get other shapes.
         names = [name for name in self._stored if repairable.isdisjoint(labels.get(name, ()))]
         pairs = [(self._stored[name], self._present.get(name, {})) for name in names]
-        return compare_traces(pairs, (run.settings for run in protected))
+        comparison = compare_traces(pairs, (run.settings for run in protected))
+        return comparison._replace(flags={}) if failed and not begun else comparison
 
     def merge(self, plan: Mapping[str, Any], runs: Sequence[SweepRun]) -> TraceComparison:
         """Adopt and compare the records that another process has added to `sweep.json` in the meantime."""
@@ -64,11 +66,15 @@ class StoredTraces:
         return {TRACES: records} if records else {}
 
 
+def _list_sizes(record: Record) -> set[tuple[str, str]]:
+    return {(label, size) for label, sizes in record.get("sized", {}).items() for size in sizes}
+
+
 def _drop_repetitions(records: Mapping[str, Record]) -> dict[str, Record]:
-    """Keep the first of the runs that have the same objects with the same digests."""
+    """Keep the first of the runs that have the same objects with the same digests, sizes and flags."""
     names: dict[str, str] = {}
     for name, record in records.items():
         digests = {label: digest for label, (digest, *_) in record["objects"].items()}
-        if digests:
-            names.setdefault(str(digests), name)
+        if digests or record.get("flags"):
+            names.setdefault(str([digests, sorted(_list_sizes(record)), record.get("flags")]), name)
     return {name: records[name] for name in names.values()}

@@ -23,7 +23,7 @@ from ddjax.experiments.construction.pretrained import find_new_places, use_recor
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.formatting.scores import find_main_metrics
 from ddjax.experiments.migration.corrections import describe_misread_data
-from ddjax.experiments.migration.defaults import has_earlier_defaults
+from ddjax.experiments.migration.defaults import read_conventions
 from ddjax.experiments.migration.runs import upgrade_config
 from ddjax.experiments.options.extensions import INCLUDING, pin_files
 from ddjax.experiments.options.objects import ObjectNames, bind_registered
@@ -306,7 +306,7 @@ class TrainedRun:
             execution.precision_scope(Settings(precision=self._flags["precision"])),
             use_recorded(self._config, self._places),
         ):
-            options = read_options(self._flags)._replace(earlier_rules=has_earlier_defaults(self._config))
+            options = read_options(self._flags)._replace(rules=read_conventions(self._config).reading)
             examples = read_new_examples(data, self._metadata, options)
         for note in (*examples.notes, *describe_misread_data([self._config])):
             self._say(note)

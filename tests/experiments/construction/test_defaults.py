@@ -9,6 +9,7 @@ from testlib.released_files import unpacked
 import ddjax
 from ddjax.experiments import build
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
+from ddjax.experiments.migration.defaults import read_run_conventions, record_conventions
 
 SMALL = {"devices": 2, "models": "linear", "algorithm": "local"}
 LABELS = np.arange(200) % 2
@@ -71,3 +72,37 @@ def test_a_stored_run_predicts_with_its_own_features():
     folder = unpacked("ba6f7c06")
     now = ddjax.load_run(folder / "train/texts").predict(folder / "texts.csv")
     pd.testing.assert_frame_equal(now, pd.read_csv(folder / "predictions/texts.csv"), atol=1e-5, check_dtype=False)
+
+
+def test_the_rate_of_a_regression_does_not_depend_on_how_its_data_are_divided():
+    x = np.random.default_rng(0).normal(size=(4000, 4))
+    x[:, 0] = np.exp(2 * x[:, 0])
+    variants = [{}, {"devices": 64, "examples_per_device": 5}, {"algorithm": "centralized"}, {"partition": "quantity"}]
+    (rate,) = {build(**SMALL | variant, dataset=(x, x[:, 1])).learning_rate for variant in variants}
+    assert rate < 0.05
+
+
+def test_the_rate_follows_the_norm_of_the_inputs_and_under_privacy_only_that_of_public_inputs():
+    dense = np.random.default_rng(0).normal(size=(40, 4 * 3072)).astype(np.float32)
+
+    def find_rate(x, **settings):
+        return build(**SMALL, dataset=(x, LABELS[:40]), **settings).learning_rate
+
+    words = dense > 2.5
+    assert find_rate(words.astype(np.uint8)) == find_rate(words.astype(np.float32).reshape(40, -1, 96)) == 0.05
+    assert find_rate(dense) == pytest.approx(0.05 / 4**2, rel=0.01)
+    private = {"epsilon": 8, "rounds": 1, "batch_size": 2, "reference_dataset": "none"}
+    assert find_rate(dense, **private) == find_rate(dense / 10, **private)
+
+
+@pytest.mark.usefixtures("sketched")
+def test_a_report_names_different_default_rates():
+    results = ddjax.sweep(**SMALL, optimizer=["sgd", "adam"], rounds=1, verbose=False)
+    assert "0.05 with optimizer=sgd, 0.001 with optimizer=adam" in ddjax.report(results).note
+    assert not ddjax.report(results.query("optimizer == 'adam'")).note
+
+
+def test_a_resumed_run_takes_its_recorded_rate():
+    conventions = read_run_conventions({"earlier_defaults": False, "picked": {"learning_rate": 0.0123}})
+    assert build(ddjax.Settings(**SMALL, _conventions=conventions)).learning_rate == 0.0123
+    assert record_conventions(conventions) == {"earlier_defaults": False, "defaults_of": "0.6"}

@@ -90,7 +90,7 @@ def test_another_flag_is_refused_until_it_is_confirmed_and_reports_keep_it_apart
     monkeypatch.setattr(traces, "fingerprint_function", lambda *args, **more: calls.append(1) or trace(*args, **more))
     repeat = partial(sweep, loss=loss, seeds=3, output_dir=tmp_path / "sweep")
     first = repeat()
-    assert len(calls) == 1
+    assert len(calls) == 3  # for the fixed size, a minibatch and the test set, but not for each seed
     train(loss=loss, output_dir=tmp_path / "run")
     flags["loss"] = 2.0
     with pytest.raises(ddjax.InputError, match=r"computes something else.*DDJAX_UNCHANGED"):
@@ -219,3 +219,16 @@ def test_tables_that_are_written_in_parts_are_those_of_pandas_and_yield_to_a_sig
     pd.testing.assert_frame_equal(pd.read_parquet(file), expected, check_exact=True)
     with pytest.raises(Stopped):
         results.write_csv(file, store._make_poll(lambda: True, 0))
+
+
+def test_a_metric_is_compared_at_the_size_of_each_test_set(tmp_path, flags):
+    def top(logits, y):
+        return y[jax.numpy.argsort(logits[:, 0])[: int(300 * json.flags["metric"])]].mean()
+
+    x, y = SMALL["dataset"]
+    data = x, y, np.tile(x, (10, 1)), np.tile(y, 10)
+    repeat = partial(sweep, dataset=data, metrics=[top], eval_examples=[100, 500], output_dir=tmp_path)
+    assert repeat().equals(repeat(callbacks=[fail_if_trained]))
+    flags["metric"] = 1.5
+    with pytest.raises(ddjax.InputError, match="function top, or a value that it reads, has changed"):
+        repeat()

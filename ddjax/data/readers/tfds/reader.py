@@ -58,7 +58,7 @@ class _Source(NamedTuple):
         """Whether the inputs are grey or colour images of 8 bits; others, such as depth maps, stay as they are."""
         feature = self.first_input
         is_plain = feature.kind == "image" and feature.dtype == "uint8" and feature.shape[-1] in (1, 3, -1)
-        return is_plain and not self.options.earlier_rules
+        return is_plain and self.options.rules.assembles_tfds
 
 
 def read_tfds(request: ReadOptions, name: str) -> Dataset:
@@ -77,7 +77,7 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
     """
     source = _open_source(request, name)
     dataset = assemble_dataset(_list_splits(source), request)
-    if request.earlier_rules:
+    if not request.rules.assembles_tfds:
         return earlier.restore_dataset(dataset, source.inputs, source.classes)
     channels = source.first_input.shape[-1:]
     if source.has_photos and dataset.x_train.ndim > 1 and channels != (-1,):  # a file may have other channels
@@ -107,7 +107,7 @@ def _list_splits(source: _Source) -> Splits:
         roles = {"train": source.split}
     elif source.split:
         roles["train"] = roles.pop(source.split)
-    elif options.earlier_rules:
+    elif not options.rules.assembles_tfds:
         roles = earlier.name_splits(roles)
     notes = []
     if not options.new:
@@ -128,7 +128,7 @@ def _read_split(source: _Source, split: str) -> Examples | Table:
     keys = source.keys
     arrays = _read_arrays(source, split, path)
     are_texts = all(feature.kind == "text" for feature in source.inputs.values())
-    if len(keys.inputs) > 1 and not (are_texts or source.options.earlier_rules):
+    if len(keys.inputs) > 1 and not are_texts and source.options.rules.assembles_tfds:
         return _make_table(source, path, arrays)
     y, owner = (_stack(path, key, arrays[key]) if key else None for key in (keys.target, keys.owner))
     if y is not None and y.dtype.kind in "if" and (y == -1).all():  # the labels are hidden

@@ -1,0 +1,30 @@
+"""The defaults that depend on the data, and that stored work therefore keeps after they have changed."""
+
+from typing import Literal, NamedTuple
+
+from ddjax.data.reading_rules import ReadingRules
+
+
+class Conventions(NamedTuple):
+    """How a run reads its data and chooses its defaults. Only `migration.defaults` deviates from these values.
+
+    Attributes:
+      reading: rules of the data readers.
+      rate_basis: what the default learning rate follows from: the whole `dataset`; the `devices`' shares of it, and
+        the number of inputs; or only the `task`.
+      recorded_rate: the default learning rate that a resumed run has recorded; `None` for any other run.
+      marks_words: whether models without an embedding get binary features of whole texts.
+      outputs_by_id: as in `data.metadata.Inputs`.
+      samples_disagreement: whether the disagreement is measured on a sample of the reference set.
+      limits_optax_sgd: whether `optax.sgd(…)` gets Polyak's limit on the default distillation weight.
+      skips_hidden_files: whether the digest of a folder leaves out its hidden files.
+    """
+
+    reading: ReadingRules = ReadingRules()
+    rate_basis: Literal["dataset", "devices", "task"] = "dataset"
+    recorded_rate: float | None = None
+    marks_words: bool = True
+    outputs_by_id: bool = True
+    samples_disagreement: bool = True
+    limits_optax_sgd: bool = True
+    skips_hidden_files: bool = True
