@@ -2,10 +2,13 @@
 
 python benchmarks/reading.py photos FOLDER          (with a subfolder of JPEG files for each class)
 python benchmarks/reading.py tfds FOLDER [TARGET]   (one prepared version; a TARGET marks a table of floats)
+python benchmarks/reading.py listing
 python benchmarks/reading.py memory
 """
 
+import glob
 import io
+import itertools
 import resource
 import struct
 import subprocess
@@ -21,6 +24,7 @@ import numpy as np
 from PIL import Image
 
 import ddjax
+from ddjax.data.patterns import match_files
 
 REPEATS = 5
 SIZE = 64
@@ -36,6 +40,18 @@ def compare(loop: Callable[[], object], read: Callable[[], object], clock: Calla
             seconds.append(clock() - start)
     plain, ours = map(median, times.values())
     print(f"loop {plain:.2f} s, ddjax {ours:.2f} s, ratio {ours / plain:.2f}")
+
+
+def time_listing() -> None:
+    """Compare the CPU times for finding 100,000 files in 200 folders."""
+    with tempfile.TemporaryDirectory() as root:
+        for split, label in itertools.product(("train", "test"), range(100)):
+            folder = Path(root, split, f"class{label}")
+            folder.mkdir(parents=True)
+            for number in range(500):
+                (folder / f"person{number % 7}_{number}.png").touch()
+        pattern = root + "/{split}/{label}/{owner}_*.png"
+        compare(lambda: glob.glob(f"{root}/*/*/*_*.png"), lambda: match_files(pattern), time.process_time)
 
 
 def time_photos(folder: str) -> None:
@@ -96,7 +112,12 @@ def measure_memory() -> None:
 
 
 if __name__ == "__main__":
-    benchmarks: dict[str, Callable] = {"photos": time_photos, "tfds": time_tfds, "memory": measure_memory}
+    benchmarks: dict[str, Callable] = {
+        "photos": time_photos,
+        "tfds": time_tfds,
+        "listing": time_listing,
+        "memory": measure_memory,
+    }
     if len(sys.argv) < 2 or sys.argv[1] not in benchmarks:
         sys.exit(__doc__)
     benchmarks[sys.argv[1]](*sys.argv[2:])

@@ -118,16 +118,21 @@ def test_no_files_import_each_other():
     assert {*graphlib.TopologicalSorter(graph).static_order()} == {*modules}
 
 
-def test_absl_is_imported_in_one_file():
+FLAG_READER = (
+    PACKAGE / "experiments/options/read_flags.py"
+)  # it looks at the flags of a user's script, and defines none
+
+
+def test_absl_is_imported_only_to_parse_and_to_compare_flags():
     for path in files():
-        if path != PACKAGE / "cli/flags.py":
+        if path not in (PACKAGE / "cli/flags.py", FLAG_READER):
             assert not any(module.split(".")[0] == "absl" for module in imports(path))
 
 
 def test_experiments_neither_print_nor_know_the_commands():
     for path in files():
         if PACKAGE / "experiments" in path.parents:
-            assert not any(module.startswith(("ddjax.cli", "absl", "tqdm")) for module in imports(path)), path
+            assert not any(module.startswith(("ddjax.cli", "tqdm")) for module in imports(path)), path
             assert "print" not in {getattr(node, "id", "") for node in ast.walk(ast.parse(path.read_text()))}, path
 
 

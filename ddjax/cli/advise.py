@@ -139,6 +139,7 @@ def _search(command_line: CommandLine, line: CommandLine, limits: Limits, contex
     if not (answers := [answer for answer in answers if answer.settings.algorithm in eligible]):
         raise InputError(f"no run of {', '.join(sorted(eligible))} finished; see failures.csv in {selected.path}")
     answers, verdict = rank_answers(answers, metric)
+    print("\nthe best settings of each algorithm, with the mean over the seeds ± half of the 95 % t-interval:")
     for answer in answers:
         print(answer.text)
     best = answers[-1]

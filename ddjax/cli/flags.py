@@ -1,4 +1,4 @@
-"""Parsing of command lines, with one flag per field of a settings class. Only this file imports absl."""
+"""Parsing of command lines, with one flag per field of a settings class."""
 
 import os
 import re
@@ -27,10 +27,7 @@ from ddjax.registry import describe_overridden
 CommandLine = GivenSettings
 
 
-_SWEEP_HINTS = (
-    ("Unknown command line flag 'output_dir'.*", "the folder of a sweep is set with --sweep_dir, not --output_dir"),
-    ("Unknown command line flag 'resume'.*", "a sweep needs no --resume; the same command continues it"),
-)
+_SWEEP_HINTS = (("Unknown command line flag 'resume'.*", "a sweep needs no --resume; the same command continues it"),)
 
 
 def _reword_flag_error(message: str, fields: Mapping[str, Field]) -> str:
@@ -116,6 +113,8 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
         elif field.kind is object:
             default = None  # absl takes a string here; the field's own default is filled in after parsing
         define[field.kind](name, default, field.help, flag_values=definitions)
+    for name in (name for name, field in fields.items() if field.is_output_dir):
+        flags.DEFINE_alias("output_dir", name, flag_values=definitions)
     expanded = _expand_switches(expand_flag_files(argv[1:]), fields)
     try:
         arguments = definitions([*argv[:1], *expanded])[1:]

@@ -92,7 +92,9 @@ def help_on(topic: str, fields: Mapping[str, Field]) -> str:
     members = [
         field
         for field in fields.values()
-        if field.name == stored_name(topic.lower()) or (words and words <= _title_keywords(_section_title(field)))
+        if field.name == stored_name(topic.lower())
+        or (field.is_output_dir and topic == "output_dir")
+        or (words and words <= _title_keywords(_section_title(field)))
     ]
     if not members:
         raise unknown_name_error(

@@ -3,6 +3,7 @@
 ddjax new NAME
 """
 
+import dataclasses
 import os
 import shlex
 import sys
@@ -12,6 +13,8 @@ from pathlib import Path
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.commands import command_invocation
 from ddjax.errors import InputError
+from ddjax.experiments.options.fields import setting
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.scaffolding import Template, create_project
 
 # A working project, and the name and title of its algorithm.
@@ -20,12 +23,20 @@ _NAME = "proximal_dsgd"
 _TITLE = "Proximal D-SGD"
 
 
+@dataclasses.dataclass(frozen=True)
+class NewSettings:
+    """Settings of a new project."""
+
+    output_dir: str = setting("", "Folder in which the project's folder is created; default: here.", section="Output")
+
+
 def _run_new(command_line: CommandLine) -> None:
     """Create the project that the command line names, and list what its author has left to do."""
     path = Path(os.path.expanduser(" ".join(command_line.arguments)))
+    parent = command_line.take(NewSettings).output_dir
     if not path.name.strip():
         raise InputError(f"usage: {command_invocation('new')} NAME")
-    folder, todos = create_project(path, Template(_TEMPLATE, _NAME, _TITLE))
+    folder, todos = create_project(Path(os.path.expanduser(parent), path), Template(_TEMPLATE, _NAME, _TITLE))
     start = f"{command_invocation('train')} --include={folder.name}.py --algorithm={folder.name} --local_steps=4"
     print(f"{folder} contains a working algorithm, its tests and its experiments. Try it:\n")
     print(f"  cd {shlex.quote(str(folder))} && {start}\n")
@@ -41,7 +52,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         f"Create a project for a new algorithm, to publish with a paper:\n\n  {command_invocation('new')} Skip-SGD\n\n"
         "The project has the algorithm as a file for --include, tests, a comparison with baselines, and a README."
     )
-    return run_with_flags(_run_new, {}, summary, argv, arguments="NAME")
+    return run_with_flags(_run_new, setting_fields(NewSettings), summary, argv, arguments="NAME")
 
 
 if __name__ == "__main__":

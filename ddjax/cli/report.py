@@ -34,7 +34,10 @@ class ReportSettings:
     """Settings of a report."""
 
     output: str = _report(
-        "", "Folder for the report, which must be new or hold an earlier report; default SWEEP_DIR/report."
+        "",
+        "Folder for the report, which must be new or hold an earlier report; default SWEEP_DIR/report. Also "
+        "--output_dir.",
+        is_output_dir=True,
     )
     target_accuracy: str = _report(
         "",

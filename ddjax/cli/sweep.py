@@ -1,8 +1,8 @@
 """Sweep over every combination of values in comma-separated flags, with one table of results.
 
-    ddjax sweep --algorithm=local,dsgd,distillation --devices=8,32,128 --seeds=5 --sweep_dir=runs/sizes
+    ddjax sweep --algorithm=local,dsgd,distillation --devices=8,32,128 --seeds=5 --output_dir=runs/sizes
 
-The sweep writes into --sweep_dir: results.csv and results.parquet (a row per run and evaluation, a column per flag),
+The sweep writes into that folder: results.csv and results.parquet (a row per run and evaluation, a column per flag),
 timings.csv, failures.csv, and a folder per run. After an interruption, the same command continues the sweep. `ddjax
 report` draws the figures.
 """

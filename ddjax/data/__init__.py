@@ -5,7 +5,7 @@
 from ddjax.data.readers import digits, standard  # noqa: F401
 from ddjax.data import quadratics, synthetic  # noqa: F401 (the first registers its dataset)
 from ddjax.data.readers.tfds import reader  # noqa: F401
-from ddjax.data.readers import npz, tables, libsvm, idx, folders, leaf, hub  # noqa: F401
+from ddjax.data.readers import npz, tables, libsvm, idx, folders, matched_files, leaf, hub  # noqa: F401
 
 # isort: on
 from ddjax.data.dataset import Column, Dataset

@@ -1,5 +1,6 @@
 """Assembly of a dataset from a file reader's splits, which includes choosing a test set and fitting preprocessing."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -13,21 +14,31 @@ from ddjax.data.labels import NEXT_TOKEN, Targets, check_task, join_names, read_
 from ddjax.data.limits import check_memory
 from ddjax.data.partitioning.clients import draw_test_rows
 from ddjax.data.preprocessing.arrays import check_examples, check_inputs, check_targets, convert_inputs, index_owners
-from ddjax.data.preprocessing.audio import equalize_lengths
+from ddjax.data.preprocessing.audio import choose_length, equalize_lengths
 from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.missing import impute_median
 from ddjax.data.preprocessing.next_tokens import from_documents, from_token_ids
 from ddjax.data.preprocessing.padding import pad_to_longest
 from ddjax.data.preprocessing.sentinels import sentinel_notes
+from ddjax.data.preprocessing.signals import fit_signals
 from ddjax.data.preprocessing.tokens import text_attributes
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array, to_examples
 from ddjax.data.tabular.columns import parse_columns
-from ddjax.data.tabular.encoding import encode_columns, fit_columns, read_owners, read_target, target_leak_notes
+from ddjax.data.tabular.encoding import (
+    encode_columns,
+    fit_columns,
+    read_owners,
+    read_target,
+    refuse_missing_files,
+    target_leak_notes,
+)
+from ddjax.data.tabular.rearranging import divide_by_split, drop_unlabelled_rows, join_texts, plan_joined_texts
 from ddjax.data.tabular.roles import Roles, assign_roles
 from ddjax.data.tabular.table import Table, concatenate_tables
 from ddjax.data.texts import decode_utf8
 from ddjax.errors import InputError
+from ddjax.phrases import format_count
 
 _BYTES_PER_LETTER = 8  # of a text while it is split into words
 
@@ -57,26 +68,36 @@ def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
 def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
     if options.task != NEXT_TOKEN:
         check_task(options.task)
+    splits = divide_by_split(splits, options)
+    options = options._replace(**splits.options)
     name = splits.training_split()
     train = splits.readers[name]()
     roles = None
+    if isinstance(train, Table) and (joining := plan_joined_texts(train, options)):
+        options = joining
+        train = join_texts(train, options.input_key)
+        splits = splits._replace(
+            readers={split: partial(_read_joined, read, options.input_key) for split, read in splits.readers.items()}
+        )
     if isinstance(train, Table) and not options.unlabeled and (columns := read_named_columns(splits, train, options)):
         return _assemble(columns, options)
     if isinstance(train, Table):
         train = train.without_empty_rows()
         roles = assign_roles(train, options)
+        train = train if options.unlabeled else drop_unlabelled_rows(train, roles.target)
     test, test_notes = (
         (None, ()) if options.unlabeled or not options.needs_test_set else _read_test_split(splits, name, train, roles)
     )
     notes = (*train.notes, *splits.notes, *test_notes)
     if isinstance(train, Examples):
+        notes += tuple(note for note in (test.notes if test else ()) if note not in notes)
         return _from_examples(splits.path, train, test, options, notes)
     assert roles
     table = train._replace(notes=())
     if test:
         if extra := [name for name in test.names if name not in (*table.names, *test.unnamed)]:
             notes += (f"columns that only {test.path} has are not used: {join_names(extra)}",)
-        test = test.without_empty_rows()
+        test = drop_unlabelled_rows(test.without_empty_rows(), roles.target)
         test = test._replace(parts=tuple(part._replace(device="") for part in test.parts))
         table = concatenate_tables(train.path, [table, test])
         table = table._replace(data=table.data.select(train.names))
@@ -84,7 +105,7 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
     table.check_columns(roles.used)
     if not train.rows:
         raise InputError(f"{train.path} has no rows below its header")
-    notes += () if roles.input in train.file_names and splits.options else _role_notes(roles, options)
+    notes += () if roles.input in train.file_names and "input_key" in splits.options else _role_notes(roles, options)
     if not roles.input or table.kind(roles.input) == "values":
         return _from_columns(table, train.rows, roles, options, notes)
     examples = to_examples(table, roles, options)
@@ -94,6 +115,10 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
     training = examples.select(slice(train.rows))
     held_out = examples.select(slice(train.rows, None))
     return _from_examples(splits.path, training._replace(owner=owner), held_out if test else None, options, notes)
+
+
+def _read_joined(read: Callable[[], Any], name: str) -> Table:
+    return join_texts(read(), name)
 
 
 def _read_test_split(splits: Splits, training: str, train: Any, roles: Roles | None) -> tuple[Any, tuple[str, ...]]:
@@ -149,6 +174,8 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         train, test, split_notes, positions = draw_test_rows(rows, path, options, owner)
         notes += split_notes
     inputs = [] if roles.input else [name for name in roles.remaining if table.kind(name) == "values"]
+    if options.rules.indexes_files:
+        refuse_missing_files(table, inputs)
     parsed = parse_columns(table, inputs if options.unlabeled else [target, *inputs], target)
     y = np.zeros(table.rows, np.int32)
     outputs = 1
@@ -198,7 +225,9 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     x_test = train.x if test is None else test.x
     if train.kind == "image files" and (options.image_size or not options.paths):
         files = (*train.x, *(() if test is None else x_test))
-        decode = partial(decode_images, files, path, "", options.image_sides, options.default_image_size)
+        decode = partial(
+            decode_images, files, path, "", options.image_sides, options.default_image_size, options.rules.aligns_jpeg
+        )
         # The seeds of a sweep draw different test sets from the same images.
         x, input_notes = decode() if test else compute_once((decode.func, decode.args), decode)
         train = train._replace(x=x[:rows])
@@ -209,6 +238,14 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
         train = train._replace(x=x)
         test = test and test._replace(x=x_test)
         notes = notes + input_notes
+    elif train.kind == "signals":
+        x, input_notes = fit_signals([*train.x, *(test.x if test else ())], choose_length(train.x))
+        train = train._replace(x=x[:rows])
+        test = test and test._replace(x=x[rows:])
+        notes += (
+            f"each file is a signal of {x.shape[1]:,} time steps and {format_count(x.shape[2], 'channel')}",
+            *input_notes,
+        )
     elif test and "vocabulary_size" in source:
         x, x_test = pad_to_longest([train.x, x_test])
         train = train._replace(x=x)

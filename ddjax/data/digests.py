@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from ddjax.data.dataset import Dataset
+from ddjax.data.patterns import is_pattern, match_files
 from ddjax.data.rows import iterate_blocks
 from ddjax.data.sparse import MATRIX
 
@@ -57,7 +58,8 @@ def digest_arrays(arrays: Iterable[np.ndarray]) -> str:
 def digest_path(path: str | Path, *, skip_hidden: bool = False) -> str:
     """Compute the digest of the content of a file, or of the names and contents of all files in a folder.
 
-    With `skip_hidden`, files and subfolders whose names begin with a dot, such as `.DS_Store`, do not count.
+    With `skip_hidden`, files and subfolders whose names begin with a dot, such as `.DS_Store`, do not count. Of a
+    pattern, only the files that match count.
 
     Returns:
       16 hexadecimal digits (BLAKE2b).
@@ -71,12 +73,21 @@ def digest_path(path: str | Path, *, skip_hidden: bool = False) -> str:
       >>> ddjax.data.digest_path(folder / "a.txt") == ddjax.data.digest_path(folder / "b.txt")
       True
     """
-    root = Path(path).expanduser()
+    root, files = list_hashed_files(path)
     checksum = hashlib.blake2b(digest_size=8)
-    for file in sorted(entry for entry in root.rglob("*") if entry.is_file()) if root.is_dir() else [root]:
+    for file in files:
         if skip_hidden and any(part.startswith(".") for part in file.relative_to(root).parts):
             continue
         checksum.update(str(file.relative_to(root)).encode())
         with file.open("rb") as content:
             checksum.update(hashlib.file_digest(content, "blake2b").digest())
     return checksum.hexdigest()
+
+
+def list_hashed_files(path: str | Path) -> tuple[Path, list[Path]]:
+    """Return the root of a file, a folder or a pattern, and its files in sorted order."""
+    if is_pattern(path):
+        root, names, _ = match_files(path)
+        return root, [root / name for name in names]
+    root = Path(path).expanduser()
+    return root, sorted(entry for entry in root.rglob("*") if entry.is_file()) if root.is_dir() else [root]

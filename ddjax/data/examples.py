@@ -18,6 +18,7 @@ SPLIT_WORDS = {
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
     **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
 }
+_PLAIN_SPLIT = re.compile(f"({'|'.join(SPLIT_WORDS)})(?:data|set|images?|imgs?|files|split)*")
 
 
 class Examples(NamedTuple):
@@ -29,8 +30,8 @@ class Examples(NamedTuple):
       y: targets `[M, …]` as the files store them; `None` if there are none.
       owner: owner of each example `[M]`, a number or a name; `None` if the owners are unknown.
       kind: what `x` holds. The default, `arrays`, means numbers or texts. `fixed` means numbers whose dtype and axes
-        are fixed by the file format, such as IDX. `image files` means objects that Pillow can open, and `audio` means
-        clips that may differ in length.
+        are fixed by the file format, such as IDX. `image files` means objects that Pillow can open, and `audio` and
+        `signals` mean recordings that may differ in length.
       files: name of the file of each example; empty if one file holds all examples.
       classes: names of the labels 0, 1, …, if the files state them.
       source: further metadata of the inputs, such as the sample rate, with the keys of `metadata.Inputs`.
@@ -106,6 +107,18 @@ def find_split_word(name: str) -> str:
     words = re.findall("[a-z]+", re.sub("(?<=[A-Za-z])(?=[A-Z][a-z])", " ", name).lower())
     words = [word for word in words if word in SPLIT_WORDS]
     return min(words, key=lambda word: not word.startswith(("train", "test")), default="")
+
+
+def find_plain_split(name: str) -> str:
+    """Return the split that a name such as `trainset`, `Test Data` or `test1` means; empty for `test_tube`."""
+    match = _PLAIN_SPLIT.fullmatch(re.sub(r"[\W\d_]", "", name.lower()))
+    return SPLIT_WORDS[match[1]] if match else ""
+
+
+def interpret_split(name: str) -> str:
+    """Return `train`, `test` or `validation` for a name that means exactly one of them; otherwise an empty text."""
+    meanings = {SPLIT_WORDS.get(word) for word in re.findall("[a-z]+", name.lower())} - {None}
+    return "" if len(meanings) > 1 else find_plain_split(name) or _meaning(name)
 
 
 def _meaning(name: str) -> str:

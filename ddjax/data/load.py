@@ -12,6 +12,7 @@ from ddjax.data.dataset import Dataset
 from ddjax.data.examples import Splits
 from ddjax.data.labels import check_classes
 from ddjax.data.limits import report_memory_errors
+from ddjax.data.patterns import is_pattern
 from ddjax.data.preprocessing.resizing import resize_dataset
 from ddjax.data.preprocessing.sentinels import array_notes, refuse_masks
 from ddjax.data.readers.formats import MEDIA, TYPED_TABLES, detect_format, is_leaf
@@ -71,6 +72,8 @@ def find_dataset(spec: Any) -> DatasetEntry:
             with contextlib.suppress(InputError):
                 return find_dataset(f"./{spec}")
         return by_name[name]
+    if is_pattern(spec):
+        return DATASETS["pattern"]
     check_not_special_file(spec)
     paths = [entry for entry in DATASETS.entries() if entry.form]
     name = spec.lower()
@@ -106,7 +109,8 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
 
     Args:
       spec: the data, in one of these forms: a name in `DATASETS` with its arguments (such as `digits` or
-        `synthetic_classification:4:60:0.5`), a path (such as `mine.npz`), the fsspec URL of a file, a pandas
+        `synthetic_classification:4:60:0.5`), a path (such as `mine.npz`), a pattern of paths (such as
+        `photos/{label}/*.jpg`), the fsspec URL of a file, a pandas
         `DataFrame`, arrays `(x, y)` or `(x_train, y_train, x_test, y_test)`, a `Dataset`, or any other object that
         `ddjax.train` takes as its dataset.
       **attributes: values for attributes of `ReadOptions`, such as `task="regression"`.

@@ -35,6 +35,7 @@ class Inputs(TypedDict):
       vocabulary_size: number of possible token ids, if the data came as token ids.
       padding: id with which these token ids are padded, and whether it precedes the text; absent for 0 after the text.
       documents: present if each text was a file.
+      signals: present if each example was a file of numbers, `[time, channels]`.
       resized: present if `image_size` was given, so that new images of any size and dtype are resized too.
       sample_rate: sample rate of audio, in Hz.
       samples: number of samples to which an audio clip is cut or padded.
@@ -57,6 +58,7 @@ class Inputs(TypedDict):
     vocabulary_size: NotRequired[int]
     padding: NotRequired[list[Any]]
     documents: NotRequired[bool]
+    signals: NotRequired[bool]
     resized: NotRequired[bool]
     sample_rate: NotRequired[int]
     samples: NotRequired[int]

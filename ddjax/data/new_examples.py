@@ -1,5 +1,6 @@
 """Reading of examples for prediction, testing or a reference set, with the preprocessing of the training data."""
 
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,13 +15,15 @@ from ddjax.data.limits import report_memory_errors
 from ddjax.data.load import find_dataset, load_dataset, open_dataset
 from ddjax.data.preprocessing.transform import Preprocessing, describe_unscaled
 from ddjax.data.readers.folders import open_folder, read_folder
+from ddjax.data.readers.formats import is_table_name
 from ddjax.data.readers.items import to_numpy
+from ddjax.data.readers.listings import list_folder
 from ddjax.data.readers.memory import open_inputs, open_objects
-from ddjax.data.readers.tables import are_documents
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array
 from ddjax.data.tabular.columns import parse_columns
 from ddjax.data.tabular.encoding import read_target
+from ddjax.data.tabular.rearranging import divide_by_split, drop_unlabelled_rows
 from ddjax.data.tabular.table import Table, find_target_column, match_ignoring_case, name_by_position
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
@@ -78,7 +81,7 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
     if keys and isinstance(data, Mapping) and keys <= data.keys():
         data = to_numpy({key: data[key] for key in keys}, batched=True)
     with report_memory_errors(_name(data)):
-        splits = _open_splits(data, options, fitted) if isinstance(data, str | Path) else open_inputs(data)
+        splits = _open_splits(data, options) if isinstance(data, str | Path) else open_inputs(data)
         options = options._replace(**splits.options)
         examples, notes = _read_test_split(splits)
         encoded = fitted.encode(examples, options)
@@ -112,16 +115,19 @@ def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions
         raise InputError("an extra test set needs targets, but here next tokens are predicted; leave it out")
     options = fitted.read_options(options)._replace(new=True, unlabeled=False)
     with report_memory_errors(_name(data)):
-        splits = _open_splits(data, options, fitted) if isinstance(data, str | Path) else open_objects(data)
+        splits = _open_splits(data, options) if isinstance(data, str | Path) else open_objects(data)
+        splits = divide_by_split(splits, options)
         options = options._replace(**splits.options)
         examples, notes = _read_test_split(splits, needs_labels=True)
         if isinstance(examples, Table):
             examples = examples.without_empty_rows()
             options = options._replace(target_column=_find_target(examples, fitted, options))
+            examples = drop_unlabelled_rows(examples._replace(notes=()), options.target_column)
+            notes += examples.notes
             y: Any = _read_targets(examples, fitted, options.target_column)
         else:
             y, class_notes = _match_classes(examples, fitted)
-            notes += class_notes
+            notes += (*examples.notes, *class_notes)
         x, input_notes = fitted.scale(fitted.encode(examples, options))
     if y is None or len(x) != len(y):
         raise InputError(f"{_name(data)} has {len(x)} inputs, but {'no' if y is None else len(y)} targets")
@@ -147,11 +153,18 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     fitted = Preprocessing.from_metadata(describe_unscaled(dataset))
     options = fitted.read_options(ReadOptions(**attributes))._replace(unlabeled=True)
     tabular = fitted.columns and not dataset.tokens
-    encodes = tabular or fitted.extractor or fitted.inputs.keys() & {"sample_rate", "names"} or dataset.keeps_inputs
-    if "documents" in fitted.inputs and are_documents(spec):
+    encodes = (
+        tabular
+        or fitted.extractor
+        or fitted.inputs.keys() & {"sample_rate", "names", "signals"}
+        or dataset.keeps_inputs
+    )
+    is_folder = _has_text_file_per_example(spec, options)
+    if "documents" in fitted.inputs and is_folder:
         return read_folder(options, spec)
     with report_memory_errors(spec):
-        if encodes and (splits := open_dataset(spec, options)):
+        if encodes and (splits := open_folder(options, spec) if is_folder else open_dataset(spec, options)):
+            splits = divide_by_split(splits, options)
             options = options._replace(**splits.options)
             examples = splits.readers[splits.training_split()]()
             if isinstance(examples, Table) or not (tabular or "names" in fitted.inputs):
@@ -165,7 +178,8 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     attributes["image_shape"] = shape if len(shape) > 1 else ()
     reference = load_dataset(spec, **attributes, unlabeled=True)
     x, fit_notes = fitted.fit_images(reference.x_train, spec)
-    if fit_notes and x.dtype.kind == dataset.x_train.dtype.kind:
+    has_other_depth = {x.dtype.name, dataset.x_train.dtype.name} == {"uint8", "uint16"}
+    if (fit_notes or has_other_depth) and x.dtype.kind == dataset.x_train.dtype.kind:
         _check_brightness(spec, dataset.x_train, x)
     reference = reference._replace(x_train=x, notes=reference.notes if reference.columns else fit_notes)
     if dataset.keeps_inputs:
@@ -186,9 +200,17 @@ def _name(data: Any) -> str:
     return str(data) if isinstance(data, str | Path) else "the new examples"
 
 
-def _open_splits(spec: str | Path, options: ReadOptions, fitted: Preprocessing) -> Splits:
+def _has_text_file_per_example(spec: str | Path, options: ReadOptions) -> bool:
+    """Return whether a path has texts or signals like the training data; by their names alone, they may be tables."""
+    if not options.file_medium or not os.path.exists(os.path.expanduser(spec)):
+        return False
+    listing = list_folder(options, str(spec))
+    return listing.medium == options.file_medium and not any(map(is_table_name, listing.other_files))
+
+
+def _open_splits(spec: str | Path, options: ReadOptions) -> Splits:
     """Return the splits of a dataset; if its registry entry has no `read` function, return only its test set."""
-    if "documents" in fitted.raw.inputs and are_documents(spec):
+    if _has_text_file_per_example(spec, options):
         return open_folder(options, str(spec))
     splits = open_dataset(spec, options)
     if splits and (options.rules.assembles_tfds or find_dataset(spec).name != "tfds"):

@@ -13,6 +13,12 @@ class ReadingRules(NamedTuple):
       resamples_audio: whether `sample_rate` resamples recordings, instead of only declaring their rate.
       recognizes_leaf_inputs: whether rows of LEAF can be images or characters.
       assembles_tfds: whether the splits, images and columns of TensorFlow Datasets are treated like those of files.
+      finds_further_splits: whether a column of a table, and folders such as `trainset`, name splits.
+      indexes_files: whether the files that a table names are looked up in a `FileIndex`.
+      checks_class_folders: whether a table of labels can overrule folders, and masks are refused.
+      reads_signals: whether files of numbers are signals, and files without a suffix can be texts.
+      aligns_jpeg: whether resizing leaves out the padding that the fast decoding of a JPEG file adds.
+      keeps_stray_quotes: whether quotation marks in a TSV file are text if they would merge its rows.
     """
 
     finds_class_level: bool = True
@@ -21,6 +27,12 @@ class ReadingRules(NamedTuple):
     resamples_audio: bool = True
     recognizes_leaf_inputs: bool = True
     assembles_tfds: bool = True
+    finds_further_splits: bool = True
+    indexes_files: bool = True
+    checks_class_folders: bool = True
+    reads_signals: bool = True
+    aligns_jpeg: bool = True
+    keeps_stray_quotes: bool = True
 
 
 OLDEST_RULES = ReadingRules._make(False for _ in ReadingRules._fields)

@@ -52,6 +52,7 @@ class ReadOptions(NamedTuple):
       opens_files: whether a column with the names of local files stands for these files.
       earlier_rules: whether `load_dataset` reads the data as ddjax 0.5 read them; this replaces `rules`.
       rules: the rules of the readers, which stored work keeps from the release that began it.
+      file_medium: `texts` or `signals`, if each training example was such a text file; otherwise empty.
     """
 
     seed: int = 0
@@ -84,6 +85,7 @@ class ReadOptions(NamedTuple):
     opens_files: bool = True
     earlier_rules: bool = False
     rules: ReadingRules = ReadingRules()
+    file_medium: str = ""
 
     @property
     def image_sides(self) -> tuple[int, ...]:

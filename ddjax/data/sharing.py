@@ -6,7 +6,7 @@ from typing import Any
 from ddjax.backend.memo import compute_once, is_computed, is_sharing
 from ddjax.backend.remote import find_local_copy
 from ddjax.data.dataset import Dataset
-from ddjax.data.digests import digest_path
+from ddjax.data.digests import digest_path, list_hashed_files
 from ddjax.data.load import find_dataset, read_dataset
 from ddjax.data.registry import DATASETS, ReadOptions
 
@@ -44,7 +44,7 @@ def load_shared_dataset(spec: str, options: ReadOptions) -> Dataset:
 def digest_shared_path(path: str | Path, skip_hidden: bool) -> str:
     """Return `digest_path(path)`; the files are read again only if their sizes or times have changed."""
     root = Path(find_local_copy(path)).expanduser()
-    states = [(str(file), file.stat()) for file in (root, *root.rglob("*")) if file.is_file()]
+    states = [(str(file), file.stat()) for file in list_hashed_files(root)[1] if file.is_file()]
     version = hash(tuple((name, state.st_size, state.st_mtime_ns, state.st_ctime_ns) for name, state in states))
     return compute_once(
         (digest_path, str(root), version, skip_hidden), lambda: digest_path(root, skip_hidden=skip_hidden)

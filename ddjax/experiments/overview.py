@@ -262,9 +262,9 @@ def data_lines(experiment: Experiment) -> list[str]:
     reference = metadata["reference"]
     extent = "" if reference["known"] == examples["reference"] else f", {reference['known']:,} known to each device"
     extent += ", with labels, on which devices are pretrained" if reference["labels"] else ""
+    sizes = _describe_reference_bytes(metadata, experiment.settings.devices)
     lines.append(
-        f"reference  from {reference['source']}{extent}: {format_bytes(reference['bytes_per_device'])} on each device, "
-        f"{format_bytes(reference['bytes_to_distribute'])} to distribute"
+        f"reference  from {reference['source']}{extent}: {sizes}"
         if examples["reference"]
         else f"reference  none; disagreement is measured on the {examples['evaluated_on']} inputs"
     )
@@ -294,6 +294,17 @@ def data_lines(experiment: Experiment) -> list[str]:
     return lines + [
         line for choice in enabled_measurements(experiment.settings) for line in choice.entry.opening(experiment)
     ]
+
+
+def _describe_reference_bytes(metadata: Metadata, devices: int) -> str:
+    """Say how large the reference set is in memory and in transit, and why these sizes differ."""
+    held = metadata["reference"]["bytes_per_device"]
+    sent = metadata["reference"]["bytes_to_distribute"]
+    text = f"{format_bytes(held)} on each device, {format_bytes(sent)} to distribute"
+    if 0 < sent < devices * held:
+        dtype = metadata["inputs"]["dtype"]
+        text += f" ({devices:,} × {format_bytes(sent // devices)}, because it is sent as unprocessed {dtype})"
+    return text
 
 
 def _describe_owners(owners: Owners) -> str:
@@ -353,6 +364,8 @@ def _describe_inputs(metadata: Metadata) -> list[str]:
         scale = "taken as they are"
     elif scaling["how"] == "pixels":
         scale = "pixels from 0 (black) to 1 (white)"
+    elif scaling["how"] == "channels":
+        scale = "standardized by channel"
     elif scaling["how"] == "whole":
         scale = f"standardized as a whole: mean {scaling['offset']:.4g}, standard deviation {scaling['scale']:.4g}"
     else:

@@ -17,6 +17,7 @@ from PIL import Image
 from ddjax.backend.memo import Memo, share_results
 from ddjax.data import load_dataset
 from ddjax.data.preprocessing.audio import log_mel
+from ddjax.data.readers.tfds.keys import _expand_groups
 from ddjax.data.readers.tfds.records import read_records
 from ddjax.errors import InputError
 from ddjax.experiments import build
@@ -193,8 +194,9 @@ def test_hidden_labels_are_no_class(folder):
     dataset = load(folder, "hidden")
     in_order(dataset.x_test, kept("image", "test"))
     assert dataset.notes[1:] == ("the split 'test' has no labels", "the test set is tfds:hidden (validation_matched)")
-    with pytest.raises(InputError, match="12 of 52 examples have no label"):
-        load(folder, "partly")
+    partly = load(folder, "partly", needs_test_set=False)
+    in_order(partly.x_train, kept("image"))
+    assert "12 of 52 examples of tfds:partly have no label" in partly.notes[0]
     in_order(load(folder, "partly", unlabeled=True).x_train, kept("image", "partly"))
 
 
@@ -287,3 +289,8 @@ def test_parquet_that_lacks_examples_is_read_with_a_warning(tmp_path):
     tfds.core.file_adapters.ParquetFileAdapter.write_examples(tmp_path / "shard", [(0, b"x")] * 140)
     with pytest.warns(UserWarning, match="lack examples"):
         assert len([*read_records(tmp_path / "shard", 240, "parquet")]) == 140
+
+
+def test_a_feature_is_no_group_of_the_features_that_begin_with_its_name():
+    features = dict.fromkeys(["image", "image/filename", "traits/mass", "traits/tall"])
+    assert _expand_groups(["image", "traits"], features) == ["image", "traits/mass", "traits/tall"]

@@ -140,6 +140,11 @@ def pad_audio(clips: Sequence[np.ndarray], length: int) -> np.ndarray:
     return array
 
 
+def choose_length(recordings: Sequence[np.ndarray]) -> int:
+    """Return the 95th percentile of the lengths of recordings."""
+    return int(np.quantile([*map(len, recordings)], _CUT, method="higher"))
+
+
 def equalize_lengths(
     train: Sequence[np.ndarray], test: Sequence[np.ndarray], sample_rate: int
 ) -> tuple[np.ndarray, np.ndarray, tuple[str, ...]]:
@@ -147,7 +152,7 @@ def equalize_lengths(
 
     Return the training clips, the test clips, and a message for the user if any training clips were cut.
     """
-    length = int(np.quantile([len(clip) for clip in train], _CUT, method="higher"))
+    length = choose_length(train)
     notes: tuple[str, ...] = ()
     if long_clips := sum(len(clip) > length for clip in train):
         notes = (f"{long_clips:,} of {len(train):,} clips are longer than {length / sample_rate:.2f} s and are cut",)

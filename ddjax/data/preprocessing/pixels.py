@@ -15,7 +15,7 @@ _MANY = 2**28
 
 def is_worth_keeping_bytes(x: Any, count: int, scaling: Scaling) -> bool:
     """Return whether `keep_bytes` applies to `count` of the examples `x`, and saves much memory."""
-    return x.dtype == np.uint8 and scaling.how != "columns" and count * math.prod(x.shape[1:]) > _MANY
+    return x.dtype == np.uint8 and not scaling.offset.ndim and count * math.prod(x.shape[1:]) > _MANY
 
 
 def keep_bytes(x: Any, rows: np.ndarray, scaling: Scaling) -> Examples:

@@ -56,6 +56,8 @@ def raw_examples(dataset: Dataset) -> RawExamples:
         scale = full_scale(np.asarray(train))[1]
     elif raw:
         kind = "texts"
+    elif "signals" in dataset.source:
+        kind = "rows of numbers"
     elif train.dtype == object or train.ndim == 3 or (train.ndim == 4 and train.shape[3] in (1, 3)):
         kind = "images"
         scale = 0 if train.dtype == object else white_level(train)
@@ -77,7 +79,7 @@ def read_raw(kind: str, scale: float, x: Any) -> list[Any]:
     if kind != "images":
         return list(x)
     if x.dtype == object:
-        return [decode_images([file], str(file), "RGB")[0][0] for file in x]
+        return [decode_images([file], str(file), "RGB", dtype="uint8")[0][0] for file in x]
     images = x[..., None] if x.ndim == 3 else x
     if images.dtype == np.uint8:
         return [*images]

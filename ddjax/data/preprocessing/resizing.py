@@ -26,7 +26,7 @@ def is_image_shape(shape: Sequence[int]) -> bool:
 def resize_dataset(dataset: Dataset, size: int, source: str) -> Dataset:
     """Give all images `size` × `size` pixels; raise `InputError` if the dataset `source` has no such images."""
     shape = dataset.x_train.shape[1:]
-    if len(shape) not in (2, 3) or "sample_rate" in dataset.source:
+    if len(shape) not in (2, 3) or dataset.source.keys() & {"sample_rate", "signals"}:
         raise InputError(f"--image_size is for images, but {source} has other inputs")
     dataset = dataset._replace(source={**dataset.source, "resized": True})
     if shape[:2] == (size, size):

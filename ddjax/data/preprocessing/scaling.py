@@ -11,7 +11,7 @@ from ddjax.data.rows import iterate_blocks
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.types import working_dtype
 
-STANDARDIZE = ("columns", "whole", "pixels", "none")
+STANDARDIZE = ("columns", "channels", "whole", "pixels", "none")
 _WHITE = (1, 16, 255, 65535)  # usual values of a white pixel
 # Inputs are far from unit scale if their root mean square is above _LARGE or their mean squared norm is below _SMALL.
 # Pixels from 0 to 255 are far from unit scale; pixels from 0 to 1 and rows of norm 1 are not.
@@ -28,7 +28,7 @@ class Scaling(NamedTuple):
 
     Attributes:
       how: method of scaling: `none`, `whole` (one offset and one scale for all numbers), `pixels` (from 0 for black to
-        1 for white) or `columns` (one offset and one scale per column).
+        1 for white), `columns` (one offset and one scale per column) or `channels` (the same for the last axis).
       offset: value to subtract: a scalar, or an array `[P]` with one value per column.
       scale: positive divisor or divisors, in the same shape as `offset`.
       kinds: for each column, `deviation` if its scale is its standard deviation, or `range` if its scale is the largest
@@ -61,7 +61,7 @@ class Scaling(NamedTuple):
                 block = x[rows[start : start + _ROWS]]
                 if self.how == "none":
                     scaled[part] = block
-                elif self.how != "columns":
+                elif self.how not in ("columns", "channels"):
                     scaled[part] = block
                     scaled[part] -= self.offset.astype(dtype)
                     scaled[part] /= self.scale.astype(dtype)
@@ -116,6 +116,8 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
     how = standardize or choose_input_scaling(dataset)
     if how == "columns":
         return by_column(np.asarray(x))
+    if how == "channels":
+        return _by_channel(x)
     if how == "pixels":
         return Scaling("pixels", np.array(0.0), np.array(float(white_level(x))))
     if how == "whole":
@@ -135,6 +137,8 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
 def choose_input_scaling(dataset: Dataset) -> str:
     """Return the value of `standardize` that `input_scaling` takes by default."""
     x: Any = dataset.x_train
+    if "signals" in dataset.source:
+        return "channels"
     if dataset.columns or x.dtype.kind in "iu" or (not dataset.scaled and _is_badly_scaled(x)):
         return "columns" if x.ndim == 2 else "whole"
     return "none"
@@ -255,6 +259,15 @@ def by_column(x: np.ndarray) -> Scaling:
             scale[number] = column.std()
             kinds.append("deviation")
     return Scaling("columns", offset, scale, tuple(kinds))
+
+
+def _by_channel(x: Any) -> Scaling:
+    """Make the scaling that standardizes each entry of the last axis; a constant channel becomes 0."""
+    axes = tuple(range(x.ndim - 1))
+    count = math.prod(x.shape[:-1])
+    mean = np.sum([block.sum(axes, dtype=float) for block in iterate_blocks(x)], 0) / count
+    deviation = np.sqrt(np.sum([np.square(block - mean).sum(axes) for block in iterate_blocks(x)], 0) / count)
+    return Scaling("channels", mean, np.where(deviation > 1e-9 * abs(mean), deviation, 1.0))
 
 
 def _root_mean_square(x: np.ndarray) -> np.ndarray:

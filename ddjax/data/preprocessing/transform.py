@@ -21,11 +21,13 @@ from ddjax.data.preprocessing.padding import Padding, fit_length, infer_padding
 from ddjax.data.preprocessing.pretrained import FeatureExtractor, compute_features
 from ddjax.data.preprocessing.resizing import is_image_shape, resize_images
 from ddjax.data.preprocessing.scaling import Scaling
+from ddjax.data.preprocessing.signals import fit_signals
 from ddjax.data.preprocessing.tokens import token_ids, truncation_notes
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array, to_examples
 from ddjax.data.tabular.columns import parse_as_trained
 from ddjax.data.tabular.encoding import encode_columns, list_input_names
+from ddjax.data.tabular.rearranging import join_texts
 from ddjax.data.tabular.roles import assign_roles
 from ddjax.data.tabular.table import Table, match_ignoring_case, name_by_position
 from ddjax.data.texts import decode_utf8
@@ -35,6 +37,7 @@ from ddjax.phrases import format_count
 
 _SAMPLE = 1000  # examples that are compared with the training examples
 _FAR = 10  # deviations from the mean of the training inputs
+_TEXT_FILES = {"documents": "texts", "signals": "signals"}  # key of `Inputs` → medium
 _UNSCALED = {"how": "none"}
 
 
@@ -112,7 +115,8 @@ class Preprocessing(NamedTuple):
         """
         raw = self.raw
         opens_files = "documents" in raw.inputs or not (raw.columns or raw.inputs["tokens"] or "names" in raw.inputs)
-        options = options._replace(opens_files=opens_files, classes=self.classes)
+        medium = next((name for key, name in _TEXT_FILES.items() if key in raw.inputs), "")
+        options = options._replace(opens_files=opens_files, classes=self.classes, file_medium=medium)
         recorded = self.extractor.options if self.extractor else {}
         return options._replace(**{name: getattr(options, name) or value for name, value in recorded.items()})
 
@@ -137,9 +141,9 @@ class Preprocessing(NamedTuple):
         arrays, used = self._select_arrays(examples, options)
         images, image_notes = self.fit_images(arrays.x, arrays.path)
         arrays = arrays._replace(x=images, notes=(*arrays.notes, *image_notes))
-        if self._keeps_inputs and arrays.kind != "image files" and "sample_rate" not in self.inputs:
+        if self._keeps_inputs and arrays.kind not in ("image files", "signals") and "sample_rate" not in self.inputs:
             return Encoded(encode_given_inputs(arrays, self.inputs), arrays.notes, used)
-        x, notes = self._encode_arrays(arrays)
+        x, notes = self._encode_arrays(arrays, options)
         return Encoded(x, (*arrays.notes, *notes), used)
 
     def fit_images(self, x: Any, path: str) -> tuple[Any, tuple[str, ...]]:
@@ -211,7 +215,7 @@ class Preprocessing(NamedTuple):
 
     def _restore_positions(self, table: Table) -> Table:
         """Give the columns of a table without a header the numbers that they had beside the target."""
-        names = [column.name for column in self.columns]
+        names = [column.name for column in self.columns if "+" not in column.name]  # without joined texts
         positions = name_by_position(len(names) + 1)
         if table.names not in (positions, positions[:-1]) or not {*names} < {*positions}:
             return table
@@ -258,12 +262,12 @@ class Preprocessing(NamedTuple):
             names = [name for name in table.file_names if table.kind(name) == "values"]
             if not names:
                 raise InputError(f"{table.path} holds images or audio, but the models learned from texts")
+        key = "".join(names) or options.input_key
+        if self.inputs["tokens"] and "+" in key and match_ignoring_case(key, table.names) not in table.names:
+            used = self._find_columns(table, key.split("+"))
+            return Examples(table.path, np.array(join_texts(table, key).texts(key), np.dtypes.StringDType())), used
         if names := names or self.inputs.get("names", []):
             used = self._find_columns(table, names)
-        elif self.inputs["tokens"] and "+" in options.input_key and options.input_key not in table.names:
-            used = self._find_columns(table, options.input_key.split("+"))  # texts that the reader of TFDS has joined
-            texts = [" ".join(parts) for parts in zip(*map(table.texts, used), strict=True)]
-            return Examples(table.path, np.array(texts, np.dtypes.StringDType())), used
         else:
             roles = assign_roles(table, options := options._replace(unlabeled=True))
             table.check_columns(used := (roles.input,) if roles.input else roles.remaining)
@@ -282,7 +286,7 @@ class Preprocessing(NamedTuple):
         columns = [_read_numbers(table, name) for name in used]
         return Examples(table.path, np.column_stack(columns), notes=notes), used
 
-    def _encode_arrays(self, examples: Examples) -> tuple[np.ndarray, Sequence[str]]:
+    def _encode_arrays(self, examples: Examples, options: ReadOptions) -> tuple[np.ndarray, Sequence[str]]:
         inputs = self.inputs
         path = examples.path
         x = examples.x
@@ -294,10 +298,13 @@ class Preprocessing(NamedTuple):
             x = as_array(x[:, inputs["first_column"] :][:, : shape[0]])  # other columns have no weights
             x = np.pad(x, ((0, 0), (0, shape[0] - x.shape[1])))
         elif examples.kind == "image files":
-            if len(shape) < 2 or "sample_rate" in inputs:
+            if len(shape) < 2 or inputs.keys() & {"sample_rate", "signals"}:
                 raise InputError(f"{path} holds images, but the models learned from other inputs")
-            x, notes = decode_images(x, path, "RGB" if shape[2:] == (3,) else "L", shape[:2])
+            mode = "RGB" if shape[2:] == (3,) else "L"
+            x, notes = decode_images(x, path, mode, shape[:2], aligns=options.rules.aligns_jpeg, dtype=inputs["dtype"])
             x = x[..., None] if shape[2:] == (1,) else x
+        elif examples.kind == "signals" or ("signals" in inputs and x.ndim == 3):
+            x, notes = fit_signals(x, shape[0])
         elif "vocabulary_size" in inputs:
             x = as_token_ids(x, inputs["vocabulary_size"], f"{path}: x")
             if "next_token" in inputs and x.shape[1] > shape[0]:  # the prediction follows the end of a text

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from ddjax.data.labels import join_names
-from ddjax.data.readers.csv_headers import explain_data_row, is_header
-from ddjax.data.readers.csv_layouts import SEPARATORS, find_layout, read_rows
+from ddjax.data.readers.csv_headers import count_title_rows, explain_data_row, is_header
+from ddjax.data.readers.csv_layouts import SEPARATORS, find_layout, protect_stray_quotes, read_rows
 from ddjax.data.tabular.table import Table, make_table, name_by_position, parse_position
 from ddjax.data.texts import clean_text, read_numbers
 from ddjax.errors import InputError
@@ -18,14 +18,20 @@ from ddjax.text_files import read_text
 # A text up to this length, such as the value of a pixel, is stored once, however often a table repeats it.
 _SHORT = 3
 _EXCEL = re.compile(r'\ufeff?"?sep=(.)"?[;,\t]*(?=\r|\n)', re.IGNORECASE)
+_ARFF = re.compile(r"(?:\s*+%[^\r\n]*+)*+\s*@relation", re.IGNORECASE)
 _TOTAL = re.compile(r"((grand |sub)?totals?|sum|summe|gesamt(summe)?|insgesamt):?", re.IGNORECASE)
 # How texts begin that are no tables; a download may yield a page about the file instead of the file.
-_OTHERS = {"<!doctype": "a web page", "<html": "a web page", "@relation": "an ARFF file", '{"': "JSON", "[{": "JSON",
+_OTHERS = {"<!doctype": "a web page", "<html": "a web page", '{"': "JSON", "[{": "JSON",
            "[[": "JSON", "versionhttps://git-lfs": "a pointer of Git LFS, not the file itself"}  # fmt: skip
 
 
 def read_table(
-    path: str, encoding: str = "", comment: str = "", ignore_columns: str = "", column: str | None = None
+    path: str,
+    encoding: str = "",
+    comment: str = "",
+    ignore_columns: str = "",
+    column: str | None = None,
+    keeps_stray_quotes: bool = True,
 ) -> Table:
     """Read a table from a file, which may be compressed; cells are read as strings, and empty cells become null.
 
@@ -40,6 +46,7 @@ def read_table(
       ignore_columns: names of unused columns, joined by `+`; all other column names must be unique in the header.
       column: the user's name or position of a column, or an empty text; `None` if the table must have a header. The
         columns of a table without a header are named 1, 2, ….
+      keeps_stray_quotes: whether `protect_stray_quotes` applies.
 
     Raises:
       InputError: the file is missing or cannot be read, or the header or a row is malformed.
@@ -47,6 +54,8 @@ def read_table(
     import pyarrow as pa  # slow to import
 
     text = read_text(path, ".csv", encoding)
+    if _ARFF.match(text):
+        raise InputError(f"{path} is an ARFF file; open it with scipy.io.arff.loadarff, and save its table as .csv")
     start = "".join(text[:1000].lower().split())
     if kind := next((name for sign, name in _OTHERS.items() if start.startswith(sign)), ""):
         raise InputError(f"{path} is {kind}; a table with a header is needed, such as a .csv")
@@ -57,6 +66,8 @@ def read_table(
         text = "\n".join("" if number in comments else line for number, line in enumerate(written, 1))
     excel = _EXCEL.match(text)
     text = text[excel.end() :] if excel else text
+    if keeps_stray_quotes:
+        text = protect_stray_quotes(text)
     separator, skipped = find_layout(text, excel[1] if excel else "")
     rows: list[list[str]] = []
     lines: list[int] = []
@@ -73,6 +84,11 @@ def read_table(
     notes: tuple[str, ...] = ()
     if separator != "," and not excel:
         notes = (f"{SEPARATORS[separator]} separates the columns",)
+    if column is not None and (titles := count_title_rows(rows, column)):
+        title = clean_text(" ".join(rows[0]))
+        notes += (f"the table begins on line {lines[titles]}; what is above it ({title!r}) is not read",)
+        del rows[:titles], lines[:titles]
+        skipped = 0
     has_header = column is None or is_header([*map(clean_text, rows[skipped])], rows[skipped + 1 :], column)
     if not has_header:
         skipped = 0

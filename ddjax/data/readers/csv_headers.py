@@ -32,6 +32,23 @@ def is_header(head: Sequence[str], rows: Rows, column: str) -> bool:
     return bool(categories) or position is None
 
 
+def count_title_rows(rows: Rows, column: str) -> int:
+    """Count the rows above a table without a header; `column` is as in `is_header`."""
+    body = rows[-_SAMPLE:]
+    width = len(body[len(body) // 2])
+    begins_with_numbers = read_numbers(_list_cells(body, 0)).mostly
+
+    def is_title(row: Sequence[str]) -> bool:
+        cells = [*filter(None, map(clean_text, row))]
+        is_short = 2 * len(row) <= width or (len(cells) == 1 < width and bool(row[0]) and begins_with_numbers)
+        return is_short and 0 in read_numbers(cells).strange
+
+    count = next((number for number, row in enumerate(rows[:_SAMPLE]) if not is_title(row)), 0)
+    if not count or is_header([*map(clean_text, rows[count])], rows[count + 1 :], column):
+        return 0
+    return count
+
+
 def explain_data_row(head: Sequence[str], rows: Rows) -> str:
     """Say why a supposed header looks like data: it holds only numbers, or its texts recur below; otherwise empty."""
     numbers = read_numbers(head)

@@ -53,6 +53,20 @@ def _is_one_column(text: str) -> bool:
     return False
 
 
+def protect_stray_quotes(text: str) -> str:
+    """Quote all fields of a TSV file whose quotation marks are plain text, and would break or merge its rows."""
+    if '"' not in text or "\t" not in text.lstrip("\r\n").partition("\n")[0]:
+        return text
+    lines = re.split(r"\r\n?|\n", text)
+    tabs = [line.count("\t") for line in lines if line.strip()]
+    if len({*tabs}) > 1:
+        return text
+    with contextlib.suppress(csv.Error):
+        if sum(len(row) == tabs[0] + 1 for _, row in read_rows(text, "\t")) == len(tabs):
+            return text
+    return "\n".join(line and '"' + line.replace('"', '""').replace("\t", '"\t"') + '"' for line in lines)
+
+
 def has_columns(text: str) -> bool:
     """Return whether the beginning of a file looks like a table with several columns."""
     return any(_detect_header(text, sign).clear for sign in SEPARATORS)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from ddjax.data.examples import SPLIT_WORDS, Splits, find_split_word
+from ddjax.data.examples import SPLIT_WORDS, Splits, find_plain_split, find_split_word
 from ddjax.data.labels import join_names
 from ddjax.data.readers.formats import (
     TABLE_SUFFIXES,
@@ -22,6 +22,7 @@ from ddjax.data.readers.formats import (
     split_suffix,
     walk,
 )
+from ddjax.data.reading_rules import ReadingRules
 from ddjax.errors import InputError
 
 Parts = tuple[str, ...]  # names of the folders below the root, and of the file
@@ -29,6 +30,7 @@ Parts = tuple[str, ...]  # names of the folders below the root, and of the file
 _SHARD = re.compile(r"(.*?)[-_.]?\d+-of-\d+.*")  # as the package `datasets` names them: train-00000-of-00002
 _ANONYMOUS_SHARD = re.compile(r"part\W.*|[0-9a-f]{32}-\d+")  # as Spark, Dask and pandas name them
 _SPLIT_AFFIX = re.compile(r"^(train|test)[-_. ]+|[-_. ]+(train|test)$", re.IGNORECASE)
+_TODAY = ReadingRules()
 _AMBIGUOUS = ("val", "dev", "eval")  # words for splits that may also name a device
 _INDEXES = ("state.json", "dataset_info.json", "dataset_dict.json", "_SUCCESS")  # files that list other files
 
@@ -52,7 +54,9 @@ class DataFile(NamedTuple):
     constants: Mapping[str, str | None] = {}
 
 
-def find_files(path: str, file_format: str, only: Sequence[Parts] = ()) -> tuple[list[DataFile], list[str]]:
+def find_files(
+    path: str, file_format: str, only: Sequence[Parts] = (), rules: ReadingRules = _TODAY
+) -> tuple[list[DataFile], list[str]]:
     """Find the files of a dataset, and determine the split and the device to which each file belongs.
 
     A word such as `train` or `test` in the name of a folder or a file gives the split; without such a word, the split
@@ -63,6 +67,7 @@ def find_files(path: str, file_format: str, only: Sequence[Parts] = ()) -> tuple
       path: path of a file or a folder.
       file_format: format of the files, from `formats.detect_format`.
       only: the files of the folder that are considered; empty for all.
+      rules: rules of the readers.
 
     Returns:
       The files of the dataset in sorted order, and the names of the skipped files (not counting hidden files).
@@ -82,7 +87,7 @@ def find_files(path: str, file_format: str, only: Sequence[Parts] = ()) -> tuple
     else:
         if file_format != "leaf" and not (_has_pair(members) or any(parts[-1] == "state.json" for parts in everything)):
             _check_one_format(path, everything, members)
-        splits = _split_by_words(path, members)
+        splits = _split_by_words(path, members, rules)
     devices = {} if file_format == "idx" else _name_devices(splits, file_format)
     files = [
         DataFile(root.joinpath(*parts), split, devices.get(parts, ""), "/".join(parts), _read_constants(parts))
@@ -92,13 +97,18 @@ def find_files(path: str, file_format: str, only: Sequence[Parts] = ()) -> tuple
 
 
 def open_files(
-    path: str, file_format: str, read: Callable[[str, Sequence[DataFile]], Any], only: Sequence[Parts] = ()
+    path: str,
+    file_format: str,
+    read: Callable[[str, Sequence[DataFile]], Any],
+    only: Sequence[Parts] = (),
+    *,
+    rules: ReadingRules,
 ) -> Splits:
     """Find the files of a dataset with `find_files`, and return its splits without reading them yet.
 
     When a split is needed, it is read by `read(name, files)`, where `name` identifies the split in errors.
     """
-    files, skipped = find_files(path, file_format, only)
+    files, skipped = find_files(path, file_format, only, rules)
     readers = {}
     for split in dict.fromkeys(file.split for file in files):
         members = [file for file in files if file.split == split]
@@ -205,7 +215,15 @@ def _find_mark(parts: Parts, members: set[str], split_keys: set[str]) -> _Mark:
     return min(marks, key=lambda mark: (mark.name.lower() != mark.word, mark.word in _AMBIGUOUS), default=_Mark())
 
 
-def _split_by_words(path: str, members: Sequence[Parts]) -> dict[Parts, str]:
+def _find_joined_mark(parts: Parts) -> _Mark:
+    """Find a folder such as `trainset` in the path `parts`."""
+    for depth, folder in enumerate(parts[:-1]):
+        if split := find_plain_split(folder):
+            return _Mark(split, split, parts[: depth + 1], True)
+    return _Mark()
+
+
+def _split_by_words(path: str, members: Sequence[Parts], rules: ReadingRules) -> dict[Parts, str]:
     """Assign files to splits by words such as `train` in their paths; files that are to be skipped get no split."""
     constants = [pair for parts in members for pair in _read_constants(parts).items()]
     split_keys = {key for key, _ in constants} - {
@@ -213,6 +231,8 @@ def _split_by_words(path: str, members: Sequence[Parts]) -> dict[Parts, str]:
     }
     names = {"/".join(parts).lower() for parts in members}
     marks = {parts: _find_mark(parts, names, split_keys) for parts in members}
+    if rules.finds_further_splits:
+        marks |= {parts: _find_joined_mark(parts) for parts, mark in marks.items() if not mark.word}
     training = [parts for parts, mark in marks.items() if SPLIT_WORDS.get(mark.word) == "train"]
     unmarked = [parts for parts, mark in marks.items() if not mark.word]
     if not training:

@@ -4,22 +4,30 @@ import collections
 import re
 from collections.abc import Collection, Mapping, Sequence
 
-from ddjax.data.examples import SPLIT_WORDS, find_split_word
+from ddjax.data.examples import SPLIT_WORDS, find_plain_split, find_split_word
 
 Folder = tuple[str, ...]  # names of a folder and of its parents, from the top
 
 _OWNER = re.compile(r"(client|site|device|node|worker|party|silo|hospital|cent(er|re)|domain)(\d+|[\W_]\w+)", re.I)
+_PART = re.compile(r".*(fold|part|batch|chunk|shard|images|audio|data|set|split)[\W_]*\d+", re.I)
 _CLASS_STEMS = {"", "c", "n", "class", "label", "category", "digit", "grade"}
 _UNLABELLED = {"unsup", "unlabeled", "unlabelled"}  # as in the reviews of IMDb
 
 
-def assign_splits(folders: Collection[Folder]) -> dict[Folder, str]:
-    """Return the split of each folder; a folder that lies beside the splits, or holds unlabelled files, is left out."""
+def assign_splits(folders: Collection[Folder], pairs_unlike_names: bool = True) -> dict[Folder, str]:
+    """Return the split of each folder; a folder that lies beside the splits, or holds unlabelled files, is left out.
+
+    With `pairs_unlike_names`, folders such as `trainset` and `Test Data` are splits, too.
+    """
     children: dict[Folder, set[str]] = collections.defaultdict(set)
     for folder in folders:
         for depth, name in enumerate(folder):
             children[folder[:depth]].add(name)
     marks = {parent: _mark_splits(parent, children) for parent in children}
+    for parent, names in children.items() if pairs_unlike_names else ():
+        plain = {name: find_plain_split(name) for name in names}
+        if _has_test_split(plain) and not _has_test_split(marks[parent]):
+            marks[parent] = plain
     splits = {}
     for folder in folders:
         words = (marks[folder[:depth]].get(name) for depth, name in enumerate(folder))
@@ -27,6 +35,10 @@ def assign_splits(folders: Collection[Folder]) -> dict[Folder, str]:
         if split and _UNLABELLED.isdisjoint(folder):
             splits[folder] = split
     return splits
+
+
+def _has_test_split(marks: Mapping[str, str]) -> bool:
+    return {*marks.values()} - {""} > {"train"}
 
 
 def _mark_splits(parent: Folder, children: Mapping[Folder, set[str]]) -> dict[str, str]:
@@ -77,6 +89,11 @@ def find_class_level(files: Sequence[Folder]) -> int | None:
 def are_owner_names(names: Collection[str]) -> bool:
     """Return whether all names are like `client_1` or `site-b`."""
     return all(map(_OWNER.fullmatch, names))
+
+
+def are_part_names(names: Collection[str]) -> bool:
+    """Return whether all names are like `fold1` or `images_part_2`."""
+    return all(map(_PART.fullmatch, names))
 
 
 def _holds_owners(folders: Collection[Folder], upper: int, lower: int) -> bool:

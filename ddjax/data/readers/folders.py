@@ -1,47 +1,30 @@
 """Folders of images, recordings or texts, which are listed into a table with one row for each file."""
 
 import os
+import re
 from collections.abc import Collection, Sequence
 from functools import partial
-from pathlib import Path
-from typing import NamedTuple
-
-import numpy as np
 
 from ddjax.data.assembly import assemble_dataset
 from ddjax.data.dataset import Dataset
-from ddjax.data.examples import Splits
+from ddjax.data.examples import Splits, interpret_split
 from ddjax.data.labels import NEXT_TOKEN, join_names
 from ddjax.data.readers import folder_levels as levels
+from ddjax.data.readers import folder_patterns as patterns
 from ddjax.data.readers.files import Parts, skipped_notes
 from ddjax.data.readers.folder_levels import Folder
-from ddjax.data.readers.formats import MEDIA, choose_medium, detect_format, find_medium, is_table_name, walk
-from ddjax.data.readers.named_files import make_file_column
+from ddjax.data.readers.formats import MEDIA, detect_format, find_medium, is_table_name
+from ddjax.data.readers.listings import Listing, check_media_options, describe_owners, list_folder, make_file_table
+from ddjax.data.readers.masks import find_masks
 from ddjax.data.readers.tables import open_label_tables, open_tables
 from ddjax.data.reading_rules import OLDEST_RULES
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
-from ddjax.data.tabular.table import Part, Table, parse_position
+from ddjax.data.tabular.table import Table, parse_position
 from ddjax.errors import InputError
+from ddjax.text_files import first_lines
 
 _TARGET = "class"
-
-
-class _Listing(NamedTuple):
-    """The content of a folder.
-
-    Attributes:
-      path: the folder, as the user named it.
-      root: the folder to which the files are relative.
-      medium: a key of `MEDIA`.
-      files: the files of this medium.
-      other_files: all other files that are not hidden.
-    """
-
-    path: str
-    root: Path
-    medium: str
-    files: list[Parts]
-    other_files: list[Parts]
+_MOST_LISTS = 20  # more text files than this belong to single examples
 
 
 def read_folder(options: ReadOptions, path: str) -> Dataset:
@@ -59,48 +42,110 @@ def read_folder(options: ReadOptions, path: str) -> Dataset:
 
 def open_folder(options: ReadOptions, path: str) -> Splits:
     """Return the splits of a folder; for prediction, all files form one split."""
-    listing = _list_folder(path)
+    listing = list_folder(options, path)
+    if not listing.medium:
+        raise InputError(
+            f"{path} has no recordings, texts or images that Pillow can read (.png, .jpg, …), but "
+            f"{join_names(['/'.join(parts) for parts in listing.other_files], 3)}"
+        )
     if options.task == NEXT_TOKEN:
         return open_tables(options, path)
     if options.new and options.unlabeled:
         return _open_unlabelled(options, listing, listing.files)
-    tables = [parts for parts in listing.other_files if is_table_name(parts)]
+    tables = [parts for parts in listing.other_files if is_table_name(parts)] or _find_lists(listing)
+    if listing.medium == "signals" and not (tables or options.file_medium) and _are_client_tables(listing.files):
+        return open_tables(options, path)
     names_column = options.input_key or (options.target_column and parse_position(options.target_column) is None)
     splits, level = _divide_files(options, listing)
-    if tables and (level is None or names_column) and not options.unlabeled:
-        return open_label_tables(options, path, tables)
+    masks = (
+        find_masks(listing.root, listing.files)
+        if listing.medium == "images" and options.rules.checks_class_folders
+        else []
+    )
+    if tables and not options.unlabeled:
+        if level is None or names_column:
+            return open_label_tables(options, path, tables)
+        if _prefers_table(options, listing, tables, splits["train"], level):
+            return open_label_tables(options, path, tables)
+    if masks:
+        raise _masks_error(options, listing, masks)
     if level is not None:
         return _open_classes(options, listing, splits, level, tables)
     if options.unlabeled:
         return _open_unlabelled(options, listing, splits["train"])
-    raise InputError(
-        f"{path} has no folders for classes; put the files of each class in a separate folder, or add a table, such "
-        "as labels.csv, with the name and the label of each file"
+    advice = patterns.suggest_labels_in_names(path, splits) or (
+        "put the files of each class in a separate folder, or add a table, such as labels.csv, with the name and the "
+        "label of each file"
     )
+    raise InputError(f"{path} has no folders for classes; {advice}")
 
 
-def _list_folder(path: str) -> _Listing:
-    root = Path(path).expanduser()
-    everything = [*walk(root)] if root.is_dir() else [(root.name,)]
-    media = {parts: find_medium(parts) for parts in everything}
-    if not (medium := choose_medium(media.values())):
-        raise InputError(
-            f"{path} has no recordings, texts or images that Pillow can read (.png, .jpg, …), but "
-            f"{join_names(['/'.join(parts) for parts in everything], 3)}"
-        )
-    files = [parts for parts in everything if media[parts] == medium]
-    other_files = [parts for parts in everything if media[parts] != medium]
-    return _Listing(path, root if root.is_dir() else root.parent, medium, files, other_files)
+def _find_lists(listing: Listing) -> list[Parts]:
+    """Find the text files, such as `train.txt`, that have the name of a file and a further value on each line."""
+
+    def is_list(parts: Parts) -> bool:
+        lines = first_lines(listing.root.joinpath(*parts)).strip().splitlines()
+        words = re.split(r"[\s,;]+", lines[-1]) if lines else []
+        return len(words) > 1 and any(find_medium((word,)) == listing.medium for word in words)
+
+    texts = sorted((parts for parts in listing.other_files if find_medium(parts) == "texts"), key=len)
+    return sorted(filter(is_list, texts[:_MOST_LISTS]))
 
 
-def _divide_files(options: ReadOptions, listing: _Listing) -> tuple[dict[str, list[Parts]], int | None]:
+def _are_client_tables(files: Sequence[Parts]) -> bool:
+    """Return whether files of numbers hold the examples of a client or a split each, and not one example."""
+    folders = {parts[:-1] for parts in files}
+    names = {name for folder in folders for name in folder if not interpret_split(name)}
+    stems = {os.path.splitext(parts[-1])[0] for parts in files}
+    if all(map(interpret_split, stems)) or len(files) <= len(names):
+        return True
+    return levels.are_owner_names(names or stems)
+
+
+def _prefers_table(
+    options: ReadOptions, listing: Listing, tables: Sequence[Parts], training: Sequence[Parts], level: int
+) -> bool:
+    """Return whether a table has the labels of the files, although the folders on this level may be classes."""
+    if options.target_column or not options.rules.checks_class_folders:
+        return False
+    folders = levels.list_names({parts[:-1] for parts in training}, level)
+    are_parts = levels.are_part_names(folders) or levels.are_owner_names(folders)
+    try:
+        splits = open_label_tables(options, listing.path, tables)
+        table = splits.readers[splits.training_split()]()
+    except InputError:
+        return are_parts  # then the user gets the error
+    assert isinstance(table, Table)
+    if are_parts or not table.file_names or "label" not in table.names or table.kind("label") != "values":
+        return are_parts and bool(table.file_names)
+    return 2 * table.rows >= len(training) and len({*table.texts("label")}) != len(folders)
+
+
+def _masks_error(options: ReadOptions, listing: Listing, masks: Sequence[Parts]) -> InputError:
+    """Make the refusal of a folder with masks, with a pattern that leaves them out if there is one."""
+    images = sorted({*listing.files}.difference(masks))
+    splits, level = _divide_files(options._replace(target_column=""), listing._replace(files=images))
+    start = f"{listing.path} seems to hold segmentation masks, such as {'/'.join(masks[0])}"
+    if level is None and not options.unlabeled:
+        return InputError(f"{start}, but no classes; to predict masks, give arrays and your own --loss")
+    stems = [os.path.splitext(parts[-1])[0] for parts in images]
+    beginning = os.path.commonprefix(stems)  # noqa: RUF071 (of letters, not of folders)
+    ending = os.path.commonprefix([stem[::-1] for stem in stems])[::-1]  # noqa: RUF071
+    for name in ("*", f"*{ending}", f"{beginning}*"):
+        pattern = patterns.write_dataset_pattern(splits, {} if level is None else {level: "label"}, name)
+        if not patterns.select_matches(pattern, masks):
+            return InputError(f"{start}; to read only the images, use {patterns.format_flag(listing.path, pattern)}")
+    return InputError(f"{start}; move them out of the folder")
+
+
+def _divide_files(options: ReadOptions, listing: Listing) -> tuple[dict[str, list[Parts]], int | None]:
     """Return the files of each split, and the level of the classes in the training split, if it has any."""
     folders = {parts[:-1] for parts in listing.files}
     level: int | None = None
     if not options.rules.finds_class_level:
         split_of, level = levels.assign_top_splits(folders)
     else:
-        split_of = levels.assign_splits(folders)
+        split_of = levels.assign_splits(folders, options.rules.finds_further_splits)
     splits: dict[str, list[Parts]] = {}
     for parts in listing.files:
         if split := split_of.get(parts[:-1]):
@@ -134,14 +179,14 @@ def _describe_level(folders: Collection[Folder], level: int) -> str:
     return f"{level + 1} ({join_names(sorted(levels.list_names(folders, level)), 3)})"
 
 
-def _open_unlabelled(options: ReadOptions, listing: _Listing, files: Sequence[Parts]) -> Splits:
+def _open_unlabelled(options: ReadOptions, listing: Listing, files: Sequence[Parts]) -> Splits:
     readers = {"train": partial(_make_table, options, listing, listing.path, files, None, ())}
     notes = skipped_notes(["/".join(parts) for parts in listing.other_files])
     return Splits(listing.path, readers, notes, options={"input_key": MEDIA[listing.medium], "ignore_columns": ""})
 
 
 def _open_classes(
-    options: ReadOptions, listing: _Listing, splits: dict[str, list[Parts]], level: int, tables: Sequence[Parts]
+    options: ReadOptions, listing: Listing, splits: dict[str, list[Parts]], level: int, tables: Sequence[Parts]
 ) -> Splits:
     """Return the splits of a folder whose training split has its classes on this level."""
     path = listing.path
@@ -151,8 +196,9 @@ def _open_classes(
     classes = levels.list_names(training, level)
     varying = levels.list_varying_levels(training) if options.rules.finds_class_level else []
     owner_levels = _choose_owner_levels(options, training, varying, level)
-    notes = [] if options.new else _describe_layout(listing, training, level, varying, owner_levels)
+    notes = [] if options.new else _describe_layout(listing, training, level, owner_levels)
     readers = {}
+    examples = {}
     skipped = {*listing.files, *listing.other_files}
     for split, files in splits.items():
         own_level = level if split == "train" else _find_test_level([parts[:-1] for parts in files], classes)
@@ -162,9 +208,12 @@ def _open_classes(
             continue
         labelled = [parts for parts in files if len(parts) > own_level + 1]
         skipped -= {*labelled}
+        examples[split] = labelled
         name = path if split == "train" else f"{path} ({split})"
         owners = owner_levels if split == "train" else ()
         readers[split] = partial(_make_table, options, listing, name, labelled, own_level, owners)
+    if not (options.new or options.unlabeled):
+        notes[1:1] = _describe_readings(options, listing, examples, level, owner_levels)
     if tables:
         notes.append(f"to take the labels from a table instead, set --dataset={os.path.join(path, *tables[0])}")
     chosen = {"input_key": MEDIA[listing.medium], "target_column": _TARGET, "owner_key": "", "ignore_columns": ""}
@@ -176,14 +225,11 @@ def _open_classes(
     )
 
 
-def _check_options(options: ReadOptions, listing: _Listing, training: Sequence[Folder]) -> None:
+def _check_options(options: ReadOptions, listing: Listing, training: Sequence[Folder]) -> None:
     """Refuse the options that have no effect on a folder of classes."""
     if options.target_column and parse_position(options.target_column) is None:
         raise _level_error(options, listing.path, training)
-    own_option = {"texts": "encoding", "audio": "sample_rate"}.get(listing.medium)
-    for name in _ENTRY.uses:
-        if getattr(options, name) and name not in ("target_column", "task", own_option):
-            raise InputError(f"--{name} is not used by {listing.path!r}, which is a folder of {listing.medium}")
+    check_media_options(options, listing)
 
 
 def _choose_owner_levels(
@@ -209,21 +255,38 @@ def _find_test_level(files: Sequence[Folder], classes: Collection[str]) -> int |
 
 
 def _describe_layout(
-    listing: _Listing, training: Sequence[Folder], level: int, varying: Sequence[int], owner_levels: Sequence[int]
+    listing: Listing, training: Sequence[Folder], level: int, owner_levels: Sequence[int]
 ) -> list[str]:
     notes = [f"the classes are the folders on level {_describe_level(training, level)}"]
-    if len(varying) > 1:
-        notes[0] += "; --target_column takes the number of another level"
     if owner_levels:
-        owners = {_name_owner(folder, owner_levels) for folder in {*training}}
-        notes.append(
-            f"the files belong to {len(owners):,} owners ({join_names(sorted(owners), 3)}); --partition=natural "
-            f"--devices={len(owners)} makes each a device"
-        )
+        notes.append(describe_owners({_name_owner(folder, owner_levels) for folder in {*training}}))
     parent = listing.root.joinpath(*training[0][:level])
     occupied = levels.list_names({parts[:-1] for parts in listing.files}, level)
     if empty := sorted({entry.name for entry in parent.glob("[!._]*") if entry.is_dir()} - occupied):
         notes.append(f"folders without {listing.medium} do not count as classes: {join_names(empty)}")
+    return notes
+
+
+def _describe_readings(
+    options: ReadOptions, listing: Listing, examples: dict[str, list[Parts]], level: int, owner_levels: Sequence[int]
+) -> list[str]:
+    """Return a note with the pattern that was assumed, and a warning if another level may hold the classes."""
+    skipped = sorted({*listing.files}.difference(*examples.values()))
+    describe = partial(patterns.describe_pattern, listing.path, examples, skipped=skipped)
+    assumed = describe(dict.fromkeys(owner_levels[:1], "owner") | {level: "label"})
+    training = [parts[:-1] for parts in examples["train"]]
+    for rival in () if options.target_column else levels.list_varying_levels(training):
+        names = levels.list_names({*training}, rival)
+        if rival != level and not (levels.are_owner_names(names) or levels.are_part_names(names)):
+            return [
+                f"warning: the layout is ambiguous. It is read as {assumed}; if the classes are "
+                f"{join_names(sorted(names), 3)}, use {describe({rival: 'label'})}"
+            ]
+    notes = [f"the folder is read as {assumed}"]
+    classes = levels.list_names({*training}, level)
+    are_doubtful = levels.are_part_names(classes) or levels.are_owner_names(classes)
+    if are_doubtful and (advice := patterns.suggest_labels_in_names(listing.path, examples)):
+        notes.append(f"warning: these folders may be no classes; {advice}")
     return notes
 
 
@@ -233,29 +296,22 @@ def _name_owner(folder: Folder, owner_levels: Sequence[int]) -> str:
 
 def _make_table(
     options: ReadOptions,
-    listing: _Listing,
+    listing: Listing,
     path: str,
     files: Sequence[Parts],
     level: int | None,
     owner_levels: Sequence[int],
 ) -> Table:
-    import pyarrow as pa  # slow to import
-
-    names = ["/".join(parts) for parts in files]
-    paths = [os.path.join(listing.root, name) for name in names]
-    column = MEDIA[listing.medium]
-    columns = {column: make_file_column(paths, listing.medium, options.encoding)}
-    if level is not None:
-        columns[_TARGET] = pa.array([parts[level].encode(errors="replace").decode() for parts in files])
-    line = np.zeros(1, int)
-    rows = zip(files, names, paths, strict=True)
-    parts = [Part(file, line, device=_name_owner(parts[:-1], owner_levels), file=name) for parts, name, file in rows]
-    return Table(path, pa.table(columns), tuple(parts), file_names={column: names})
+    fields = {} if level is None else {_TARGET: [parts[level] for parts in files]}
+    owners = [_name_owner(parts[:-1], owner_levels) for parts in files] if owner_levels else []
+    return make_file_table(options, listing, path, files, fields, owners)
 
 
 def find_misread_classes(path: str) -> set[str]:
     """Return the clients, domains or splits that ddjax 0.5 took for the classes of a folder of images."""
-    listing = _list_folder(path)
+    listing = list_folder(ReadOptions(rules=OLDEST_RULES), path)
+    if not listing.files:
+        return set()
     names = []
     for options in (ReadOptions(rules=OLDEST_RULES), ReadOptions()):
         splits, level = _divide_files(options, listing)

@@ -2,6 +2,7 @@
 
 import collections
 import mimetypes
+import operator
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,10 +22,12 @@ SUFFIXES = {
     ".npz": "npz",
 }
 TYPED_TABLES = ("parquet", "arrow", "jsonl", "json")
-MEDIA = {"images": "image", "audio": "audio", "texts": "text"}  # formats with a file per example → name of the column
+# Formats with a file per example → name of the column.
+MEDIA = {"images": "image", "audio": "audio", "texts": "text", "signals": "signal"}
 TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".jsonl", ".ndjson")
 _AUDIO_SUFFIXES = (".wav", ".flac", ".ogg", ".oga", ".opus", ".mp3", ".aif", ".aiff", ".au")
 _DOCUMENTATION = re.compile(r"readme|licen[cs]e|citation|changelog", re.IGNORECASE)
+_BARE_NAME = re.compile(r"[^./]+(\.\d*|\.[0-9a-f]{16,}|\.eml)?")  # an archive of mails may append a number or a hash
 _TFDS_SHARD = re.compile(r"\.(tfrecord|array_record|parquet)-\d+-of-\d+$")
 _LEAF_STARTS = ('{"users":', '{"num_samples":', '{"user_data":', '{"hierarchies":')
 _LIBSVM_LINE = re.compile(r"[-+]?[\d.]+(e[-+]?\d+)?(\s+(qid:\d+\s+)?\d+:\S+)+\s*(#.*)?", re.IGNORECASE)
@@ -44,21 +47,36 @@ def split_suffix(name: str) -> tuple[str, str]:
     return stem.removesuffix(".snappy"), suffix.lower()
 
 
-def walk(root: Path, ancestors: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
-    """Yield the paths, relative to `root`, of all files that are not hidden, in sorted order; links are followed."""
-    if (real := os.path.realpath(root)) in ancestors:
-        return
-    with os.scandir(root) as listing:
-        entries = sorted(listing, key=lambda entry: entry.name)
-    for entry in entries:
-        if entry.name.startswith(".") or entry.name == "__MACOSX":
-            continue
-        if not entry.is_dir():
-            yield (entry.name,)
-        elif os.access(entry.path, os.R_OK):
-            yield from ((entry.name, *parts) for parts in walk(Path(entry.path), (*ancestors, real)))
-        else:
-            yield (f"{entry.name}/",)
+def walk(root: Path, depth: int | None = None) -> Iterator[tuple[str, ...]]:
+    """Yield the results of `list_names` as the names of their folders and their file."""
+    return (tuple(name.split("/", name.count("/", 0, -1))) for name in list_names(root, depth))
+
+
+def list_names(root: Path, depth: int | None = None) -> list[str]:
+    """List the paths, relative to `root`, of all files that are not hidden, in sorted order; links are followed.
+
+    A folder that cannot be read counts as a file, with a slash at its end. `depth` limits the levels of subfolders.
+    """
+    names = []
+
+    def add_folder(path: str, prefix: str, ancestors: tuple[str, ...]) -> None:
+        with os.scandir(path) as listing:
+            entries = sorted(listing, key=operator.attrgetter("name"))
+        for entry in entries:
+            name = entry.name
+            if name[0] == "." or name == "__MACOSX":
+                continue
+            if not entry.is_dir():
+                names.append(prefix + name)
+            elif not os.access(entry.path, os.R_OK):
+                names.append(f"{prefix}{name}/")
+            elif depth is None or len(ancestors) <= depth:
+                real = os.path.realpath(entry.path) if entry.is_symlink() else os.path.join(ancestors[-1], name)
+                if real not in ancestors:
+                    add_folder(entry.path, f"{prefix}{name}/", (*ancestors, real))
+
+    add_folder(str(root), "", (os.path.realpath(root),))
+    return names
 
 
 def format_by_name(parts: tuple[str, ...]) -> str:
@@ -87,6 +105,16 @@ def choose_medium(media: Iterable[str]) -> str:
     """Return the medium of a folder, given that of each file; each image or recording may have a few text files."""
     counts = collections.Counter(filter(None, media))
     return next((medium for medium in MEDIA if 5 * counts[medium] > counts.total()), "")
+
+
+def find_bare_texts(root: Path, files: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
+    """Return the text files without a suffix, as in 20 Newsgroups, if they are most of these files."""
+    bare = [parts for parts in files if _BARE_NAME.fullmatch(parts[-1]) and not _DOCUMENTATION.fullmatch(parts[-1])]
+    if 2 * len(bare) <= len(files):
+        return []
+    probed = [root.joinpath(*parts) for parts in bare[:: len(bare) // 5 + 1]]
+    starts = [first_characters(file) for file in probed if file.is_file()]
+    return bare if any(starts) and not any("\0" in start for start in starts) else []
 
 
 def is_table_name(parts: tuple[str, ...]) -> bool:
@@ -152,6 +180,10 @@ def _detect_folder_format(root: Path) -> str:
     present: list[str] = [name for name in ("parquet", "arrow", "jsonl") if name in files]
     present += ["json"] if any(map(is_json_table, jsons)) else []
     present += sorted(files.keys() & {"csv", "npz", "images"}, key=lambda name: (-len(files[name]), name))
+    if find_bare_texts(root, [parts for members in files.values() for parts in members if len(parts) > 1]):
+        present.append("texts")
+    if medium == "texts" and len(examples) > 1:  # tables in subfolders, with a shared header
+        present.append("csv")
     return next(iter([name for name, shown in evidence.items() if shown] + present), "")
 
 

@@ -36,7 +36,7 @@ def read_leaf(request: ReadOptions, path: str) -> Dataset:
 
 
 def _open_leaf(options: ReadOptions, path: str) -> Splits:
-    return open_files(path, "leaf", partial(_read_split, options))
+    return open_files(path, "leaf", partial(_read_split, options), rules=options.rules)
 
 
 def _read_split(options: ReadOptions, path: str, files: Sequence[DataFile]) -> Examples:

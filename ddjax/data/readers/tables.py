@@ -9,9 +9,13 @@ from ddjax.data.assembly import assemble_dataset
 from ddjax.data.dataset import Dataset
 from ddjax.data.examples import Splits
 from ddjax.data.labels import NEXT_TOKEN, check_task
+from ddjax.data.preprocessing.signals import are_signals
 from ddjax.data.readers.arrow_files import read_arrow_file
 from ddjax.data.readers.csv_files import read_table
+from ddjax.data.readers.file_index import FileIndex
 from ddjax.data.readers.files import DataFile, Parts, devices_notes, open_files
+from ddjax.data.readers.folder_levels import assign_splits, find_class_level, list_names
+from ddjax.data.readers.folder_patterns import format_flag, write_dataset_pattern
 from ddjax.data.readers.formats import SUFFIXES, TYPED_TABLES, detect_format, format_by_name, split_suffix, walk
 from ddjax.data.readers.json_files import read_json_file
 from ddjax.data.readers.memory import TABLE_USES, open_objects
@@ -81,6 +85,8 @@ def read_tables(options: ReadOptions, path: Any) -> Dataset:
     try:
         return assemble_dataset(open_tables(options, path), options)
     except InputError as error:
+        if not options.target_column and (advice := _suggest_signals(path)):
+            raise InputError(f"{error}; {advice}") from None
         if options.task != NEXT_TOKEN and not options.unlabeled and are_documents(path):
             raise InputError(f"{error}; if these are texts without labels, add --task={NEXT_TOKEN}") from None
         raise
@@ -94,7 +100,8 @@ def open_tables(options: ReadOptions, path: Any) -> Splits:
     path = str(path)
     file_format = detected if (detected := detect_format(root)) in TYPED_TABLES else "csv"
     documents = options.task == NEXT_TOKEN and are_documents(path)
-    splits = open_files(path, file_format, partial(_read_split, options, "documents" if documents else file_format))
+    read = partial(read_table_files, options, "documents" if documents else file_format)
+    splits = open_files(path, file_format, read, rules=options.rules)
     test = root.parent / root.name.replace("train", "test")
     if options.new or test == root or not (root.is_file() and test.is_file()):
         return splits
@@ -105,11 +112,14 @@ def open_tables(options: ReadOptions, path: Any) -> Splits:
 def open_label_tables(options: ReadOptions, path: str, tables: Sequence[Parts]) -> Splits:
     """Return the splits of these tables in a folder, whose other files they name."""
     file_format = SUFFIXES[split_suffix(tables[0][-1])[1]]
-    return open_files(path, file_format, partial(_read_split, options, file_format), tables)
+    read = partial(read_table_files, options, file_format, index=FileIndex(Path(path).expanduser()))
+    return open_files(path, file_format, read, tables, rules=options.rules)
 
 
-def _read_split(options: ReadOptions, file_format: str, path: str, files: Sequence[DataFile]) -> Table:
-    """Read the files of one split as one table."""
+def read_table_files(
+    options: ReadOptions, file_format: str, path: str, files: Sequence[DataFile], index: FileIndex | None = None
+) -> Table:
+    """Read the files of one split as one table; `index` is that of `open_named_files`."""
     import pyarrow as pa  # slow to import
 
     tables = []
@@ -119,13 +129,20 @@ def _read_split(options: ReadOptions, file_format: str, path: str, files: Sequen
                 str(file.path), pa.table({"text": [read_text(str(file.path), ".txt", options.encoding)]})
             )
         elif file_format == "csv":
-            column = (options.target_column or options.input_key) if options.rules.allows_missing_header else None
+            column = _name_stored_column(options, file) if options.rules.allows_missing_header else None
             name = str(file.path) if file.name else path
-            table = read_table(name, options.encoding, options.comment, options.ignore_columns, column)
+            table = read_table(
+                name,
+                options.encoding,
+                options.comment,
+                options.ignore_columns,
+                column,
+                options.rules.keeps_stray_quotes,
+            )
         else:
             table = (read_json_file if "json" in file_format else read_arrow_file)(file.path, options)
         if file_format != "documents" and options.opens_files and options.rules.opens_named_files:
-            table = open_named_files(table, file.path, options)
+            table = open_named_files(table, file.path, options, index)
         data, (part,) = table.data, table.parts
         constants = {name: value for name, value in file.constants.items() if name not in table.names}
         for name, value in constants.items():
@@ -138,6 +155,28 @@ def _read_split(options: ReadOptions, file_format: str, path: str, files: Sequen
         )
     table = concatenate_tables(path, tables)
     return table._replace(notes=table.notes + (() if options.new else devices_notes(files)))
+
+
+def _name_stored_column(options: ReadOptions, file: DataFile) -> str:
+    """Return the user's name or position of a column in the file, which shows whether it has a header."""
+    target = "" if options.target_column in file.constants else options.target_column
+    return target or options.input_key.partition("+")[0]
+
+
+def _suggest_signals(path: Any) -> str:
+    """Return advice for a folder whose tables may be recordings in folders of classes; otherwise an empty text."""
+    if not isinstance(path, str | Path) or not (root := Path(path).expanduser()).is_dir():
+        return ""
+    files = [parts for parts in walk(root) if len(parts) > 1 and format_by_name(parts) == "csv"]
+    if not are_signals([root.joinpath(*parts) for parts in files]):
+        return ""
+    split_of = assign_splits({parts[:-1] for parts in files})
+    splits = {split: [parts for parts in files if split_of.get(parts[:-1]) == split] for split in {*split_of.values()}}
+    folders = [parts[:-1] for parts in splits.get("train", files)]
+    level = find_class_level(folders)
+    if level is None or "train" not in splits or len(folders) < 3 * len(list_names(folders, level)):
+        return ""
+    return f"if each file is one signal, use {format_flag(str(path), write_dataset_pattern(splits, {level: 'label'}))}"
 
 
 def are_documents(path: Any) -> bool:

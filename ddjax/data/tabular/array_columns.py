@@ -11,6 +11,7 @@ from ddjax.data.examples import Examples, object_array
 from ddjax.data.limits import check_memory
 from ddjax.data.preprocessing.arrays import compact_inputs
 from ddjax.data.preprocessing.audio_files import decode_audio
+from ddjax.data.preprocessing.signals import read_signals
 from ddjax.data.readers.formats import find_medium
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.roles import Roles
@@ -40,7 +41,10 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
     notes: tuple[str, ...] = ()
     if table.kind(name) == "files":
         x = _list_files(table, name)
-        if _are_images(table, name, x):
+        if name in table.file_names and find_medium((x[0].name,)) not in ("images", "audio"):
+            x = object_array(read_signals([*x], table.path, options.encoding))
+            kind = "signals"
+        elif _are_images(table, name, x):
             kind = "image files"
         else:
             x, stored_rate, notes = decode_audio(x, table.path, rate if options.rules.resamples_audio else 0)
@@ -52,7 +56,7 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
         x = read_array(table, name, table.rows, compact=not options.new)
         kind = "arrays"
     y = None if options.unlabeled else read_array(table, roles.target, table.rows)
-    source = {"sample_rate": rate} if kind == "audio" else {}
+    source: Any = {"audio": {"sample_rate": rate}, "signals": {"signals": True}}.get(kind, {})
     classes = table.classes.get(roles.target, ())
     return Examples(table.path, x, y, None, kind, table.by_row("file"), classes, source, notes)
 

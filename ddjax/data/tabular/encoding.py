@@ -14,7 +14,7 @@ from ddjax.data.preprocessing.sentinels import sentinel_notes
 from ddjax.data.readers.formats import find_medium
 from ddjax.data.tabular.columns import MAX_CATEGORIES, ParsedColumn
 from ddjax.data.tabular.roles import Roles
-from ddjax.data.tabular.table import Table
+from ddjax.data.tabular.table import Table, is_string
 from ddjax.data.texts import no_text, quote_text, read_numbers
 from ddjax.errors import InputError
 from ddjax.phrases import format_count
@@ -83,12 +83,25 @@ def _fit_column(table: Table, name: str, column: ParsedColumn, train: np.ndarray
     if len(categories) <= MAX_CATEGORIES and 2 * len(present) < len(train):
         count = f"a value in only {len(present)}" if len(present) else "no value in any"
         return _Fault(f"has {count} of the {len(train)} training rows")
-    if all(find_medium((text,)) for text in categories):
-        remedy = "pass the table as a file, with local paths that are relative to it"
-        return _Fault(f"names files that were not found, such as {categories[0]!r}", remedy)
     spelling = column.note.partition(" holds ")[2] if max(map(len, texts)) <= 30 else ""
     remedy = f"--input_key={shlex.quote(name)} to learn from texts" + (f" (it holds {spelling})" if spelling else "")
     return _Fault(f"has {len(categories)} different texts, too many for categories", remedy)
+
+
+def refuse_missing_files(table: Table, inputs: Sequence[str]) -> None:
+    """Raise `InputError` if one of these input columns has a different name of a file in most rows."""
+    for name in inputs:
+        sample = table.data[name][:MAX_CATEGORIES].drop_null().to_pylist() if is_string(table.data[name].type) else []
+        if (
+            sample
+            and all(find_medium((text.strip(),)) for text in sample)
+            and 2 * len({*table.texts(name)}) > table.rows
+        ):
+            raise InputError(
+                f"{table.path}: column {name!r} names files that were not found, such as {sample[0]!r}; set --dataset "
+                "to the folder that holds both the table and these files (to learn from the other columns instead of "
+                "the files, name this one in --ignore_columns)"
+            )
 
 
 def _unusable_columns_error(table: Table, faults: Mapping[str, _Fault], ignored: Sequence[str]) -> InputError:

@@ -74,7 +74,7 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
     ignored = dict.fromkeys(requested, "asked")
     ignored |= dict.fromkeys(table.unnamed, "it has no name, like the column of row numbers that pandas writes")
     ignored |= {owner: "it contains the owners of the rows"} if owner else {}
-    remaining = [name for name in names if name not in ignored and name not in (target, source)]
+    remaining = [name for name in names if name not in ignored and name not in (target, source, *source.split("+"))]
     source = source or _find_input(table, remaining, options.task)
     if not source and len(remaining) <= (1 if target else 2):
         texts = [name for name in remaining if _holds_free_text(table, name)]

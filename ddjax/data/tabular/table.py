@@ -1,5 +1,6 @@
 """An Arrow table that records the file, the line and the device of each row."""
 
+import itertools
 import json
 import re
 import uuid
@@ -52,6 +53,7 @@ class Table(NamedTuple):
       classes: names of the labels 0, 1, … for each column that has the Hugging Face type `ClassLabel`.
       notes: remarks for the user about how the files were read.
       file_names: the name of each row's file, for each column that was read from one file per row.
+      file_splits: the split of each row, if these files lie in folders such as `train` and `test`; otherwise empty.
     """
 
     path: str
@@ -62,6 +64,7 @@ class Table(NamedTuple):
     classes: Mapping[str, tuple[str, ...]] = {}
     notes: tuple[str, ...] = ()
     file_names: Mapping[str, Sequence[str]] = {}
+    file_splits: Sequence[str] = ()
 
     @property
     def names(self) -> list[str]:
@@ -146,11 +149,24 @@ class Table(NamedTuple):
             empty &= column.is_null().to_numpy()
         if not (self.names and empty.any()):
             return self
-        masks = np.split(~empty, np.cumsum([len(part.lines) for part in self.parts])[:-1])
-        parts = tuple(part._replace(lines=part.lines[mask]) for part, mask in zip(self.parts, masks, strict=True))
         count = format_count(int(empty.sum()), "row")
         note = f"left out {count} without any value (the first is {self.at(int(empty.argmax()))})"
-        return self._replace(data=self.data.filter(~empty), parts=parts, notes=(*self.notes, note))
+        return self.select_rows(~empty)._replace(notes=(*self.notes, note))
+
+    def select_rows(self, mask: np.ndarray) -> "Table":
+        """Keep the rows for which `mask` is true."""
+        masks = np.split(mask, np.cumsum([len(part.lines) for part in self.parts])[:-1])
+        return self._replace(
+            data=self.data.filter(mask),
+            parts=tuple(part._replace(lines=part.lines[rows]) for part, rows in zip(self.parts, masks, strict=True)),
+            file_names={column: [*itertools.compress(names, mask)] for column, names in self.file_names.items()},
+            file_splits=[*itertools.compress(self.file_splits, mask)],
+        )
+
+    def add_column(self, name: str, values: "pa.Array") -> "Table":
+        """Append a column, which counts as present in all files."""
+        parts = tuple(part._replace(columns=part.columns and part.columns | {name}) for part in self.parts)
+        return self._replace(data=self.data.append_column(name, values), parts=parts)
 
     def check_columns(self, names: Iterable[str]) -> None:
         """Raise `InputError` if any file from which the table was read lacks one of the columns `names`."""

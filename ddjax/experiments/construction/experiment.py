@@ -446,7 +446,7 @@ def _with_default_views(
     if "views" not in entry.taken or settings.views:
         return resolved
     convolutional = all(MODELS[group.model].convolutional for group in groups)
-    signals = "sample_rate" in facts["inputs"] or inputs.find_signal_model(settings)
+    signals = facts["inputs"].keys() & {"sample_rate", "signals"} or inputs.find_signal_model(settings)
     views = choose_views(problem, convolutional and not signals)
     return resolved._replace(settings=dataclasses.replace(settings, views=views))
 

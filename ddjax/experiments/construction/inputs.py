@@ -213,11 +213,16 @@ def find_signal_model(settings: Settings) -> str:
 def _check_image_settings(settings: Settings, dataset: data.Dataset) -> None:
     """Raise `InputError` if a setting would shift, flip or rotate signals; square inputs may be images."""
     shape = dataset.x_train.shape[1:]
-    if len(shape) != 2 or shape[0] == shape[1]:
+    are_signals = "signals" in dataset.source
+    if not are_signals and (len(shape) != 2 or shape[0] == shape[1]):
         return
     for name, kinds in {"augment": {"crop", "flip"}, "views": {"images"}, "feature_shift": {"rotation"}}.items():
         value = getattr(settings, name)
-        if kinds.intersection(re.split("[:+]", value)) and (model := find_signal_model(settings)):
+        if kinds.isdisjoint(re.split("[:+]", value)):
+            continue
+        if are_signals:
+            raise InputError(f"--{name}={value} is for images, but the inputs are signals; leave this flag out")
+        if model := find_signal_model(settings):
             raise InputError(
                 f"--{name}={value} is for images, but {model} convolves along one axis, so the inputs {[*shape]} are "
                 "signals; leave this flag out"

@@ -25,7 +25,7 @@ SGD_RATE = 0.05
 _CIFAR_SIZE = 32 * 32 * 3
 _REGRESSION_SHARE = 0.15  # of the largest stable rate at initialization, because the curvature grows during training
 _RECOVERY_STEPS = 20  # in which ordinary examples undo the overshoot on an outlier
-_NOMINAL_DEVICES = 16  # stands in for the number of devices, on which the rate must not depend
+_NOMINAL_FULL_BATCH = 16  # stands in for the examples of a device, on which the rate must not depend
 _SAMPLE = 256  # inputs whose norms are measured
 _REGRESSION_LIMIT = 0.5  # unlike probabilities, targets are unbounded, and can oscillate under the full limit
 
@@ -153,7 +153,7 @@ def _choose_for_regression(
     basis = settings._conventions.rate_basis
     examples = np.median(problem.private_counts)
     if basis == "dataset":
-        examples = max(1, len(inputs) / _NOMINAL_DEVICES)
+        examples = _NOMINAL_FULL_BATCH
         # Only a constant weight makes a reference set from another source matter.
         is_foreign = settings.reference_dataset and "distillation_weight" in used and not settings.polyak_limit
         problem = problem._replace(

@@ -76,6 +76,8 @@ def list_unprotected(experiment: Experiment) -> list[str]:
     reasons = {
         "the size of each local dataset": True,
         "the mean, median and standard deviation of each column": by_column,
+        "the mean and standard deviation of each channel": scaling == "channels",
+        "the length to which signals are cut or padded": "signals" in inputs,
         "the names of categories and classes": bool(metadata["columns"]),
         "the mean and standard deviation of the pixels or other inputs, by which they are scaled": private_scale,
         "the value of white, which follows from the largest pixel": scaling == "pixels" and inputs["dtype"] != "uint8",

@@ -5,6 +5,7 @@ from pathlib import PurePath
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.data.patterns import is_pattern
 from ddjax.errors import InputError
 from ddjax.mixing import COMPRESSORS
 
@@ -72,6 +73,8 @@ def value_title(name: str, value: str, flag: str = "") -> str:
     """
     if name == "algorithm":
         return algorithm_title(value)
+    if name == "dataset" and is_pattern(value):  # whose last part, such as `*.png`, says little
+        return value
     if name == "dataset":
         stem = PurePath(value).name.removesuffix(".npz").removesuffix(".csv")
         return _DATASETS.get(stem, stem)

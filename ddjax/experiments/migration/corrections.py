@@ -14,6 +14,7 @@ from ddjax.data.readers.tfds.earlier import list_earlier_faults
 from ddjax.data.reading_rules import OLDEST_RULES
 from ddjax.errors import InputError
 from ddjax.experiments.migration.defaults import read_conventions
+from ddjax.experiments.migration.layouts import is_layout_misread
 from ddjax.experiments.migration.runs import may_lack_messages, upgrade_flags
 from ddjax.experiments.options.fields import Role, builtin_fields
 from ddjax.experiments.options.settings import Settings
@@ -308,17 +309,15 @@ def describe_resumed_run(config: Mapping[str, Any]) -> list[str]:
 
 def describe_misread_data(configs: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return a warning for each dataset that stored runs have misread, and that their models need in that form."""
-    earlier = [
-        config
-        for config in configs
-        if read_conventions(config).reading == OLDEST_RULES and config.get("data", {}).get("inputs")
-    ]
-    datasets = {config["flags"]["dataset"]: config for config in earlier}
-    return [
-        f"an earlier version of ddjax {fault}; repeat this work in a new folder"
-        for dataset, config in datasets.items()
-        for fault in _list_misreadings(dataset, config["flags"], config["data"])
-    ]
+    datasets = {config["flags"]["dataset"]: config for config in configs if config.get("data", {}).get("inputs")}
+    faults = []
+    for dataset, config in datasets.items():
+        is_oldest = read_conventions(config).reading == OLDEST_RULES
+        if is_oldest and (misreadings := [*_list_misreadings(dataset, config["flags"], config["data"])]):
+            faults += misreadings
+        elif is_layout_misread(config):
+            faults.append(f"misread the test set, the classes or the inputs of {dataset!r} (see CHANGELOG.md)")
+    return [f"an earlier version of ddjax {fault}; repeat this work in a new folder" for fault in faults]
 
 
 def _list_misreadings(dataset: str, flags: Mapping[str, Any], data: Mapping[str, Any]) -> Iterator[str]:

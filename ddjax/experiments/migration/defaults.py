@@ -20,7 +20,17 @@ _BY_RELEASE = {  # the oldest first; the releases before it had the same convent
         limits_optax_sgd=False,
         skips_hidden_files=False,
     ),
-    "0.6": Conventions(rate_basis="devices"),
+    "0.6": Conventions(
+        OLDEST_RULES._replace(
+            finds_class_level=True,
+            allows_missing_header=True,
+            opens_named_files=True,
+            resamples_audio=True,
+            recognizes_leaf_inputs=True,
+            assembles_tfds=True,
+        ),
+        rate_basis="devices",
+    ),
     "0.7": Conventions(),
 }
 

@@ -90,6 +90,7 @@ class Field:
       excludes: name of an alternative setting. A grid that gives this setting drops the shared value of the other.
       yields: whether a parameter of an algorithm may take this name even in a run that could use the setting, which
         then keeps its default. Settings with common names that are added after a release need this.
+      is_output_dir: whether the flag `--output_dir` stands for this setting, which has another name.
     """
 
     name: str
@@ -108,6 +109,7 @@ class Field:
     alters: str = ""
     excludes: str = ""
     yields: bool = False
+    is_output_dir: bool = False
 
     @property
     def flag(self) -> str:

@@ -126,20 +126,22 @@ class Settings:
 
     dataset: str = _data(
         "digits",
-        "Name of a dataset, or the path of a file or folder. A .npz file holds the arrays x_train, y_train, x_test "
+        "Name of a dataset, the path of a file or folder, or a pattern such as 'scans/{split}/{label}/*.png'. "
+        "A .npz file holds the arrays x_train, y_train, x_test "
         "and y_test. IDX is the file format of MNIST.",
         registry=DATASETS,
     )
     target_column: str = _data(
         "",
         "Column of a table that holds the targets, by its name or by its position from 1; -1 is the last column. For "
-        "a folder, it is the level of the subfolders that are the classes.",
+        "a folder, it is the level of the subfolders that are the classes. For a pattern, it is a field.",
     )
     ignore_columns: str = _data("", "Columns of a table that are not inputs, joined by +, as in id+name.")
     input_key: str = _data(
         "",
-        "In a table, the one column to use as the input, such as a text column, or several columns joined by +, which "
-        "a Flax model gets as a dictionary. In a dataset of TensorFlow Datasets "
+        "In a table, the one column to use as the input, such as a text column, or several columns joined by +. "
+        "Several texts become one, and a Flax model gets several arrays as a dictionary. "
+        "In a dataset of TensorFlow Datasets "
         "(tfds), the input feature, or several features joined by +.",
     )
     target_key: str = _data("", "Feature of a tfds dataset that holds the targets, such as attributes/Smiling.")
@@ -186,7 +188,8 @@ class Settings:
     )
     standardize: str = _data(
         "",
-        "Normalization of the inputs: columns (each column is standardized separately), whole (one mean and standard "
+        "Normalization of the inputs: columns (each column is standardized separately), channels (the same for the "
+        "last axis, and the default for signals), whole (one mean and standard "
         "deviation for all columns), pixels (from 0 for black to 1 for white) or none. The default is columns for "
         "tables, whole for integer pixels, and pixels for pretrained models. Other floating-point inputs are "
         "normalized only if they are far from unit scale. The models least_squares and logistic take pixels from 0 "

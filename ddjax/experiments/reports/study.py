@@ -255,6 +255,8 @@ class Study:
 
     def __repr__(self) -> str:
         lines = [f"{self._describe_table('')}:", self.table().to_string()]
+        if "±" in lines[1]:
+            lines.append("each entry is the mean over the seeds ± half of its 95 % t-interval")
         lines += [f"note: {text}" for text in self._table.exemptions]
         lines += self._describe_exponents()
         lines += [

@@ -286,8 +286,10 @@ def select(
     results = selection.test_table(choices, seeds, evaluations, column)
     store.write_files({"tested.csv": csv_text(results)})
     store.write_files(draw_frontier(results, selection.metric_of(column, evaluations.columns)))
-    for table in (selected, results):
-        reporter.say(selection.format_full_run_rows(table))
+    reporter.say(f"\nselected settings, with their {column} on the validation set:")
+    reporter.say(selection.format_full_run_rows(selected))
+    reporter.say("\nresults on the test set, as means over the seeds ± half of the 95 % t-interval:")
+    reporter.say(selection.format_full_run_rows(results))
     without_results = sorted(
         {run.settings.algorithm for run in trials} - {choice.system["algorithm"] for choice in choices}
     )

@@ -62,7 +62,11 @@ class SweepSettings:
         (), "Flags whose lists are paired by position, as in devices,rounds; --grid is easier to edit."
     )
     exclude: tuple[str, ...] = _sweep((), "Runs to leave out, as in algorithm=dsgd,devices=1024; may be repeated.")
-    sweep_dir: str = _sweep("", "Folder or URL of a new sweep, or of one to continue; default runs/sweep-<hash>.")
+    sweep_dir: str = _sweep(
+        "",
+        "Folder or URL of a new sweep, or of one to continue; default runs/sweep-<hash>. Also --output_dir.",
+        is_output_dir=True,
+    )
     shard: str = _sweep(
         "0/1",
         "Share of the sweep for this process, as i/n or auto. n processes use the same folder, and divide the runs by "

@@ -28,6 +28,7 @@ from ddjax.backend.checksums import CHECKSUMS, add_checksum, format_checksums, r
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.backend.retries import TransientError
 from ddjax.data import digest_path
+from ddjax.data.patterns import is_pattern, match_files
 from ddjax.errors import InputError
 from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.migration.defaults import choose_oldest, read_conventions, record_conventions
@@ -224,7 +225,7 @@ class Store:
         configs = self.read_configs()
         for run in self.cells:
             self._digests |= configs.get(run.name, {}).get("data", {}).get("files", {})
-        present = [path for path in self._digests if as_url(path) or Path(path).expanduser().exists()]
+        present = [path for path in self._digests if _is_available(path)]
         digest = functools.partial(digest_path, skip_hidden=self.conventions.skips_hidden_files)
         self.check_data({path: digest(find_local_copy(path)) for path in present})
 
@@ -517,6 +518,14 @@ class Store:
 
     def _failure(self, name: str) -> Path:
         return self.path / "failed" / f"{name}.json"
+
+
+def _is_available(path: str) -> bool:
+    """Return whether an input can be compared with its digest; finished runs stay usable without their data."""
+    if is_pattern(path):
+        with contextlib.suppress(InputError):
+            return bool(match_files(path))
+    return bool(as_url(path)) or Path(path).expanduser().exists()
 
 
 def _make_poll(interrupted: Callable[[], bool], grace: float) -> Poll:

@@ -64,7 +64,10 @@ def select_keys(options: ReadOptions, name: str, dataset: PreparedDataset) -> Ke
 
 def _expand_groups(keys: Iterable[str], features: Features) -> list[str]:
     """Return the features with these keys; a key such as `attributes` stands for all features below it."""
-    return [path for key in keys for path in features if path == key or path.startswith(f"{key}/")]
+    paths = []
+    for key in keys:  # a feature such as `image/filename` is no part of the feature `image`
+        paths += [key] if key in features else [path for path in features if path.startswith(f"{key}/")]
+    return paths
 
 
 def _find_inputs(features: Features) -> list[str]:

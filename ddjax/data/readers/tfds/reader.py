@@ -26,6 +26,7 @@ from ddjax.data.readers.tfds.keys import Keys, select_keys
 from ddjax.data.readers.tfds.locations import locate_dataset
 from ddjax.data.readers.tfds.metadata import Feature, PreparedDataset, read_metadata
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
+from ddjax.data.tabular.rearranging import describe_unlabelled
 from ddjax.data.tabular.table import Table, make_table
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.registry import Argument
@@ -130,12 +131,16 @@ def _read_split(source: _Source, split: str) -> Examples | Table:
     are_texts = all(feature.kind == "text" for feature in source.inputs.values())
     if len(keys.inputs) > 1 and not are_texts and source.options.rules.assembles_tfds:
         return _make_table(source, path, arrays)
+    notes: tuple[str, ...] = ()
+    if keys.target and source.dataset.features[keys.target].kind == "label":
+        is_labelled = _stack(path, keys.target, arrays[keys.target]) >= 0
+        if is_labelled.ndim == 1 and is_labelled.any() and not is_labelled.all():
+            arrays = {key: values[is_labelled] for key, values in arrays.items()}
+            notes = (describe_unlabelled(path, is_labelled),)
     y, owner = (_stack(path, key, arrays[key]) if key else None for key in (keys.target, keys.owner))
     if y is not None and y.dtype.kind in "if" and (y == -1).all():  # the labels are hidden
         y = None
-    elif y is not None and source.dataset.features[keys.target].kind == "label" and (hidden := (y < 0).sum()):
-        raise InputError(f"{path}: {hidden:,} of {len(y):,} examples have no label (−1); name another split")
-    examples = Examples(path, arrays[keys.inputs[0]], y, owner, "fixed", classes=source.classes)
+    examples = Examples(path, arrays[keys.inputs[0]], y, owner, "fixed", classes=source.classes, notes=notes)
     if are_texts:
         return examples._replace(x=functools.reduce(lambda a, b: a + " " + b, (arrays[key] for key in keys.inputs)))
     if len(keys.inputs) > 1:
@@ -161,7 +166,11 @@ def _read_arrays(source: _Source, split: str, path: str) -> dict[str, np.ndarray
             check_memory(path, stored.size, "set --image_size")
         else:
             check_memory(path, stored.size // 2, "choose a smaller configuration or split")
-        shrink = (lambda files: decode_images(files, path, mode, size)[0]) if size else None
+        shrink = (
+            (lambda files: decode_images(files, path, mode, size, aligns=options.rules.aligns_jpeg)[0])
+            if size
+            else None
+        )
         return read_features(stored, dataset.file_format, features, shrink)
 
     return compute_once((read_features, stored, *features, size), read)
@@ -178,7 +187,7 @@ def _convert_input(source: _Source, examples: Examples) -> Examples:
         x = object_array([_decode_raw_image(file, feature) for file in x])
     elif feature.encoding == "file":
         x, rate, notes = decode_audio(x, path, rate)
-        return examples._replace(x=x, kind="audio", source={"sample_rate": rate}, notes=notes)
+        return examples._replace(x=x, kind="audio", source={"sample_rate": rate}, notes=examples.notes + notes)
     elif feature.dtype == "string":
         return examples
     elif feature.kind == "audio" and not rate:

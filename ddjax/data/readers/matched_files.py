@@ -1,0 +1,185 @@
+"""Datasets that a pattern selects; each field of the pattern becomes a column."""
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from ddjax.data.assembly import assemble_dataset
+from ddjax.data.dataset import Dataset
+from ddjax.data.examples import Splits, interpret_split
+from ddjax.data.labels import NEXT_TOKEN, join_names
+from ddjax.data.patterns import Matches, match_files
+from ddjax.data.readers.files import DataFile, Parts, skipped_notes
+from ddjax.data.readers.formats import MEDIA, TYPED_TABLES, format_by_name
+from ddjax.data.readers.listings import Listing, check_media_options, describe_owners, make_file_table, select_examples
+from ddjax.data.readers.tables import read_table_files
+from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
+from ddjax.data.tabular.table import Table, match_ignoring_case
+from ddjax.data.texts import read_numbers
+from ddjax.errors import InputError
+from ddjax.phrases import format_count
+
+Fields = Mapping[Parts, Mapping[str, str]]  # file → name of a field → its value
+
+
+def read_pattern(options: ReadOptions, pattern: str) -> Dataset:
+    """Read the files that match a pattern, in which the fields `label`, `owner` and `split` have these roles.
+
+    Raises:
+      InputError: no file matches, the target or a split is unclear, or a file cannot be read.
+    """
+    return assemble_dataset(open_pattern(options, pattern), options)
+
+
+def open_pattern(options: ReadOptions, pattern: str) -> Splits:
+    """Return the splits of the files that match a pattern; for prediction, all files form one split."""
+    matches = match_files(pattern)
+    fields = {tuple(name.split("/")): match.groupdict() for name, match in matches.fields.items()}
+    names = [*next(iter(fields.values()))]
+    target = _choose_target(options, names)
+    is_further = options.new or options.unlabeled
+    if not is_further and target in names and not _has_one_file_per_class(fields):
+        options = options._replace(file_medium="signals")  # if the files hold numbers
+    listing = select_examples(options, pattern, matches.root, [*fields])
+    if is_further:
+        has_rows = not options.opens_files and listing.medium == "signals"
+    else:
+        names_column = options.target_column and target not in names
+        is_unlabelled = listing.medium == "signals" and not options.file_medium
+        has_rows = is_unlabelled or bool(names_column and listing.medium == "texts")
+    if has_rows or not listing.medium:
+        splits = _open_tables(options, listing, fields, target)
+    else:
+        splits = _open_examples(options, listing, {file: fields[file] for file in listing.files}, target)
+    return splits._replace(notes=(_describe_matches(matches), *splits.notes))
+
+
+def _choose_target(options: ReadOptions, names: Sequence[str]) -> str:
+    """Return the user's target, or else the field `label`; the target of the training data may be no field here."""
+    target = match_ignoring_case(options.target_column, names)
+    is_open = not target or (target not in names and (options.new or options.unlabeled))
+    return "label" if is_open and "label" in names and options.task != NEXT_TOKEN else target
+
+
+def _has_one_file_per_class(fields: Fields) -> bool:
+    classes = {(values["label"], values.get("split")) for values in fields.values() if "label" in values}
+    return len(classes) == len(fields)
+
+
+def _describe_matches(matches: Matches) -> str:
+    text = f"the pattern matches {format_count(len(matches.fields), 'file')}"
+    if not matches.unmatched:
+        return f"{text}, and leaves out none"
+    return f"{text}, and leaves out {len(matches.unmatched):,} ({join_names(matches.unmatched, 2)})"
+
+
+def _divide_by_split(options: ReadOptions, pattern: str, fields: Fields) -> dict[str, list[Parts]]:
+    """Return the files of each split; raise `InputError` if a value of the field `split` has no clear meaning."""
+    if options.new and options.unlabeled:
+        return {"train": [*fields]}
+    meanings: dict[str, str] = {}
+    spellings: dict[str, str] = {}
+    splits: dict[str, list[Parts]] = {}
+    for file, values in fields.items():
+        value = values.get("split", "train")
+        if value not in meanings:
+            meanings[value] = interpret_split(value)
+            if not meanings[value]:
+                raise InputError(
+                    f"{pattern!r}: {{split}} is {value!r} in {'/'.join(file)}, but must mean train, validation or "
+                    "test; rename or move these files, or write * instead of {split} to get a random test set"
+                )
+            first = spellings.setdefault(meanings[value], value)
+            if len({re.sub(r"[\W\d_]|ing", "", text.lower()) for text in (first, value)}) > 1:
+                raise InputError(
+                    f"{pattern!r}: both {first!r} and {value!r} may be the split {meanings[value]}; let the pattern "
+                    "match only one of them"
+                )
+        splits.setdefault(meanings[value], []).append(file)
+    return splits
+
+
+def _name_split(pattern: str, split: str) -> str:
+    return pattern if split == "train" else f"{pattern} ({split})"
+
+
+def _open_examples(options: ReadOptions, listing: Listing, fields: Fields, target: str) -> Splits:
+    """Return the splits of files that hold one example each."""
+    pattern = listing.path
+    names = [*next(iter(fields.values()))]
+    is_further = options.new or options.unlabeled
+    if not is_further:
+        check_media_options(options, listing)
+    if MEDIA[listing.medium] in names:
+        raise InputError(f"{pattern!r}: {{{MEDIA[listing.medium]}}} is the name of the input; rename this field")
+    if target not in names and not options.unlabeled and options.task != NEXT_TOKEN:
+        choices = f", or set --target_column to one of its fields: {join_names(names)}" if names else ""
+        raise InputError(
+            f"{pattern!r} has no field {{{target or 'label'}}}; write it where {'/'.join(listing.files[0])} has the "
+            f"value to predict{choices}"
+        )
+    task = options.task or ("classification" if target == "label" else "")
+
+    def read(split: str, files: Sequence[Parts]) -> Table:
+        columns: dict[str, Any] = {name: [fields[file][name] for file in files] for name in names}
+        owners = columns.get("owner", ()) if split == "train" else ()
+        if target in columns and not task:  # as in a table, whole numbers need not be classes
+            numbers = read_numbers(columns[target])
+            if not (numbers.strange or numbers.missing.any()):
+                columns[target] = numbers.values
+        return make_file_table(options, listing, _name_split(pattern, split), files, columns, owners)
+
+    splits = _divide_by_split(options, pattern, fields)
+    notes = [*skipped_notes(["/".join(parts) for parts in listing.other_files])]
+    if "owner" in names and "train" in splits and not (is_further or options.owner_key):
+        notes.append(describe_owners({fields[file]["owner"] for file in splits["train"]}))
+    unused = [name for name in names if name not in (target, options.owner_key, "owner", "split")]
+    if unused and not is_further:
+        notes.append(f"fields that are not used: {join_names(unused)}")
+    chosen: dict[str, Any] = {
+        "input_key": MEDIA[listing.medium],
+        "target_column": target,
+        "ignore_columns": "",
+        "task": task,
+    }
+    if is_further:
+        chosen["owner_key"] = ""
+    if target in names and not options.new:  # a reference set leaves out the files that a run would draw for testing
+        chosen["unlabeled"] = False
+    readers = {split: partial(read, split, files) for split, files in splits.items()}
+    return Splits(pattern, readers, tuple(notes), options=chosen)
+
+
+def _open_tables(options: ReadOptions, listing: Listing, fields: Fields, target: str) -> Splits:
+    """Return the splits of files that hold a table each; the owner and the split are no inputs."""
+    pattern = listing.path
+    formats = {format_by_name(file[-1:]): "/".join(file) for file in fields}
+    file_format, *further = formats
+    if further or file_format not in ("csv", *TYPED_TABLES):
+        raise InputError(
+            f"{pattern!r} must match images, recordings, texts or tables of one format, but it matches "
+            f"{join_names([*formats.values()])}"
+        )
+    hidden = {"owner", "split"} - {target, options.owner_key}
+
+    def describe(split: str, file: Parts) -> DataFile:
+        constants = {name: value for name, value in fields[file].items() if name not in hidden}
+        return DataFile(listing.root.joinpath(*file), split, fields[file].get("owner", ""), "/".join(file), constants)
+
+    readers = {}
+    for split, files in _divide_by_split(options, pattern, fields).items():
+        members = [describe(split, file) for file in files]
+        readers[split] = partial(read_table_files, options, file_format, _name_split(pattern, split), members)
+    return Splits(pattern, readers, target=target)
+
+
+DATASETS.add(
+    DatasetEntry(
+        "pattern",
+        read_pattern,
+        uses=DATASETS["csv"].uses,
+        form="PATTERN such as photos/{label}/*.jpg",
+        read=open_pattern,
+    )
+)
