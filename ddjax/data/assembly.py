@@ -20,7 +20,7 @@ from ddjax.data.preprocessing.missing import impute_median
 from ddjax.data.preprocessing.next_tokens import from_documents, from_token_ids
 from ddjax.data.preprocessing.padding import pad_to_longest
 from ddjax.data.preprocessing.sentinels import sentinel_notes
-from ddjax.data.preprocessing.signals import fit_signals
+from ddjax.data.preprocessing.signals import check_channels, fit_signals
 from ddjax.data.preprocessing.tokens import text_attributes
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array, to_examples
@@ -239,11 +239,13 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
         test = test and test._replace(x=x_test)
         notes = notes + input_notes
     elif train.kind == "signals":
+        if test:
+            check_channels(test.path, test.source.get("channels", ()), train.source["channels"])
         x, input_notes = fit_signals([*train.x, *(test.x if test else ())], choose_length(train.x))
         train = train._replace(x=x[:rows])
         test = test and test._replace(x=x[rows:])
         notes += (
-            f"each file is a signal of {x.shape[1]:,} time steps and {format_count(x.shape[2], 'channel')}",
+            f"each file is a signal with {format_count(x.shape[2], 'channel')}, cut or padded to {x.shape[1]:,} steps",
             *input_notes,
         )
     elif test and "vocabulary_size" in source:

@@ -36,6 +36,7 @@ class Inputs(TypedDict):
       padding: id with which these token ids are padded, and whether it precedes the text; absent for 0 after the text.
       documents: present if each text was a file.
       signals: present if each example was a file of numbers, `[time, channels]`.
+      channels: names of the channels of signals; empty if the files have no header.
       resized: present if `image_size` was given, so that new images of any size and dtype are resized too.
       sample_rate: sample rate of audio, in Hz.
       samples: number of samples to which an audio clip is cut or padded.
@@ -59,6 +60,7 @@ class Inputs(TypedDict):
     padding: NotRequired[list[Any]]
     documents: NotRequired[bool]
     signals: NotRequired[bool]
+    channels: NotRequired[list[str]]
     resized: NotRequired[bool]
     sample_rate: NotRequired[int]
     samples: NotRequired[int]

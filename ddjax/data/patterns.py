@@ -72,6 +72,10 @@ def match_files(pattern: str | Path) -> Matches:
     fields = {result.string: result for result in map(match, names) if result}
     if not names:
         raise InputError(f"no file matches {str(pattern)!r}, because the folder {str(root)!r} has no files")
+    if not fields and re.search(r"[{}\[?]", _WILDCARD.sub("", rest)):
+        raise InputError(
+            f"no file matches {rest!r} in {str(root)!r}; only *, ** and fields such as {{label}} are wildcards"
+        )
     if not fields:
         similar = [name for name in names if name.lower().endswith(os.path.splitext(rest)[1].lower())] or names
         raise InputError(

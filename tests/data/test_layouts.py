@@ -160,6 +160,8 @@ def test_an_ambiguous_folder_gives_both_patterns():
 )
 def test_masks_and_labels_in_names_are_refused_with_a_pattern_that_works(image, mask):
     write_images(image)
+    if mask:
+        Image.new("L", (8, 8)).save(place("overview.png"))
     for n in ALL if mask else ():
         Image.fromarray(np.eye(8, dtype=bool)).save(place(fill(mask, n)))
     with pytest.raises(InputError) as refusal:
@@ -295,3 +297,26 @@ def test_an_arff_file_is_named():
     write_rows("a.csv", "% a comment\n\n@RELATION a\n@data", "{n},{c}")
     with pytest.raises(InputError, match="loadarff"):
         load_dataset("d/a.csv")
+
+
+def test_signals_with_their_channels_in_another_order_are_refused():
+    for n in ALL:
+        place(fill("{s}/{c}/{n}.csv", n)).write_text(("y,x" if n in TEST else "x,y") + f"\n1,2\n3,{n}\n")
+    message = "has the columns y, x, but other signals have x, y"
+    with pytest.raises(InputError, match=message):
+        load_dataset("d/{split}/{label}/*.csv")
+    data = load_dataset("d/train/{label}/*.csv")
+    _, metadata = ddjax.data.prepare_problem(data, np.ones((1, 1)), reference_source="none")
+    with pytest.raises(InputError, match=message):
+        read_new_examples("d/test/ant/18.csv", metadata, ReadOptions())
+
+
+def test_a_pattern_warns_of_pooled_splits_and_of_labels_that_it_cuts_off():
+    def find_warnings(pattern):
+        return "".join(note for note in load_dataset(pattern).notes if note.startswith("warning"))
+
+    write_images("{s}/{c}_{n}.png")
+    assert not find_warnings("d/{split}/{label}_*.png")
+    assert "train and test are pooled" in find_warnings("d/*/{label}_*.png")
+    place("train/ant_0.png").rename("d/train/ant_lion_0.png")
+    assert "ant_lion_0.png is 'ant'" in find_warnings("d/{split}/{label}_*.png")

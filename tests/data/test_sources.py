@@ -391,8 +391,9 @@ def test_a_training_folder_alone_and_images_of_16_bits(tmp_path):
     assert dataset.classes == ("cat", "dog")
     assert dataset.notes[0] == "files that are not read (1): extra/0.png"
     Image.fromarray(np.full((5, 6), 40_000, np.uint16)).save(tmp_path / "train" / "cat" / "0.png")
-    with pytest.raises(InputError, match=r"0\.png has more than 8 bits"):
-        load_dataset(str(tmp_path))
+    deep = load_dataset(str(tmp_path), needs_test_set=False).x_train
+    assert deep.dtype == np.uint16
+    assert (deep[0] == 40_000).all()
 
 
 @posix_only

@@ -66,7 +66,8 @@ def partition_examples(
     elif dataset.owner is None:
         names = ", ".join(entry.name for entry in PARTITIONS.entries() if not entry.by_owner)
         raise InputError(
-            f"partition {partition!r} needs the owners of examples, but this dataset names no owners; add an array "
+            f"partition {partition!r} needs the owners of examples, but this dataset names no owners; "
+            "put {owner} in a pattern of files, add an array "
             "`owner` to a .npz, set natural:KEY to a column of a table or a feature of tfds, or use one of the "
             f"partitions {names}"
         )

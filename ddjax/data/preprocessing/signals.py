@@ -41,8 +41,10 @@ def _split_rows(lines: Sequence[str]) -> dict[int, list[str]]:
     return {n: text.rstrip(",;").replace('"', "").replace(decimal, ".").split(separator) for n, text in filled.items()}
 
 
-def read_signals(files: Sequence[Path], path: str, encoding: str) -> list[np.ndarray]:
+def read_signals(files: Sequence[Path], path: str, encoding: str) -> tuple[list[np.ndarray], list[str]]:
     """Read a signal `[T, C]` from each file of the dataset `path`; a file with a single row has one channel.
+
+    Also return the names of the channels, if a file has a header.
 
     Raises:
       InputError: a file has other content than finite numbers, the files have different channels, or memory is too
@@ -51,13 +53,19 @@ def read_signals(files: Sequence[Path], path: str, encoding: str) -> list[np.nda
     size = sum(os.path.getsize(file) for file in files if os.path.exists(file))
     check_memory(path, 4 * size, "use fewer or shorter recordings")
     results = [*map_files(partial(_read_signal, encoding), files, "reading signals", threads=1)]
-    first, names = results[0]
+    first = results[0][0]
+    names = next((header for _, header in results if header), [])
     for file, (signal, header) in zip(files, results, strict=True):
         if signal.shape[1] != first.shape[1]:
             raise InputError(f"{file} has {signal.shape[1]} numbers in a row, but {files[0]} has {first.shape[1]}")
-        if header and names and header != names:
-            raise InputError(f"{file} has the columns {', '.join(header)}, but {files[0]} has {', '.join(names)}")
-    return [signal for signal, _ in results]
+        check_channels(file, header, names)
+    return [signal for signal, _ in results], names
+
+
+def check_channels(path: str | Path, names: Sequence[str], expected: Sequence[str]) -> None:
+    """Raise `InputError` if two headers name different channels, or name them in another order."""
+    if names and expected and [*names] != [*expected]:
+        raise InputError(f"{path} has the columns {', '.join(names)}, but other signals have {', '.join(expected)}")
 
 
 def _read_signal(encoding: str, file: Path) -> tuple[np.ndarray, list[str]]:

@@ -21,7 +21,7 @@ from ddjax.data.preprocessing.padding import Padding, fit_length, infer_padding
 from ddjax.data.preprocessing.pretrained import FeatureExtractor, compute_features
 from ddjax.data.preprocessing.resizing import is_image_shape, resize_images
 from ddjax.data.preprocessing.scaling import Scaling
-from ddjax.data.preprocessing.signals import fit_signals
+from ddjax.data.preprocessing.signals import check_channels, fit_signals
 from ddjax.data.preprocessing.tokens import token_ids, truncation_notes
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array, to_examples
@@ -304,6 +304,7 @@ class Preprocessing(NamedTuple):
             x, notes = decode_images(x, path, mode, shape[:2], aligns=options.rules.aligns_jpeg, dtype=inputs["dtype"])
             x = x[..., None] if shape[2:] == (1,) else x
         elif examples.kind == "signals" or ("signals" in inputs and x.ndim == 3):
+            check_channels(path, examples.source.get("channels", ()), inputs.get("channels", ()))
             x, notes = fit_signals(x, shape[0])
         elif "vocabulary_size" in inputs:
             x = as_token_ids(x, inputs["vocabulary_size"], f"{path}: x")

@@ -128,7 +128,9 @@ def _masks_error(options: ReadOptions, listing: Listing, masks: Sequence[Parts])
     start = f"{listing.path} seems to hold segmentation masks, such as {'/'.join(masks[0])}"
     if level is None and not options.unlabeled:
         return InputError(f"{start}, but no classes; to predict masks, give arrays and your own --loss")
-    stems = [os.path.splitext(parts[-1])[0] for parts in images]
+    if level is not None:  # a picture beside the folders of classes, such as an overview, is no example
+        splits["train"] = [parts for parts in splits["train"] if len(parts) > level + 1]
+    stems = [os.path.splitext(parts[-1])[0] for files in splits.values() for parts in files]
     beginning = os.path.commonprefix(stems)  # noqa: RUF071 (of letters, not of folders)
     ending = os.path.commonprefix([stem[::-1] for stem in stems])[::-1]  # noqa: RUF071
     for name in ("*", f"*{ending}", f"{beginning}*"):

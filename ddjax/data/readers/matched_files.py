@@ -1,7 +1,7 @@
 """Datasets that a pattern selects; each field of the pattern becomes a column."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -52,7 +52,8 @@ def open_pattern(options: ReadOptions, pattern: str) -> Splits:
         splits = _open_tables(options, listing, fields, target)
     else:
         splits = _open_examples(options, listing, {file: fields[file] for file in listing.files}, target)
-    return splits._replace(notes=(_describe_matches(matches), *splits.notes))
+    doubts = () if is_further else (*_warn_of_cut_labels(matches), *_warn_of_pooled_splits(fields))
+    return splits._replace(notes=(_describe_matches(matches), *doubts, *splits.notes))
 
 
 def _choose_target(options: ReadOptions, names: Sequence[str]) -> str:
@@ -74,6 +75,31 @@ def _describe_matches(matches: Matches) -> str:
     return f"{text}, and leaves out {len(matches.unmatched):,} ({join_names(matches.unmatched, 2)})"
 
 
+def _warn_of_cut_labels(matches: Matches) -> Iterator[str]:
+    """Yield a warning if a number follows the label in some names and a word in others, as in `pug_1`, `shar_pei_1`."""
+    followers = {}
+    for name, match in matches.fields.items():
+        if "label" not in match.re.groupindex or not name.startswith(("_", "-", " "), match.end("label")):
+            return
+        word = re.split(r"[\W_]", name[match.end("label") :])[1]
+        followers[word.isalpha(), word.isdigit()] = match
+    if (False, True) in followers and (cut := followers.get((True, False))):
+        yield (
+            f"warning: the label of {cut.string} is {cut['label']!r}, because a field matches as little as possible; "
+            "for labels of several words, list the files and their labels in a table"
+        )
+
+
+def _warn_of_pooled_splits(fields: Fields) -> Iterator[str]:
+    """Yield a warning if a wildcard stands for the folders of both the training set and the test set."""
+    folders = {file[:-1]: values for file, values in fields.items()}
+    names = {name for folder, values in folders.items() for name in folder if name not in values.values()}
+    found = {interpret_split(name): name for name in sorted(names)}
+    test = found.get("test") or found.get("validation")
+    if "train" in found and test and "split" not in next(iter(fields.values())):
+        yield f"warning: the folders {found['train']} and {test} are pooled; to separate them, use the field {{split}}"
+
+
 def _divide_by_split(options: ReadOptions, pattern: str, fields: Fields) -> dict[str, list[Parts]]:
     """Return the files of each split; raise `InputError` if a value of the field `split` has no clear meaning."""
     if options.new and options.unlabeled:
@@ -88,7 +114,7 @@ def _divide_by_split(options: ReadOptions, pattern: str, fields: Fields) -> dict
             if not meanings[value]:
                 raise InputError(
                     f"{pattern!r}: {{split}} is {value!r} in {'/'.join(file)}, but must mean train, validation or "
-                    "test; rename or move these files, or write * instead of {split} to get a random test set"
+                    "test; check the order of the fields, or write * instead of {split} to get a random test set"
                 )
             first = spellings.setdefault(meanings[value], value)
             if len({re.sub(r"[\W\d_]|ing", "", text.lower()) for text in (first, value)}) > 1:
@@ -116,8 +142,8 @@ def _open_examples(options: ReadOptions, listing: Listing, fields: Fields, targe
     if target not in names and not options.unlabeled and options.task != NEXT_TOKEN:
         choices = f", or set --target_column to one of its fields: {join_names(names)}" if names else ""
         raise InputError(
-            f"{pattern!r} has no field {{{target or 'label'}}}; write it where {'/'.join(listing.files[0])} has the "
-            f"value to predict{choices}"
+            f"{pattern!r} has no field {{{target or 'label'}}}; put it in place of the part of a path, such as "
+            f"{'/'.join(listing.files[0])}, that is to be predicted{choices}"
         )
     task = options.task or ("classification" if target == "label" else "")
 
@@ -136,7 +162,7 @@ def _open_examples(options: ReadOptions, listing: Listing, fields: Fields, targe
         notes.append(describe_owners({fields[file]["owner"] for file in splits["train"]}))
     unused = [name for name in names if name not in (target, options.owner_key, "owner", "split")]
     if unused and not is_further:
-        notes.append(f"fields that are not used: {join_names(unused)}")
+        notes.append(f"fields that are neither the target nor an input: {join_names(unused)}")
     chosen: dict[str, Any] = {
         "input_key": MEDIA[listing.medium],
         "target_column": target,

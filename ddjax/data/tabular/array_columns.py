@@ -39,10 +39,12 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
     """
     name, rate, kind = roles.input, options.sample_rate, "audio"
     notes: tuple[str, ...] = ()
+    channels: list[str] = []
     if table.kind(name) == "files":
         x = _list_files(table, name)
         if name in table.file_names and find_medium((x[0].name,)) not in ("images", "audio"):
-            x = object_array(read_signals([*x], table.path, options.encoding))
+            signals, channels = read_signals([*x], table.path, options.encoding)
+            x = object_array(signals)
             kind = "signals"
         elif _are_images(table, name, x):
             kind = "image files"
@@ -56,7 +58,7 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
         x = read_array(table, name, table.rows, compact=not options.new)
         kind = "arrays"
     y = None if options.unlabeled else read_array(table, roles.target, table.rows)
-    source: Any = {"audio": {"sample_rate": rate}, "signals": {"signals": True}}.get(kind, {})
+    source: Any = {"audio": {"sample_rate": rate}, "signals": {"signals": True, "channels": channels}}.get(kind, {})
     classes = table.classes.get(roles.target, ())
     return Examples(table.path, x, y, None, kind, table.by_row("file"), classes, source, notes)
 

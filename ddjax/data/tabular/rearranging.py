@@ -126,7 +126,7 @@ def merge_one_hot_labels(table: Table, options: ReadOptions) -> Table:
     marks = np.column_stack([read_numbers(table.texts(name)).values for name in names])
     if not np.isin(marks, (0, 1)).all():
         return table
-    for row in np.flatnonzero(marks.sum(1) != 1):
+    for row in np.flatnonzero(marks.sum(1) != 1).tolist():
         raise InputError(
             f"{table.path}: {table.at(row)} marks {marks[row].sum():g} classes instead of one; to predict a single "
             f"column, name it, as in --target_column={shlex.quote(names[0])}"

@@ -151,7 +151,7 @@ def _choose_for_regression(
 ) -> DefaultRate:
     _, settings, used = resolved
     basis = settings._conventions.rate_basis
-    examples = np.median(problem.private_counts)
+    examples = float(np.median(problem.private_counts))
     if basis == "dataset":
         examples = _NOMINAL_FULL_BATCH
         # Only a constant weight makes a reference set from another source matter.

@@ -232,7 +232,7 @@ class CodeTracer:
         for use in list_traced_uses(settings):
             if use.setting in ("loss_function", "metrics"):
                 objects[use.label] = self._find_score(use).function.value
-        digests = {}
+        digests: dict[str, str] = {}
         for label in sorted(objects.keys() - traced):
             with torch_state():
                 digest = functools.partial(digest_read_flags, objects[label])

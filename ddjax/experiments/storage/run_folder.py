@@ -17,6 +17,7 @@ import jax
 
 from ddjax.backend.checksums import CHECKSUMS
 from ddjax.backend.processes import broadcast_from_first_process, max_over_processes
+from ddjax.data.patterns import is_pattern, split_pattern
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.migration.corrections import describe_resumed_run
@@ -98,7 +99,8 @@ class RunFolder:
         """Lock the folder and return its path; when resuming, also check the saved settings."""
         settings = self._settings
         stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
-        name = Path(settings.dataset.split(":")[0]).name.split(".")[0]
+        source = split_pattern(settings.dataset)[0].absolute() if is_pattern(settings.dataset) else settings.dataset
+        name = Path(str(source).split(":")[0]).name.split(".")[0]
         name = name.encode(errors="ignore").decode()  # TensorBoard opens only folders whose names are UTF-8
         default = f"runs/{settings.algorithm.replace(':', '_')}-{name}-{stamp}"
         lock = FolderLock(settings.output_dir, default, settings.resume, ", or continue with --resume")

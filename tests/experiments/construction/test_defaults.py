@@ -7,7 +7,7 @@ import pytest
 from testlib.released_files import unpacked
 
 import ddjax
-from ddjax.experiments import build
+from ddjax.experiments import Settings, build
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.migration.defaults import read_run_conventions, record_conventions
 
@@ -104,5 +104,5 @@ def test_a_report_names_different_default_rates():
 
 def test_a_resumed_run_takes_its_recorded_rate():
     conventions = read_run_conventions({"earlier_defaults": False, "picked": {"learning_rate": 0.0123}})
-    assert build(ddjax.Settings(**SMALL, _conventions=conventions)).learning_rate == 0.0123
+    assert build(Settings(**SMALL, _conventions=conventions)).learning_rate == 0.0123
     assert record_conventions(conventions) == {"earlier_defaults": False, "defaults_of": "0.6"}
