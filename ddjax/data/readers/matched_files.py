@@ -94,10 +94,10 @@ def _warn_of_pooled_splits(fields: Fields) -> Iterator[str]:
     """Yield a warning if a wildcard stands for the folders of both the training set and the test set."""
     folders = {file[:-1]: values for file, values in fields.items()}
     names = {name for folder, values in folders.items() for name in folder if name not in values.values()}
-    found = {interpret_split(name): name for name in sorted(names)}
-    test = found.get("test") or found.get("validation")
-    if "train" in found and test and "split" not in next(iter(fields.values())):
-        yield f"warning: the folders {found['train']} and {test} are pooled; to separate them, use the field {{split}}"
+    splits = {interpret_split(name): name for name in sorted(names)}
+    test = splits.get("test") or splits.get("validation")
+    if "train" in splits and test and "split" not in next(iter(fields.values())):
+        yield f"warning: the folders {splits['train']} and {test} are pooled; to separate them, use the field {{split}}"
 
 
 def _divide_by_split(options: ReadOptions, pattern: str, fields: Fields) -> dict[str, list[Parts]]:
