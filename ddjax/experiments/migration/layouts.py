@@ -15,7 +15,8 @@ from ddjax.experiments.migration.defaults import read_conventions
 
 def is_layout_misread(config: Mapping[str, Any]) -> bool:
     """Return whether a stored run has other examples or splits than a new run; false if its files are gone."""
-    flags, data = config["flags"], config["data"]
+    flags = config["flags"]
+    data = config["data"]
     rules = read_conventions(config).reading
     if rules.finds_further_splits:
         return False
