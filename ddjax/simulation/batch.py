@@ -134,10 +134,11 @@ def _compile_batch(
     platform = sharding.mesh_platform(mesh)
     operations = operation_count(open_program(simulation.traced))
     quick = strategies.quick_compiler_options(platform, operations)
+    once = quick | strategies.one_shot_compiler_options(platform, level=0)
     compiled = partial(Program, mesh=mesh, out_shardings=sharding.replicated_sharding(mesh), compiler_options=quick)
     return _Programs(
         compiled(advance, donate_argnums=(0,), compiler_options=open_core(simulation).loop_options | quick),
-        compiled(lambda states: jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)),
+        compiled(lambda states: jax.tree.map(lambda *leaves: jnp.stack(leaves), *states), compiler_options=once),
         compiled(lambda states, run: jax.tree.map(operator.itemgetter(run), states), out_shardings=simulation.layout),
     )
 

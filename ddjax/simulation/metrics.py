@@ -182,6 +182,19 @@ class _Moments(NamedTuple):
         between = self.devices * share * jnp.square(shift).sum(0)
         return _Moments(count, self.mean + share * shift, self.squares + within + between)
 
+    def add_by_shard(self, s: jax.Array, weights: jax.Array) -> "_Moments":
+        """Add each shard's models to its own row of the moments `[S, …]`, so that no shard waits for another."""
+
+        def add(_: tuple, moments: _Moments, s: jax.Array, weights: jax.Array) -> _Moments:
+            return jax.vmap(_Moments.add, (0, None, None))(moments, s, weights)
+
+        return sharding.map_padded_shards(add, (), self, s, weights)
+
+    def merge(self, stacked: "_Moments") -> "_Moments":
+        """Add the moments `[S, …]` of several sets of devices."""
+        merged = self.add(stacked.mean, stacked.devices)
+        return merged._replace(squares=merged.squares + stacked.squares.sum(0))
+
 
 def _evaluate_on_test_and_reference(
     scorer: Scorer,
@@ -192,6 +205,8 @@ def _evaluate_on_test_and_reference(
     is_sampled: bool,
 ) -> Measures:
     """Compute the scores on the test set and the disagreement, for which the reference set may be a small sample."""
+    sums_by_shard = sharding.spans_shards() and any(group.count > 1 for group in blocks.groups)
+    add_moments = _Moments.add_by_shard if sums_by_shard else _Moments.add
 
     def examine(x: jax.Array, rows: jax.Array, is_test: jax.Array, is_shared: jax.Array) -> Measures:
         y = problem.y_test[rows]
@@ -200,7 +215,7 @@ def _evaluate_on_test_and_reference(
             s, scores, further = scorer.assess(predict, x, y)
             s = s.mT  # `[n, K, B]`, because only the examples fill a CPU's vector units
             scores = jnp.where(is_test, scores, 0)
-            return moments.add(s, counts), {
+            return add_moments(moments, s, counts), {
                 "score": scores.sum(-1),
                 "finite": jnp.sum(s**2, axis=(1, 2)),  # a NaN or an infinity survives the sum over the blocks
                 "balanced_score": None if weights is None else (scores * weights[rows]).sum(-1),
@@ -212,7 +227,12 @@ def _evaluate_on_test_and_reference(
         if not blocks.is_single:
             outputs = jax.eval_shape(partial(scorer.assess, blocks.groups[0].select(0)), x, y)[0].shape[-1]
         empty = _Moments(jnp.zeros(()), jnp.zeros((outputs, len(x))), jnp.zeros(len(x)))
-        moments, sums = blocks.scan(examine_devices, empty, scored)
+        if sums_by_shard:
+            stacked = jax.tree.map(lambda leaf: jax.lax.broadcast(leaf, (sharding.shard_count(),)), empty)
+            stacked, sums = blocks.scan(examine_devices, stacked, scored)
+            moments = empty.merge(stacked)
+        else:
+            moments, sums = blocks.scan(examine_devices, empty, scored)
         return Measures(
             ensemble_score=jnp.where(is_test, scorer.task.measure(moments.mean.T, y), 0).sum(),
             disagreement=jnp.where(is_shared, moments.squares / moments.devices, 0).sum(),

@@ -179,3 +179,32 @@ def test_two_processes_autotune_together(tmp_path, port):
         outputs = run_two_processes([*flags, f"--output_dir={tmp_path / name}"], port, [tmp_path / "0", tmp_path / "1"])
         assert note in outputs[0][0]
     assert [path.parent.name for path in tmp_path.glob("*/autotune-*.json")] == ["0"]
+
+
+EVALUATION = """
+import jax, numpy as np, optax, ddjax
+from ddjax.experiments.benchmarks.compiled import COLLECTIVES, Program
+from ddjax.models import build_model
+from testlib.small import small_problem
+
+jax.config.update("jax_num_cpu_devices", 2)
+learner = ddjax.supervised_learner(build_model("mlp", (5,), 3), optax.sgd(0.1))
+exchanges = []
+for devices in (65, 97):
+    algorithm = ddjax.local(ddjax.Population([ddjax.Group(learner, devices, 2)], batch_size=4))
+    problem = small_problem(devices=devices)
+    simulation = ddjax.Simulation(algorithm, problem)
+    operations = Program(simulation.lower("measure").compile().as_text()).operations
+    exchanges.append(sum(operation.times for operation in operations if operation.kind in COLLECTIVES))
+assert exchanges[0] == exchanges[1] > 0, exchanges
+state = simulation.init(jax.random.key(0))
+decisions = np.asarray(jax.jit(algorithm.predict)(jax.device_get(state), problem.reference))
+np.testing.assert_allclose(simulation.measure(state).disagreement, decisions.var(0).sum(-1).mean(), rtol=1e-5)
+"""
+
+
+@pytest.mark.slow
+def test_the_shards_of_an_evaluation_do_not_wait_for_each_other_after_each_block_of_devices(launch):
+    process = launch([sys.executable, "-c", EVALUATION], cwd=ROOT / "tests")
+    _, errors = process.communicate()
+    assert process.returncode == 0, errors
