@@ -127,6 +127,13 @@ def test_linear_convergence_gets_its_rate_although_it_ends_in_rounding(tmp_path)
     np.testing.assert_allclose(axis.lines[0].get_xydata()[0], [0, 0.5])
 
 
+@pytest.mark.parametrize(("target", "labels"), [(1e-2, ["target"]), (1e-12, [])])
+def test_a_figure_marks_only_a_target_within_its_axes(target, labels):
+    result = study(dataset="quadratic:1:2:1:1", devices=4, rounds=30, target_error=target)  # ends at 0.9⁶⁰ / 2 ≈ 0.001
+    (axis,) = result.figure().axes
+    assert [text.get_text() for text in axis.texts] == labels
+
+
 def test_the_interval_of_three_seeds_covers_the_true_slope():
     x, rng = np.array([1.0, 10.0, 100.0]), np.random.default_rng(0)
     fits = [fit_slope(x, x ** rng.normal(-1, 0.1, (3, 1)), (1, 100)) for _ in range(1000)]
@@ -223,6 +230,19 @@ def test_sparse_products_equal_dense_ones_under_vmap(reason, transposed, monkeyp
     for axis, operand in (0, vectors), (None, vectors[:, :1]):
         result = jax.vmap(jax.vmap(multiply, (0, axis)), (None, 0))(jnp.asarray(rows), jnp.asarray(operand.squeeze()))
         np.testing.assert_allclose(result, operand @ (dense if transposed else dense.mT), atol=1e-5)
+
+
+@pytest.mark.parametrize("transposed", [False, True])
+def test_threads_that_share_a_sparse_product_change_no_bit(transposed):
+    rng = np.random.default_rng(0)
+    matrix = scipy.sparse.random_array((500, 60), density=0.3, format="csr", rng=rng)
+    rows = jnp.asarray(rng.integers(500, size=(7, 900)))  # enough for three tasks, which get unequal shares
+    vectors = jnp.asarray(rng.normal(size=(7, 5, 900 if transposed else 60)))
+    multiply = partial(sparse.SparseMatrix(matrix).multiply, transposed)
+    together = jax.vmap(multiply)(rows, vectors)
+    np.testing.assert_array_equal(together, [*map(multiply, rows, vectors)])
+    dense = matrix.toarray()[rows]
+    np.testing.assert_allclose(together, np.asarray(vectors) @ (dense if transposed else dense.mT), atol=1e-4)
 
 
 @pytest.mark.second_tier("integration")

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.experiments.figures.figure_style import Figure, choose_looks
+from ddjax.experiments.figures.figure_style import Axes, Figure, choose_looks
 from ddjax.experiments.figures.line_figure import Line, Panel, draw_figure, figure_bytes, format_mean
 from ddjax.experiments.formatting.titles import label_title, legend_title
 from ddjax.experiments.reports.tables import Table
@@ -233,9 +233,7 @@ class Study:
         figure = draw_figure(drawn, _choose_looks(names), width)
         if self._settings.target_error and error == self._settings.error:
             for axis in figure.axes:
-                axis.axhline(self._settings.target_error, color="#888888", linewidth=0.8)
-                place = {"transform": axis.get_yaxis_transform(), "ha": "right", "va": "bottom"}
-                axis.text(0.99, self._settings.target_error, "target", place, color="#666666", size="small")
+                _mark_target(axis, self._settings.target_error)
         return figure
 
     def _describe_exponents(self) -> list[str]:
@@ -284,6 +282,15 @@ def _name_quantity(column: str) -> str:
 def _format_cost(values: pd.Series, cost: str) -> str:
     mean, half = confidence_interval(values.to_numpy(float))
     return f"{mean:,.0f}" if cost != "seconds" and not half > 0 else format_mean(mean, half)
+
+
+def _mark_target(axis: Axes, target: float) -> None:
+    """Draw a labelled line at the target, unless it lies outside the axes, where its label would break the layout."""
+    low, high = axis.get_ylim()
+    if low <= target <= high:
+        axis.axhline(target, color="#888888", linewidth=0.8)
+        place = {"transform": axis.get_yaxis_transform(), "ha": "right", "va": "bottom"}
+        axis.text(0.99, target, "target", place, color="#666666", size="small")
 
 
 def _choose_looks(names: Sequence[str]) -> dict[str, int]:

@@ -5,10 +5,12 @@
 #include <string.h>
 
 #include "c_interface.h"
+#include "threads.h"
 
 namespace {
 
 constexpr size_t kCached = 1 << 18;  // bytes up to which interleaved vectors stay in the cache of a core
+constexpr int64_t kTaskEntries = 1 << 15;  // entries of the matrix from which waking a thread pays
 
 template <typename T>
 struct Rows {
@@ -63,9 +65,10 @@ void Multiply(const Rows<T> x, const T* const* in, T* const* out, int used, T* s
 }
 
 // The operands are the three arrays of the matrix, the row numbers […, B], and the vectors […, P] or […, B]. Their
-// leading axes broadcast to those of the result.
+// leading axes broadcast to those of the result. Each of the `tasks` takes its share of the sets of rows, so results do
+// not depend on their number.
 template <typename T, bool Transposed>
-void MultiplyAll(XLA_FFI_CallFrame* call) {
+void MultiplyShare(XLA_FFI_CallFrame* call, int64_t task, int64_t tasks) {
   const auto &numbers = Operand(call, 3), &vectors = Operand(call, 4), &result = Result(call, 0);
   typedef T Four __attribute__((vector_size(4 * sizeof(T))));
   const int axes = result.rank - 1;
@@ -77,7 +80,7 @@ void MultiplyAll(XLA_FFI_CallFrame* call) {
   const bool interleaves = members > 1 && 4 * x.width * sizeof(T) <= kCached;
   T* scratch = interleaves ? static_cast<T*>(aligned_alloc(64, (x.width / 4 + 1) * 16 * sizeof(T))) : nullptr;
   const int lanes = scratch ? 4 : 1;
-  for (int64_t group = 0; group < groups; ++group) {
+  for (int64_t group = groups * task / tasks; group < groups * (task + 1) / tasks; ++group) {
     x.numbers = static_cast<int32_t*>(numbers.data) + group * x.count;
     for (int64_t member = 0; member < members;) {
       const T* in[4];
@@ -100,10 +103,22 @@ void MultiplyAll(XLA_FFI_CallFrame* call) {
   free(scratch);
 }
 
+int64_t CountTasks(XLA_FFI_CallFrame* call) {
+  const auto &starts = Operand(call, 0), &values = Operand(call, 2), &numbers = Operand(call, 3);
+  int64_t groups = 1;
+  for (int a = 0; a < numbers.rank - 1; ++a) groups *= numbers.dims[a];
+  const int64_t row_length = 1 + values.dims[values.rank - 1] / starts.dims[starts.rank - 1];
+  const int64_t entries = groups * numbers.dims[numbers.rank - 1] * row_length;
+  return std::min(groups, entries / kTaskEntries);
+}
+
 template <bool Transposed>
 void MultiplyInAnyPrecision(XLA_FFI_CallFrame* call) {
   const bool is_double = Result(call, 0).dtype == XLA_FFI_DataType_F64;
-  (is_double ? MultiplyAll<double, Transposed> : MultiplyAll<float, Transposed>)(call);
+  const auto multiply = is_double ? MultiplyShare<double, Transposed> : MultiplyShare<float, Transposed>;
+  const int64_t tasks = CountTasks(call);
+  if (tasks < 2) return multiply(call, 0, 1);
+  Threads(call).run(tasks, [&](int64_t task) { multiply(call, task, tasks); });
 }
 
 }  // namespace

@@ -1,28 +1,28 @@
 // Work that one call of a kernel shares with the idle threads of XLA's pool.
 #pragma once
 
+// The headers for smart pointers, threads and clocks of C++ would double the time in which a small kernel compiles.
+#include <sched.h>
+#include <time.h>
+
 #include <algorithm>
 #include <atomic>
-#include <chrono>
-#include <functional>
-#include <limits>
-#include <memory>
+#include <cstdint>
 #include <new>
-#include <thread>
 
 #include "xla/ffi/api/c_api.h"
 
 class Threads {
  public:
   // The CPU devices of JAX that are calling kernels divide the `cores` among themselves.
-  Threads(XLA_FFI_CallFrame* frame, int cores) : frame_(frame) {
+  explicit Threads(XLA_FFI_CallFrame* frame, int cores = kMaxCores) : frame_(frame) {
     std::int64_t pool = 1;
     XLA_FFI_ThreadPool_NumThreads_Args size = {XLA_FFI_ThreadPool_NumThreads_Args_STRUCT_SIZE, nullptr, frame->ctx, &pool};
     XLA_FFI_DeviceOrdinal_Get_Args device = {XLA_FFI_DeviceOrdinal_Get_Args_STRUCT_SIZE, nullptr, frame->ctx, 0};
     succeeds(frame->api->XLA_FFI_ThreadPool_NumThreads(&size)), succeeds(frame->api->XLA_FFI_DeviceOrdinal_Get(&device));
     cores = std::clamp<int>(std::min<std::int64_t>(cores, pool), 1, kMaxCores);
     device_ = device.device_ordinal % cores;
-    busy_until_[device_] = std::numeric_limits<std::int64_t>::max();
+    busy_until_[device_] = INT64_MAX;
     int busy = 1, rank = 0;
     for (std::int64_t device = 0, time = now(); device < cores; ++device)
       if (device != device_ && busy_until_[device] > time) ++busy, rank += device < device_;
@@ -35,29 +35,38 @@ class Threads {
 
   // Call `task` with each number below `tasks`, or throw `bad_alloc`. This thread takes whatever no helper has begun,
   // so it never waits for a pool that is occupied.
-  void run(std::int64_t tasks, std::function<void(std::int64_t)> task) const {
-    const auto work = std::make_shared<Work>();
-    work->tasks = tasks, work->task = std::move(task);
+  template <typename Task>
+  void run(std::int64_t tasks, const Task& task) const {
+    auto* const work = new Work<Task>{tasks, task};
     for (int helper = 1; helper < std::min<std::int64_t>(count_, tasks); ++helper) {
       const auto help = [](void* data) {
-        const std::unique_ptr<std::shared_ptr<Work>> work(static_cast<std::shared_ptr<Work>*>(data));
-        (*work)->take_tasks();
+        auto* const work = static_cast<Work<Task>*>(data);
+        work->take_tasks();
+        work->release();
       };
-      auto* const data = new (std::nothrow) std::shared_ptr<Work>(work);
-      XLA_FFI_ThreadPool_Schedule_Args job = {XLA_FFI_ThreadPool_Schedule_Args_STRUCT_SIZE, nullptr, frame_->ctx, help, data};
-      if (data && !succeeds(frame_->api->XLA_FFI_ThreadPool_Schedule(&job))) delete data;
+      ++work->owners;
+      XLA_FFI_ThreadPool_Schedule_Args job = {XLA_FFI_ThreadPool_Schedule_Args_STRUCT_SIZE, nullptr, frame_->ctx, help, work};
+      if (!succeeds(frame_->api->XLA_FFI_ThreadPool_Schedule(&job))) --work->owners;
     }
     work->take_tasks();
-    while (work->done < tasks) std::this_thread::yield();
-    if (work->failed) throw std::bad_alloc();
+    while (work->done < tasks) sched_yield();
+    const bool failed = work->failed;
+    work->release();
+    if (failed) throw std::bad_alloc();
   }
 
  private:
+  // A helper may begin after `run` has returned. It then finds no task, and the last owner frees the work.
+  template <typename Task>
   struct Work {
     std::int64_t tasks;
-    std::function<void(std::int64_t)> task;
-    std::atomic<std::int64_t> next{0}, done{0};
+    Task task;
+    std::atomic<std::int64_t> next{0}, done{0}, owners{1};
     std::atomic<bool> failed{false};
+
+    void release() {
+      if (--owners == 0) delete this;
+    }
 
     void take_tasks() {
       for (std::int64_t number; (number = next++) < tasks; ++done) {
@@ -70,7 +79,11 @@ class Threads {
     }
   };
 
-  static std::int64_t now() { return std::chrono::steady_clock::now().time_since_epoch() / std::chrono::microseconds(1); }
+  static std::int64_t now() {
+    timespec time;
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    return time.tv_sec * std::int64_t{1'000'000} + time.tv_nsec / 1000;
+  }
 
   bool succeeds(XLA_FFI_Error* error) const {
     XLA_FFI_Error_Destroy_Args destroy = {XLA_FFI_Error_Destroy_Args_STRUCT_SIZE, nullptr, error};
