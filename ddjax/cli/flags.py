@@ -87,6 +87,13 @@ def _overridden_arguments(definitions: flags.FlagValues, arguments: Sequence[str
     ]
 
 
+def _check_single_folder(name: str, arguments: Sequence[str]) -> None:
+    """Raise `InputError` if the flag `name` and its alias `output_dir` disagree; either may override a flag file."""
+    assigned = dict(list_assignments(arguments))
+    if len({assigned[flag] for flag in (name, "output_dir") if flag in assigned}) > 1:
+        raise InputError(f"--{name} and --output_dir name different folders; give only one of them")
+
+
 def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> CommandLine:
     """Read a command line and the files that its `--flagfile=FILE` arguments name.
 
@@ -114,6 +121,7 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
             default = None  # absl takes a string here; the field's own default is filled in after parsing
         define[field.kind](name, default, field.help, flag_values=definitions)
     for name in (name for name, field in fields.items() if field.is_output_dir):
+        _check_single_folder(name, argv[1:])
         flags.DEFINE_alias("output_dir", name, flag_values=definitions)
     expanded = _expand_switches(expand_flag_files(argv[1:]), fields)
     try:

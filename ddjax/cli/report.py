@@ -35,8 +35,8 @@ class ReportSettings:
 
     output: str = _report(
         "",
-        "Folder for the report, which must be new or hold an earlier report; default SWEEP_DIR/report. Also "
-        "--output_dir.",
+        "Folder for the report (also --output_dir), which must be new or hold an earlier report; default "
+        "SWEEP_DIR/report.",
         is_output_dir=True,
     )
     target_accuracy: str = _report(

@@ -96,3 +96,8 @@ def test_other_names_are_refused_in_one_line(tmp_path, monkeypatch, capsys, titl
     assert write(title) == 2
     assert message in one_line(capsys)
     assert [path.name for path in tmp_path.rglob("*")] == ["taken"]
+
+
+def test_the_project_is_created_in_the_output_dir(tmp_path):
+    assert write("rare_sgd", f"--output_dir={tmp_path}") == 0
+    assert (tmp_path / "rare_sgd/rare_sgd.py").is_file()

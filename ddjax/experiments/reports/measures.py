@@ -95,7 +95,8 @@ def report_measures(metric: str, measured: str = "", own_scores: Iterable[str] =
             "",
             "µs/device-step",
             "time (µs per device-step)",
-            "Training time per device and step, without compilation. Concurrent runs shared the machine.",
+            "Training time per device and step, without compilation. If a sweep spread a run over several cores or "
+            "accelerators, their times are added. Other runs may have shared the machine.",
             False,
         ),
     }

@@ -138,8 +138,10 @@ def _read_sweep(folder: Path, texts: Mapping[str, str]) -> Sweep:
         runs = table.drop_duplicates("cell").set_index("cell")[["status", *names]].assign(reason="")
         targets = pd.to_numeric(runs["target_accuracy"].str.split(",").explode()).dropna()
     with _explain_read_errors(folder / "timings.csv", remedy) as path:
-        times = _read_table(path, texts, "cell", "us_per_device_step").set_index("cell")["us_per_device_step"]
-        time = pd.to_numeric(times).reindex(runs.index)
+        times = _read_table(path, texts, "cell", "us_per_device_step").set_index("cell")
+        times = times.reindex(runs.index, columns=["us_per_device_step", "accelerators"])
+        accelerators = pd.to_numeric(times["accelerators"]).fillna(1)  # recorded since 0.7
+        time = pd.to_numeric(times["us_per_device_step"]) * accelerators
     with _explain_read_errors(folder / "failures.csv", remedy) as path:
         failures = _read_table(path, texts, "cell", "status", "reason").set_index("cell")
         failures = failures.reindex(columns=["status", "reason", *names])  # without failures, it has no `include`

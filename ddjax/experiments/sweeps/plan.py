@@ -64,7 +64,7 @@ class SweepSettings:
     exclude: tuple[str, ...] = _sweep((), "Runs to leave out, as in algorithm=dsgd,devices=1024; may be repeated.")
     sweep_dir: str = _sweep(
         "",
-        "Folder or URL of a new sweep, or of one to continue; default runs/sweep-<hash>. Also --output_dir.",
+        "Folder or URL of a new sweep, or of one to continue (also --output_dir); default runs/sweep-<hash>.",
         is_output_dir=True,
     )
     shard: str = _sweep(

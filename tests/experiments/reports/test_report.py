@@ -42,6 +42,13 @@ def test_labels_name_what_varies(sweep):
     assert list(table.index) == [(curve, x) for curve in range(4) for x in (4, 8, 16)]
 
 
+def test_the_time_of_a_spread_run_counts_all_its_accelerators(sweep):
+    timings = pd.read_csv(sweep / "timings.csv").assign(us_per_device_step=12.0)
+    timings.loc[0, ["us_per_device_step", "accelerators"]] = 3.0, 4
+    timings.to_csv(sweep / "timings.csv", index=False)
+    assert {*read.read_sweeps([sweep]).cells["time"].dropna()} == {12.0}
+
+
 def test_a_sweep_with_files_of_a_user_in_which_nothing_failed(sweep):
     """Then only `results.csv` has the column `include`."""
     results = pd.read_csv(sweep / "results.csv", dtype=str, keep_default_na=False).query("status == 'done'")
