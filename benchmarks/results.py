@@ -1,4 +1,4 @@
-"""Regenerate the tables and figures of docs/results.md.
+"""Regenerate the tables and figures of docs/results.md, and the figures of README and the tutorials.
 
     python benchmarks/results.py [RESULT …]
 
@@ -6,6 +6,7 @@ Run it in the folder that holds the data files. Sweeps go to `runs/FLAGFILE`, an
 """
 
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -169,6 +170,16 @@ def simulated_time() -> None:
         figure.savefig(DOCS / "time_fashion.png", dpi=150)
 
 
+def readme() -> None:
+    """Run the sweep and the report that README shows, and copy their two figures."""
+    page = (DOCS.parent / "README.md").read_text("utf-8").replace("\\\n", "")
+    for command in re.findall(r"^ddjax ((?:sweep|report) .*)", page, re.M):
+        run_ddjax(*shlex.split(command))
+    figures = RUNS / "devices" / "report"
+    shutil.copy(figures / "accuracy_vs_devices.png", DOCS / "readme_devices.png")
+    shutil.copy(figures / "accuracy_vs_bytes-devices=512.png", DOCS / "readme_traffic.png")
+
+
 def tutorial() -> None:
     """Run the program of the federated tutorial, and compile its table and figure in a two-column article."""
     program, latex = (
@@ -207,7 +218,7 @@ RESULTS = {
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
         *(participation_mixed, defaults_on_cnns, without_reference, default_weight, without_tuning),
         *(asynchronous_server, convergence_studies),
-        *(byzantine_devices, differential_privacy, simulated_time, tutorial, flax_tutorial),
+        *(byzantine_devices, differential_privacy, simulated_time, readme, tutorial, flax_tutorial),
     )
 }
 
