@@ -131,9 +131,6 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
     if isinstance(spec, Dataset):
         refuse_masks(*spec[:4])
         return spec
-    for name, value in attributes.items():
-        if isinstance(value, str) and type(ReadOptions._field_defaults.get(name)) is int:
-            raise InputError(f"{name} must be an integer, but it is the string {value!r}")
     return read_dataset(spec, ReadOptions(**attributes))  # type: ignore[arg-type]
 
 
