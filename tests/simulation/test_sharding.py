@@ -185,9 +185,12 @@ EVALUATION = """
 import jax, numpy as np, optax, ddjax
 from ddjax.experiments.benchmarks.compiled import COLLECTIVES, Program
 from ddjax.models import build_model
+from ddjax.simulation import blocks
 from testlib.small import small_problem
 
 jax.config.update("jax_num_cpu_devices", 2)
+scan = blocks._scan_leading  # `Program` counts a loop of unknown length only once
+blocks._scan_leading = lambda function, carry, count, needed: scan(function, carry, count, count)
 learner = ddjax.supervised_learner(build_model("mlp", (5,), 3), optax.sgd(0.1))
 exchanges = []
 for devices in (65, 97):
