@@ -18,7 +18,9 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 
+from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.progress import WaitDisplay
 from ddjax.commands import command_invocation
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import setting
@@ -76,7 +78,8 @@ def run_report(command_line: CommandLine) -> None:
     options = {
         name: value for name in ("rows", "columns", "metric", "spread", "width") if (value := getattr(settings, name))
     }
-    page = write_report(arguments, output, settings.x, goals, say=print, **options)
+    with observe_waits(WaitDisplay()):
+        page = write_report(arguments, output, settings.x, goals, say=print, **options)
     print(f"written to {page}")
 
 

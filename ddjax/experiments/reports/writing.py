@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from ddjax.backend.waits import waiting_for
 from ddjax.experiments.reports.collection import Report
 from ddjax.experiments.reports.read import read_sweeps
 
@@ -33,8 +34,10 @@ def write_report(
     Raises:
       InputError: a sweep cannot be read, `output` holds other files, or `x` or the targets do not apply to the sweeps.
     """
-    report = Report(read_sweeps(folders), x, target_accuracies)
+    with waiting_for("reading the runs"):
+        report = Report(read_sweeps(folders), x, target_accuracies)
     say(repr(report))
     if report.note:
         say(f"note: {report.note}")
-    return report.save(output, **options)
+    with waiting_for("writing the figures and tables"):
+        return report.save(output, **options)

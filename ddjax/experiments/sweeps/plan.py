@@ -64,7 +64,8 @@ class SweepSettings:
     exclude: tuple[str, ...] = _sweep((), "Runs to leave out, as in algorithm=dsgd,devices=1024; may be repeated.")
     sweep_dir: str = _sweep(
         "",
-        "Folder or URL of a new sweep, or of one to continue (also --output_dir); default runs/sweep-<hash>.",
+        "Folder or URL of a new sweep, or of one to continue (also --output_dir); default runs/sweep-<hash>. "
+        "Tuning runs go into a second folder, whose name ends in -trials.",
         is_output_dir=True,
     )
     shard: str = _sweep(

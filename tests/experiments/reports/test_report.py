@@ -4,6 +4,7 @@ import json
 import math
 import re
 import shutil
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -33,6 +34,14 @@ def reported(tmp_path_factory):
     folder = make_sweep(tmp_path_factory.mktemp("sweeps") / "sizes")
     assert call(folder) == 0
     return folder / "report"
+
+
+@pytest.mark.usefixtures("sketched")
+def test_the_command_names_its_waits(sweep, monkeypatch):
+    display = mock.MagicMock()
+    monkeypatch.setattr("ddjax.cli.report.WaitDisplay", lambda: display)
+    assert call(sweep) == 0
+    assert display.call_args_list == [mock.call("reading the runs"), mock.call("writing the figures and tables")]
 
 
 def test_labels_name_what_varies(sweep):
