@@ -11,9 +11,10 @@ from ddjax.data.reading_rules import OLDEST_RULES, ReadingRules
 from ddjax.errors import InputError
 from ddjax.experiments.options.conventions import Conventions
 
+_UNTIL_0_8 = Conventions(uniform_start=True)
 _BY_RELEASE = {  # the oldest first; the releases before it had the same conventions
-    "0.5": Conventions(
-        OLDEST_RULES,
+    "0.5": _UNTIL_0_8._replace(
+        reading=OLDEST_RULES,
         rate_basis="task",
         marks_words=False,
         samples_disagreement=False,
@@ -21,8 +22,8 @@ _BY_RELEASE = {  # the oldest first; the releases before it had the same convent
         skips_hidden_files=False,
         sorts_nodes_by_number=False,
     ),
-    "0.6": Conventions(
-        OLDEST_RULES._replace(
+    "0.6": _UNTIL_0_8._replace(
+        reading=OLDEST_RULES._replace(
             finds_class_level=True,
             allows_missing_header=True,
             opens_named_files=True,
@@ -33,11 +34,14 @@ _BY_RELEASE = {  # the oldest first; the releases before it had the same convent
         rate_basis="devices",
         sorts_nodes_by_number=False,
     ),
-    "0.7": Conventions(
-        ReadingRules(sorts_owners_by_number=False, reads_signals_as_tables=False, allows_checksum_suffixes=False),
+    "0.7": _UNTIL_0_8._replace(
+        reading=ReadingRules(
+            sorts_owners_by_number=False, reads_signals_as_tables=False, allows_checksum_suffixes=False
+        ),
         sorts_nodes_by_number=False,
     ),
-    "0.8": Conventions(),
+    "0.8": _UNTIL_0_8,
+    "0.9": Conventions(),
 }
 
 

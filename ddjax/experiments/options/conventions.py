@@ -19,6 +19,7 @@ class Conventions(NamedTuple):
       limits_optax_sgd: whether `optax.sgd(…)` gets Polyak's limit on the default distillation weight.
       skips_hidden_files: whether the digest of a folder leaves out its hidden files.
       sorts_nodes_by_number: whether the node `2` comes before the node `10`, and all snapshots share one numbering.
+      uniform_start: whether the estimates of distillation start uniform, instead of at a device's own soft decisions.
     """
 
     reading: ReadingRules = ReadingRules()
@@ -30,3 +31,4 @@ class Conventions(NamedTuple):
     limits_optax_sgd: bool = True
     skips_hidden_files: bool = True
     sorts_nodes_by_number: bool = True
+    uniform_start: bool = False
