@@ -167,3 +167,19 @@ def test_a_cell_that_the_second_release_took_for_its_own_fedmd_is_told_apart(tmp
     assert cells.loc[new, "algorithm"] == AVERAGED
     monkeypatch.chdir(tmp_path)
     assert call(*SYSTEMS, f"--algorithm={ALGORITHMS['0d0a73a']}", "--seeds=2", f"--sweep_dir={out}") == 0
+
+
+@pytest.mark.slow
+def test_a_half_finished_sweep_keeps_its_start_its_recommended_rule_and_its_step(tmp_path, monkeypatch):
+    out = copied("535a9e15", "sweeps/rules", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    for name in "aec1836121", "8617188401":  # so that a run of `gradient` and one of `tracking` begin anew
+        shutil.rmtree(out / f"cells/distillation-{name}")
+    settings = {"devices": 4, "models": "linear", "rounds": 20, "eval_every": 10, "host_devices": 1, "seeds": 2}
+    settings |= {"dataset": "iris.csv", "target_column": "species", "reference_size": 24, "reference_batch_size": 8}
+    grid = [{"consensus": ["gradient", "neighbors"]}, {"algorithm": "distillation"}, {"mixing": "median"}]
+    grid.append({"algorithm": "choco", "compressor": "sign"})
+    now = ddjax.sweep(**settings, grid=grid, recommended=True, runs_at_once=1, output_dir=out)
+    then = pd.read_csv(unpacked("535a9e15") / "undisturbed/sweeps/rules.csv")
+    assert now["cell"].tolist() == then["cell"].tolist()
+    np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)

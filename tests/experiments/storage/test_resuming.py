@@ -50,6 +50,8 @@ FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # rel
         ("294d11f4", "distillation", "distillation"),
         *(("1189b81d", name, name) for name in ("distillation", "tree", "photos")),
         *(("e59ce6fb", name, name) for name in ("distillation", "owners")),
+        *(("535a9e15", name, name) for name in ("distillation", "tracking", "neighbors", "recommended")),
+        *(("535a9e15", name, name) for name in ("asynchronous", "choco", "distillation_choco")),
     ],
 )
 def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch, commit, name, twin):
